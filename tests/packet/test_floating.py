@@ -1,4 +1,4 @@
-"""Packets for floating addresses, one by one: questions for their MAC address, flows of other load balancers."""
+"""Test single packets for floating addresses: ARP and neighbour discovery, and flows of other load balancers."""
 
 import struct
 import time
@@ -33,7 +33,7 @@ from tests.packet.packets import (
 )
 
 OTHER_MAC = "02:00:00:00:01:99"
-"""Of another load balancer."""
+"""This is the MAC address of another load balancer."""
 FOR_EVER_MS, S = 1 << 40, 1_000_000_000
 ALL, ALL_NODES = "ff:ff:ff:ff:ff:ff", "33:33:00:00:00:01"
 
@@ -45,7 +45,7 @@ def mac(text: str) -> bytes:
 
 
 class Floating(Balancer):
-    """It holds the address, and did so long ago."""
+    """A Floating is a load balancer with a floating address, whose lease the tests can set."""
 
     def __init__(self) -> None:
         super().__init__(FLOATING, with_dsr=False)
@@ -53,6 +53,7 @@ class Floating(Balancer):
         set_macs(self.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), bytes(6)])
 
     def lease(self, ends_in_s: float = 1000, came_s_ago: float = 1000) -> None:
+        """Set when the lease ends, and how long ago this load balancer acquired the address."""
         now = time.monotonic_ns()
         until, since = (max(1, now + int(seconds * S)) for seconds in (ends_in_s, -came_s_ago))
         self.table("leases").update(1, struct.pack("=2Q", until, since))
@@ -90,6 +91,7 @@ def advertisement(target: str, own: str, to: str = ROUTER_MAC, asker: str = SIX[
 
 
 def question(target: str, to: str = ALL, tags: tuple[Packet, ...] = (), asker: str = ROUTER) -> Packet:
+    """Return an ARP request."""
     frame = Ether(src=ROUTER_MAC, dst=to)
     for tag in tags:
         frame = frame / tag
@@ -99,46 +101,47 @@ def question(target: str, to: str = ALL, tags: tuple[Packet, ...] = (), asker: s
 @pytest.mark.parametrize("tags", [(), (Dot1Q(vlan=7),), (Dot1Q(vlan=7), Dot1Q(vlan=8))], ids=len)
 @pytest.mark.parametrize("to", [ALL, PUBLIC_MAC])
 def test_arp_is_answered_in_its_vlans(balancer: Floating, to: str, tags: tuple[Packet, ...]) -> None:
-    answer = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
+    reply = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
     for tag in tags:
-        answer = answer / tag.copy()
-    answer = answer / ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst=ROUTER)
-    balancer.public(question(VIP, to, tags)).must_be("address_answered", answer)
+        reply = reply / tag.copy()
+    reply = reply / ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst=ROUTER)
+    balancer.public(question(VIP, to, tags)).must_be("address_answered", reply)
 
 
 def test_a_probe_is_answered(balancer: Floating) -> None:
-    """RFC 5227: somebody without an address yet."""
-    answer = ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst="0.0.0.0")
-    asked = question(VIP, asker="0.0.0.0")
-    balancer.public(asked).must_be("address_answered", Ether(src=PUBLIC_MAC, dst=ROUTER_MAC) / answer)
+    """An RFC 5227 probe comes from a host that has no address yet."""
+    reply = ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst="0.0.0.0")
+    request = question(VIP, asker="0.0.0.0")
+    balancer.public(request).must_be("address_answered", Ether(src=PUBLIC_MAC, dst=ROUTER_MAC) / reply)
 
 
 def test_solicitations_are_answered(balancer: Floating) -> None:
     target = SIX[VIP]
-    answer = advertisement(target, PUBLIC_MAC)
-    balancer.public(solicitation(target)).must_be("address_answered", answer)
-    balancer.public(solicitation(target, to=PUBLIC_MAC)).must_be("address_answered", answer)
-    balancer.public(bytes(solicitation(target)) + bytes(20)).must_be("address_answered", answer)
-    is_it_taken = solicitation(target, source="::")
+    reply = advertisement(target, PUBLIC_MAC)
+    balancer.public(solicitation(target)).must_be("address_answered", reply)
+    balancer.public(solicitation(target, to=PUBLIC_MAC)).must_be("address_answered", reply)
+    balancer.public(bytes(solicitation(target)) + bytes(20)).must_be("address_answered", reply)
+    dad_probe = solicitation(target, source="::")
     to_all = advertisement(target, PUBLIC_MAC, ALL_NODES, "ff02::1", solicited=0)
-    balancer.public(is_it_taken).must_be("address_answered", to_all)
+    balancer.public(dad_probe).must_be("address_answered", to_all)
 
 
-def test_nodes_are_told_the_private_mac(balancer: Floating) -> None:
-    answer = ARP(op=2, hwsrc=PRIVATE_MAC, psrc=SOURCE, hwdst=ROUTER_MAC, pdst=ROUTER)
-    asked = question(SOURCE, "00:00:00:00:00:00")  # a test run of TC comes from `lo`
-    balancer.private(asked).must_be("address_answered", Ether(src=PRIVATE_MAC, dst=ROUTER_MAC) / answer)
-    asked = solicitation(SOURCE6, to="00:00:00:00:00:00")
-    balancer.private(asked).must_be("address_answered", advertisement(SOURCE6, PRIVATE_MAC))
+def test_nodes_get_the_private_mac_address(balancer: Floating) -> None:
+    reply = ARP(op=2, hwsrc=PRIVATE_MAC, psrc=SOURCE, hwdst=ROUTER_MAC, pdst=ROUTER)
+    # A test run of a TC program arrives on `lo`, whose MAC address is zero.
+    request = question(SOURCE, "00:00:00:00:00:00")
+    balancer.private(request).must_be("address_answered", Ether(src=PRIVATE_MAC, dst=ROUTER_MAC) / reply)
+    request = solicitation(SOURCE6, to="00:00:00:00:00:00")
+    balancer.private(request).must_be("address_answered", advertisement(SOURCE6, PRIVATE_MAC))
 
 
 @pytest.mark.parametrize("ends_in_s", [-0.001, -1000])
-def test_nobody_is_answered_after_the_lease(balancer: Floating, ends_in_s: float) -> None:
+def test_no_request_is_answered_after_the_lease(balancer: Floating, ends_in_s: float) -> None:
     balancer.lease(ends_in_s)
-    for asked in (question(VIP), question(VIP, PUBLIC_MAC), solicitation(SIX[VIP])):
-        balancer.public(asked).must_be("not_held", asked)
-    for asked in (question(SOURCE, "00:00:00:00:00:00"), solicitation(SOURCE6, to="00:00:00:00:00:00")):
-        balancer.private(asked).must_be("not_held", asked)
+    for request in (question(VIP), question(VIP, PUBLIC_MAC), solicitation(SIX[VIP])):
+        balancer.public(request).must_be("not_held", request)
+    for request in (question(SOURCE, "00:00:00:00:00:00"), solicitation(SOURCE6, to="00:00:00:00:00:00")):
+        balancer.private(request).must_be("not_held", request)
 
 
 def leave_to_kernel(balancer: Floating, until_ms: int) -> None:
@@ -147,10 +150,10 @@ def leave_to_kernel(balancer: Floating, until_ms: int) -> None:
 
 def test_after_the_last_stop_only_neighbours_that_know_the_mac_address_are_answered(balancer: Floating) -> None:
     leave_to_kernel(balancer, UNTIL_REPLACED_QUIETLY_MS)
-    for asked in (question(VIP), question(VIP, asker="0.0.0.0"), solicitation(SIX[VIP])):
-        balancer.public(asked).must_be("not_held", asked)
-    for asked in (question(VIP, PUBLIC_MAC), solicitation(SIX[VIP], to=PUBLIC_MAC)):
-        assert balancer.public(asked).verdict == "address_answered"
+    for request in (question(VIP), question(VIP, asker="0.0.0.0"), solicitation(SIX[VIP])):
+        balancer.public(request).must_be("not_held", request)
+    for request in (question(VIP, PUBLIC_MAC), solicitation(SIX[VIP], to=PUBLIC_MAC)):
+        assert balancer.public(request).verdict == "address_answered"
     leave_to_kernel(balancer, UNTIL_REPLACED_MS)
     assert balancer.public(question(VIP)).verdict == "address_answered"
 
@@ -172,17 +175,17 @@ def test_after_the_last_stop_flows_open_until_another_load_balancer_announces_th
     assert balancer.public(question(VIP, PUBLIC_MAC)).verdict == "not_held"
 
 
-def test_questions_for_others_are_the_kernels(balancer: Floating) -> None:
-    for asked, verdict in (
+def test_requests_for_other_addresses_are_left_to_the_kernel(balancer: Floating) -> None:
+    for request, verdict in (
         (question(SECOND_VIP), "other_host"),
         (question(SECOND_VIP, PUBLIC_MAC), "not_ip"),
         (question(SOURCE), "other_host"),
         (solicitation(SIX[SECOND_VIP]), "other_host"),
         (solicitation(SIX[SECOND_VIP], to=PUBLIC_MAC), "other_protocol"),
     ):
-        balancer.public(asked).must_be(verdict, asked)
-    asked = question(VIP, "00:00:00:00:00:00")
-    balancer.private(asked).must_be("not_a_reply", asked)
+        balancer.public(request).must_be(verdict, request)
+    request = question(VIP, "00:00:00:00:00:00")
+    balancer.private(request).must_be("not_a_reply", request)
 
 
 @pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
@@ -194,7 +197,7 @@ def test_a_last_fragment_of_two_bytes(balancer: Floating, builder: FrameBuilder)
 
 
 def derived(balancer: Floating, builder: FrameBuilder, flags: str = "A") -> None:
-    """Of a connection that another load balancer has opened."""
+    """Send a packet of a connection that another load balancer has opened, and check that its flow is derived."""
     balancer.lease(came_s_ago=1)
     source = SOURCE if builder.version == 4 else SOURCE6
     sent = to_source(builder.to_node(flags, ack=7000, seq=5), source)
@@ -202,7 +205,7 @@ def derived(balancer: Floating, builder: FrameBuilder, flags: str = "A") -> None
 
 
 def to_source(frame: Packet, source: str) -> Packet:
-    """As from the floating address's source."""
+    """Give the frame the floating address's source address."""
     layer = frame[IPv6] if IPv6 in frame else frame["IP"]
     layer.src = source
     return frame
@@ -213,12 +216,12 @@ def from_node(builder: FrameBuilder, flags: str = "A", **more: int) -> Packet:
 
 
 @both_versions
-def test_a_derived_flow_is_established_by_what_its_node_sends(balancer: Floating, builder: FrameBuilder) -> None:
+def test_a_derived_flow_is_established_by_its_nodes_reply(balancer: Floating, builder: FrameBuilder) -> None:
     derived(balancer, builder)
     (flow,) = balancer.returns.entries()
     assert (flow.source_port, "established" in flow.flags) == (SPORT, False)
     assert balancer.private(from_node(builder, seq=7000 + (1 << 30))).verdict == "returned"
-    assert "established" not in balancer.returns.entries()[0].flags, "that is no answer to the client"
+    assert "established" not in balancer.returns.entries()[0].flags, "that is no reply to the client"
     balancer.private(from_node(builder, seq=7000)).must_be("returned", builder.to_client("A", seq=7000))
     assert "established" in balancer.returns.entries()[0].flags
     assert balancer.public(builder.from_client()).verdict == "forwarded"
@@ -227,14 +230,14 @@ def test_a_derived_flow_is_established_by_what_its_node_sends(balancer: Floating
 
 @both_versions
 def test_a_derived_flow_ends(balancer: Floating, builder: FrameBuilder) -> None:
-    """Its first packet here may be the client's last."""
+    """The first packet that this load balancer sees may be the client's last."""
     derived(balancer, builder, "FA")
     balancer.private(from_node(builder, "FA", seq=7000))
     assert "ended" in balancer.returns.entries()[0].flags
 
 
 @both_versions
-def test_only_what_continues_is_derived(balancer: Floating, builder: FrameBuilder) -> None:
+def test_only_segments_that_continue_a_connection_derive_a_flow(balancer: Floating, builder: FrameBuilder) -> None:
     balancer.lease(came_s_ago=1)
     assert balancer.public(builder.from_client("R")).verdict == "no_flow"
     assert balancer.public(builder.from_client("SA")).verdict == "no_flow"
@@ -244,7 +247,7 @@ def test_only_what_continues_is_derived(balancer: Floating, builder: FrameBuilde
 
 
 @both_versions
-def test_what_nodes_send_to_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
+def test_node_packets_for_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
     packet = from_node(builder)
     balancer.private(packet).must_be("not_a_reply", packet)
     balancer.lease(came_s_ago=1)
@@ -260,8 +263,8 @@ def test_what_nodes_send_to_unknown_flows(balancer: Floating, builder: FrameBuil
 
 
 @both_versions
-def test_each_source_has_all_ports(balancer: Floating, builder: FrameBuilder) -> None:
-    """Two services on the same port of a node, one of them at a floating address, and a client with one port."""
+def test_each_source_address_has_its_own_ports(balancer: Floating, builder: FrameBuilder) -> None:
+    """One client port reaches two services on the same port of a node, one of them at a floating address."""
     for to in (VIP, SECOND_VIP):
         assert balancer.public(builder.from_client("S", to=to)).verdict == "opened"
     assert [flow.source_port for flow in balancer.returns.entries()] == [SPORT, SPORT]
@@ -270,16 +273,16 @@ def test_each_source_has_all_ports(balancer: Floating, builder: FrameBuilder) ->
 
 
 def test_every_load_balancer_finds_the_same_port() -> None:
-    """Of a client whose own port is taken, although the listeners have other numbers there."""
-    found = []
+    """The clients share a port, and the listeners have different numbers on the two load balancers."""
+    ports_by_client = []
     for settings in (FLOATING, replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")):
         other = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, other.program.maps)
         for client in ("198.51.100.7", "198.51.100.8", "198.51.100.9"):
             assert other.public(TCP4.from_client("S", client=client)).verdict == "opened"
-        found.append({flow.client: flow.source_port for flow in other.returns.entries()})
-    assert found[0] == found[1]
-    assert len(set(found[0].values())) == 3
+        ports_by_client.append({flow.client: flow.source_port for flow in other.returns.entries()})
+    assert ports_by_client[0] == ports_by_client[1]
+    assert len(set(ports_by_client[0].values())) == 3
 
 
 @both_versions
@@ -342,19 +345,19 @@ def test_a_router_is_no_load_balancer(balancer: Floating, kind: str) -> None:
 
 
 @both_versions
-def test_a_packet_that_was_sent_on_names_its_router(balancer: Floating, builder: FrameBuilder) -> None:
+def test_a_packet_forwarded_to_the_holder_names_its_router(balancer: Floating, builder: FrameBuilder) -> None:
     syn = builder.from_client("S")
     syn.src = OTHER_MAC
-    sent_on, known = bytes(syn) + mac(ROUTER_MAC) + b"ga", balancer.table("load_balancers")
-    assert answered_to(balancer, builder, sent_on) == OTHER_MAC, "a stranger's trailer is padding"
+    forwarded, known = bytes(syn) + mac(ROUTER_MAC) + b"ga", balancer.table("load_balancers")
+    assert answered_to(balancer, builder, forwarded) == OTHER_MAC, "an unknown sender's trailer is padding"
     balancer.public(*probe(mac(OTHER_MAC), builder.address(VIP)))
-    assert answered_to(balancer, builder, sent_on) == ROUTER_MAC
-    assert answered_to(balancer, builder, syn) == "00:00:00:00:00:00", "the kernel looks for the client"
+    assert answered_to(balancer, builder, forwarded) == ROUTER_MAC
+    assert answered_to(balancer, builder, syn) == "00:00:00:00:00:00", "the kernel resolves the client"
     known.update(known.items()[0][0], time.monotonic_ns())
     assert answered_to(balancer, builder, syn) == OTHER_MAC, "it is no load balancer any more"
 
 
-def test_arp_is_answered_to_the_hardware_address_of_the_asker(balancer: Floating) -> None:
+def test_arp_replies_go_to_the_hardware_address_in_the_request(balancer: Floating) -> None:
     relayed = question(VIP)
     relayed.src = OTHER_MAC
     assert balancer.public(relayed).packet == balancer.public(question(VIP)).packet
@@ -362,8 +365,8 @@ def test_arp_is_answered_to_the_hardware_address_of_the_asker(balancer: Floating
 
 @pytest.mark.parametrize("address", [VIP, SIX[VIP]])
 def test_a_load_balancers_probe_gets_an_announcement(balancer: Floating, address: str) -> None:
-    answer = announcements(mac(PUBLIC_MAC), address)[-1]
-    balancer.public(*probe(mac(OTHER_MAC), address)).must_be("address_answered", answer)
+    reply = announcements(mac(PUBLIC_MAC), address)[-1]
+    balancer.public(*probe(mac(OTHER_MAC), address)).must_be("address_answered", reply)
 
 
 @pytest.mark.parametrize("address", [VIP, SOURCE])
@@ -372,7 +375,7 @@ def test_the_kernel_sees_no_martians(balancer: Floating, address: str) -> None:
         assert balancer.public(frame).verdict == balancer.private(frame).verdict == "address_claimed"
 
 
-def test_known_flows_are_forwarded_by_all(balancer: Floating) -> None:
+def test_known_flows_are_forwarded_without_the_lease(balancer: Floating) -> None:
     assert balancer.public(TCP4.from_client("S")).verdict == "opened"
     balancer.lease(ends_in_s=-10)
     assert balancer.public(TCP4.from_client("A")).verdict == "forwarded"
@@ -380,8 +383,8 @@ def test_known_flows_are_forwarded_by_all(balancer: Floating) -> None:
     balancer.public(TCP4.from_client("S", sport=9)).must_be("not_held", TCP4.from_client("S", sport=9))
 
 
-def test_an_end_from_an_earlier_stay_is_outdated(balancer: Floating) -> None:
-    """The client has used its port again, at the load balancer that held the address meanwhile."""
+def test_a_flow_that_ended_under_a_previous_lease_is_derived_again(balancer: Floating) -> None:
+    """The client has reused its port at the load balancer that held the address in between."""
     balancer.public(TCP4.from_client("S"))
     balancer.public(TCP4.from_client("R"))
     balancer.idle(30)
@@ -391,10 +394,10 @@ def test_an_end_from_an_earlier_stay_is_outdated(balancer: Floating) -> None:
     assert balancer.public(TCP4.from_client("A")).verdict == "derived"
 
 
-def test_the_map_is_written_first_then_nodes_are_told_then_clients(
+def test_the_lease_is_written_before_announcements_to_nodes_and_then_clients(
     balancer: Floating, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else packets come that are not answered yet, and nodes answer to the earlier holder."""
+    """In any other order, packets would arrive before they are served, or nodes would reply to the previous holder."""
     balancer.lease(ends_in_s=-1)
     announced: list[tuple[str, str]] = []
 
@@ -420,9 +423,9 @@ def test_frames_of_announcements() -> None:
     )
     six = SIX[VIP]
     assert announcements(own, six) == (bytes(advertisement(six, PUBLIC_MAC, ALL_NODES, "ff02::1", solicited=0)),)
-    (asked,) = probe(own, six)
+    (request,) = probe(own, six)
     expected = Ether(src=PUBLIC_MAC, dst="33:33:ff:00:00:80") / IPv6(src="::", dst="ff02::1:ff00:80", hlim=255)
-    assert asked == bytes(expected / ICMPv6ND_NS(tgt=six) / b"\x0e\x01\x02gale\x01")
+    assert request == bytes(expected / ICMPv6ND_NS(tgt=six) / b"\x0e\x01\x02gale\x01")
 
 
 def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns(balancer: Floating) -> None:
@@ -431,7 +434,7 @@ def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns
         addresses.serve(0, FOR_EVER_MS)
         balancer.public(probe(mac(OTHER_MAC), VIP)[0])
         ((known, _),) = balancer.table("load_balancers").items()
-        balancer.table("load_balancers").update(known, 1)  # it has not been heard for minutes
+        balancer.table("load_balancers").update(known, 1)  # It was last seen minutes ago.
         for sender, conflicts in ((OTHER_MAC, {}), (ROUTER_MAC, {VIP: ROUTER_MAC})):
             balancer.public(announcements(mac(sender), VIP)[-1])
             addresses._read_claims()

@@ -1,4 +1,4 @@
-"""Floating addresses between two load balancers, with real neighbours and connections."""
+"""Test floating addresses that move between two load balancers, with real neighbours and connections."""
 
 import asyncio
 import socket
@@ -62,7 +62,7 @@ def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
 
 @pytest.fixture
 def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
-    """It holds the address. Nobody knows any flow, so that each gets its client's port."""
+    """Provide the address's holder. Both flow tables are empty, so that every flow gets its client's port."""
     for balancer in both:
         for name in ("flows", "returns", "killed_flows"):
             balancer._program.maps[name].clear()
@@ -78,7 +78,7 @@ def second(both: tuple[BpfDataplane, BpfDataplane]) -> BpfDataplane:
 
 
 def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
-    """From the first one to the second, which announces it a few times."""
+    """Move the address from the first load balancer to the second, and let that one announce it a few times."""
 
     async def move() -> None:
         first.serve_address(0, 0)
@@ -95,15 +95,15 @@ def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hel
 
 
 def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING) -> list[tuple[socket.socket, ...]]:
-    made = []
+    pairs = []
     listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
     for _ in range(many):
         client = stack.enter_context(pair.first.connect(WEB, address=address))
         node, (seen, *_) = listening.accept()
         node.settimeout(WAIT_S)
         assert seen == (SOURCE6 if ":" in address else SOURCE)
-        made.append((client, stack.enter_context(node)))
-    return made
+        pairs.append((client, stack.enter_context(node)))
+    return pairs
 
 
 @pytest.mark.parametrize(
@@ -115,19 +115,19 @@ def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING
         ("node", SOURCE6, "private"),
     ],
 )
-def test_the_holder_answers_alone(
+def test_only_the_holder_answers(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, host: str, address: str, interface: str
 ) -> None:
-    of = getattr(pair.first, host)
-    assert resolve_mac(pair.first, of, address) == mac_of(pair.first, interface)
+    machine = getattr(pair.first, host)
+    assert resolve_mac(pair.first, machine, address) == mac_of(pair.first, interface)
     first.serve_address(0, 0)
-    assert resolve_mac(pair.first, of, address) == ""
+    assert resolve_mac(pair.first, machine, address) == ""
     second.serve_address(0, FOR_EVER_MS)
-    assert resolve_mac(pair.second, of, address) == mac_of(pair.second, interface)
+    assert resolve_mac(pair.second, machine, address) == mac_of(pair.second, interface)
 
 
-def test_answers_end_with_the_lease_while_gale_lb_stands_still(pair: Pair, first: BpfDataplane) -> None:
-    question = bytes(
+def test_arp_replies_end_with_the_lease_while_gale_lb_is_stalled(pair: Pair, first: BpfDataplane) -> None:
+    request = bytes(
         Ether(src="02:00:00:00:09:09", dst="ff:ff:ff:ff:ff:ff")
         / ARP(hwsrc="02:00:00:00:09:09", psrc=CLIENT, pdst=FLOATING)
     )
@@ -138,11 +138,11 @@ def test_answers_end_with_the_lease_while_gale_lb_stands_still(pair: Pair, first
         raw_socket.bind(("eth0", 0))
         raw_socket.settimeout(0.05)
         until_ms = in_ms(2_000)
-        first.serve_address(0, until_ms)  # and nothing more
+        first.serve_address(0, until_ms)  # The lease is never renewed.
         answered, last_asked_ms = 0, 0
         while in_ms(0) < until_ms + 300:
             asked_ms = in_ms(0)
-            raw_socket.send(question)
+            raw_socket.send(request)
             try:
                 while Ether(raw_socket.recv(100))[ARP].op != 2:
                     pass
@@ -155,7 +155,7 @@ def test_answers_end_with_the_lease_while_gale_lb_stands_still(pair: Pair, first
 
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
 def test_the_kernel_answers_pings(pair: Pair, first: BpfDataplane, address: str) -> None:
-    """As a datagram to a closed port shows: the refusal comes from the address."""
+    """A datagram to a closed port stands in for the ping: the ICMP error shows that the kernel has the address."""
     with namespace(pair.first.client):
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as out:
@@ -167,15 +167,15 @@ def test_the_kernel_answers_pings(pair: Pair, first: BpfDataplane, address: str)
 
 
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
-def test_connections_survive_that_their_address_moves(
+def test_connections_survive_a_move_of_their_address(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
-    """The second load balancer has never heard of them."""
+    """The second load balancer has not received their flows, and must derive them."""
     with ExitStack() as stack:
-        made = connections(pair, stack, MANY, address)
+        pairs = connections(pair, stack, MANY, address)
         before = second.verdicts()
         moves(pair, first, second)
-        for client, node in made:
+        for client, node in pairs:
             assert_alive(client, node)
         counted = verdicts_since(second, before)
         assert counted["derived"] == MANY
@@ -186,7 +186,7 @@ def test_connections_survive_that_their_address_moves(
 def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
-    """The second load balancer knows the flow from the first one alone, for both ends only wait."""
+    """Both ends are idle, so the second load balancer knows the flow only from the first one."""
     assert first.sharing
     assert second.sharing
     with ExitStack() as stack:
@@ -199,7 +199,8 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         assert [second.sharing.adopt(part) for part in first.sharing.everything() if part.entries] == [0]
         moves(pair, first, second)
         until, _ = struct.unpack("=2Q", second._program.maps["leases"].lookup(1))
-        second._program.maps["leases"].update(1, struct.pack("=2Q", until, 0))  # long ago: no flow is derived
+        # The address was acquired long ago, so no flow is derived.
+        second._program.maps["leases"].update(1, struct.pack("=2Q", until, 0))
         with namespace(pair.second.balancer):
             assert asyncio.run(second.flows.kill(FlowChoice())) == 1
         for end in (client, node):
@@ -235,7 +236,7 @@ def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, 
 
 
 def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
-    """Also from a client that has the wrong MAC address."""
+    """This also holds for a client that still has the previous holder's MAC address."""
     moves(pair, first, second)
     net: Network = pair.first
     net.ip(net.client, "neigh", "replace", FLOATING, "lladdr", mac_of(net), "dev", "eth0", "nud", "permanent")
@@ -252,7 +253,7 @@ def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, secon
 
 @dataclass(frozen=True)
 class Far:
-    """A client behind a router. Both are on the client's machine, which answers ARP for the router alone."""
+    """A Far is a client behind a router. Both are on the client's machine, which answers ARP only for the router."""
 
     service: str
     client: str
@@ -302,10 +303,10 @@ ROUTES = {
 @pytest.mark.parametrize(
     ("routes", "sends_routes"), [("none", True), ("two routers", True), ("one router", False), ("a rule", False)]
 )
-def test_a_download_behind_a_router_goes_on(
+def test_a_download_behind_a_router_continues(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, routes: str, sends_routes: bool
 ) -> None:
-    """Its node sends first after the move. Version 0.3.0 tells no ways."""
+    """The node sends first after the move. Version 0.3.0 sends no return routes with its flows."""
     assert first.sharing
     assert second.sharing
     ip = partial(pair.second.ip, pair.second.balancer, "-6" if ":" in far.client else "-4")
@@ -341,7 +342,7 @@ def test_a_router_keeps_the_mac_address_of_the_last_holder(
 
 async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> None:
     assert holder.floating
-    holder.floating.begin()  # in this loop
+    holder.floating.begin()  # This starts its timers in the current event loop.
     await patience.eventually(condition)
 
 
@@ -369,10 +370,10 @@ def test_a_new_mac_address_is_announced(pair: Pair, first: BpfDataplane, address
     eventually(lambda: new in net.ip(net.client, "neigh", "show", address))
 
 
-def test_a_vlan_that_comes_later_joins_the_groups(
+def test_a_vlan_that_is_added_later_joins_the_multicast_groups(
     pair: Pair, first: BpfDataplane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A macvlan stands for it, because some kernels have no VLANs."""
+    """A macvlan stands in for the VLAN, because some kernels have no VLAN support."""
     net = pair.first
     net.ip(net.balancer, "link", "add", "link", "public", "name", "seven", "up", "type", "macvlan")
     with namespace(net.balancer):
@@ -387,7 +388,7 @@ def test_a_vlan_that_comes_later_joins_the_groups(
 
 
 def works(net: Network, settings: DataplaneSettings, attached: dict[str, str]) -> None:
-    """Neighbours on both sides find the addresses, and get through."""
+    """Check that neighbours on both sides resolve the addresses, and that connections work."""
     dataplane = started(net, settings)
     try:
         assert dataplane.attachments == attached
@@ -405,7 +406,7 @@ def test_one_interface_for_both_sides(bpf: None) -> None:
         works(net, replace(FIRST, public_interface="arm", private_interface="arm"), {"arm": "native, tc"})
 
 
-def test_generic_where_the_driver_cannot(net: Network) -> None:
+def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Network) -> None:
     net.bridge("bridge0", "public", (PUBLIC, PUBLIC6))
     net.offload(net.client, "tso", "off", "gso", "off")
     works(net, replace(FIRST, public_interface="bridge0"), {"bridge0": "generic", "private": "tc"})
@@ -421,17 +422,17 @@ def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Networ
         assert [path.read_text() for path in paths] == ["2\n", "1\n", "2\n"]
 
 
-def test_detached_as_it_was(net: Network) -> None:
-    """Addresses and settings of the kernel."""
+def test_detaching_restores_addresses_and_sysctls(net: Network) -> None:
+    """The floating addresses leave the loopback interface, and the ARP sysctls get their previous values."""
     paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce"]
     with namespace(net.balancer):
         before = [path.read_text() for path in paths]
         dataplane = started(net, FIRST)
         assert [path.read_text() for path in paths] == ["1\n", "2\n"]
-        there = net.ip(net.balancer, "address", "show", "dev", "lo")
-        assert all(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
+        addresses = net.ip(net.balancer, "address", "show", "dev", "lo")
+        assert all(address in addresses for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         dataplane.close()
         detach("public", "private")
-        there = net.ip(net.balancer, "address", "show", "dev", "lo")
-        assert not any(address in there for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
+        addresses = net.ip(net.balancer, "address", "show", "dev", "lo")
+        assert not any(address in addresses for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
         assert [path.read_text() for path in paths] == before

@@ -1,4 +1,4 @@
-"""Many flows at once: who makes room when there is none, and what holds of the tables whatever happens."""
+"""Test floods of new flows: which flows are evicted from full tables, and that the tables stay consistent."""
 
 import time
 from collections import Counter
@@ -16,17 +16,17 @@ pytestmark = pytest.mark.thorough("large tables")
 FLOW_ENTRIES, RETURN_ENTRIES = 8 * FLOWS, 4 * FLOWS
 TENFOLD = range(1 << 24, (1 << 24) + 10 * FLOW_ENTRIES)
 ESTABLISHED_CLIENTS = range(1000)
-"""Clients with a flow each, whose handshake is done."""
+"""Each of these clients has one flow, whose handshake is complete."""
 NODES = {number: f"10.0.1.{number}" for number in range(1, 17)}
 NEW, PORTIONS = 500, 16
 FULL = range(1 << 20, (1 << 20) + 8 * FLOWS)
-"""More clients than there are places, so that next to every place is somebody's."""
+"""These are so many clients that nearly every entry of the table is taken."""
 ACTIVE_S = 60
-"""An established flow that has been heard of within this time makes room for no other."""
+"""An established flow that has had a packet within this time is never evicted."""
 EVICT_AFTER_S = {True: 0.5, False: 3}
-"""An opening flow of TCP, or of UDP, has its port for so long at least."""
+"""A flow that is still opening keeps its port for at least this long. The key is True for TCP, and False for UDP."""
 FOURFOLD = TENFOLD[: 4 << 16]
-"""First packets for four times as many ports as a node has."""
+"""These are four times as many clients as a node has ports."""
 
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 every_tcp = pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
@@ -44,7 +44,7 @@ def flood(balancer: Balancer, flooding: Flood) -> Flood:
 
 @pytest.fixture
 def nodes(balancer: Balancer) -> Mapping[int, str]:
-    """Sixteen of them share the slots."""
+    """Provide sixteen nodes that share the slots."""
     for number, address in NODES.items():
         balancer.set_node(number, address)
     balancer.set_owners(1 + slot % len(NODES) for slot in range(SLOTS))
@@ -58,7 +58,7 @@ def establish_flows(flood: Flood, builder: FrameBuilder, nodes: Mapping[int, str
 
 
 def must_be_consistent(balancer: Balancer) -> None:
-    """No two flows have one port of a node, and each flow has a return path that leads back."""
+    """Check that no two flows share a SNAT port on one node, and that every flow has a matching return entry."""
     flows, returns = (
         Counter(
             (entry.node, entry.source_port, entry.listener, entry.client, entry.client_port)
@@ -75,7 +75,7 @@ def must_be_consistent(balancer: Balancer) -> None:
 def test_a_flood_leaves_established_flows_alone(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """Ten times as many first packets as there are places, from anybody."""
+    """Random clients send ten times as many first packets as the table has entries."""
     establish_flows(flood, builder, nodes)
     verdicts = flood.send(builder, "S", TENFOLD)
     assert verdicts["opened"] > FLOW_ENTRIES
@@ -89,7 +89,7 @@ def test_a_flood_leaves_established_flows_alone(
 def test_forged_acknowledgements_make_a_flood_no_stronger(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """Even if every node answers."""
+    """This holds even if the nodes reply to every SYN."""
     establish_flows(flood, builder, nodes)
     for first in TENFOLD[::FLOW_ENTRIES]:
         forged = range(first, first + FLOW_ENTRIES)
@@ -129,10 +129,11 @@ def test_a_flood_on_one_node_takes_its_ports_for_a_moment(
 
 
 @every_tcp
-def test_as_many_flows_as_promised(
+def test_the_table_holds_as_many_flows_as_configured(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """All at a time, of clients by chance: where nine meet in a set of eight places, one of them loses."""
+    """The clients are random, so a few flows are lost: if nine hash to the same set of eight entries, one is
+    evicted."""
     everybody = range(1 << 20, (1 << 20) + FLOWS)
     for first in everybody[:: FLOWS // PORTIONS]:
         flood.send(builder, "S", range(first, first + FLOWS // PORTIONS))
@@ -142,25 +143,25 @@ def test_as_many_flows_as_promised(
 
 
 @every_tcp
-def test_whoever_has_been_quiet_longest_makes_room(
+def test_the_flow_that_has_been_idle_longest_is_evicted(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """Where every place is an established flow's. By chance it would be a lively one's as often as not."""
-    lively = FULL[-FLOWS:]
+    """Every entry belongs to an established flow. A random choice would often evict an active one."""
+    active = FULL[-FLOWS:]
     flood.send(builder, "S", FULL)
     balancer.set_flag("established")
     balancer.idle(100)
-    before = flood.send(builder, "A", lively)["forwarded"]
+    before = flood.send(builder, "A", active)["forwarded"]
     assert before > FLOWS / 2
     assert flood.send(builder, "S", range(NEW))["opened"] > 0.95 * NEW
-    assert flood.send(builder, "A", lively)["forwarded"] == before
+    assert flood.send(builder, "A", active)["forwarded"] == before
 
 
 @every_tcp
-def test_who_is_at_work_makes_room_for_nobody(
+def test_active_flows_are_never_evicted(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """Where the places of a new flow are all theirs, it has to wait."""
+    """If all the entries that a new flow could use belong to active flows, the new flow is refused."""
     flood.send(builder, "S", FULL)
     balancer.set_flag("established")
     before = flood.send(builder, "A", FULL)["forwarded"]
@@ -171,8 +172,8 @@ def test_who_is_at_work_makes_room_for_nobody(
     assert flood.send(builder, "S", range(NEW)) == {"opened": NEW}
 
 
-def test_one_client_that_hurries(balancer: Balancer, flood: Flood) -> None:
-    """All of its flows within a moment, and none has the port that its client has: chance is another for each."""
+def test_one_client_opens_many_flows_at_once(balancer: Balancer, flood: Flood) -> None:
+    """None of the second client's flows can keep its port, so each must get a different random one within one tick."""
     ports = range(10_000, 20_000)
     for client in (NEIGHBOUR, CLIENT):
         assert flood.send(BUILDERS[0], "S", ports, address=client) == {"opened": len(ports)}

@@ -1,4 +1,4 @@
-"""Flows that one load balancer tells another: they go on there, to the same node and from the same port."""
+"""Test flows that one load balancer sends to another: they continue there, with the same node and SNAT port."""
 
 import asyncio
 from dataclasses import replace
@@ -18,7 +18,7 @@ from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES
 
 UDP4 = FrameBuilder(4, "udp")
 OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
-"""Of another load balancer: its listeners have other numbers."""
+"""These are the settings of a second load balancer, whose listeners have different numbers."""
 
 every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
@@ -30,7 +30,7 @@ def programs(bpf: None) -> tuple[SyncingBalancer, SyncingBalancer]:
 
 @pytest.fixture
 def pair(programs: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
-    """The first one holds the address."""
+    """Provide two load balancers, of which the first holds the address."""
     for balancer in programs:
         balancer.reset()
         balancer.table("leases").clear()
@@ -43,9 +43,9 @@ def source_of(builder: FrameBuilder) -> str:
 
 
 def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
-    answer = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
+    reply = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
     assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
-    assert balancer.private(answer).verdict == "returned"
+    assert balancer.private(reply).verdict == "returned"
     assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
 
 
@@ -54,7 +54,7 @@ def adopt(balancer: SyncingBalancer, parts: list[SharedFlows]) -> list[int]:
 
 
 @every_builder
-def test_a_flow_goes_on_at_another_load_balancer(
+def test_a_flow_continues_at_another_load_balancer(
     pair: tuple[SyncingBalancer, SyncingBalancer], builder: FrameBuilder
 ) -> None:
     first, second = pair
@@ -62,19 +62,19 @@ def test_a_flow_goes_on_at_another_load_balancer(
     assert first.exported() == [], "nobody has answered yet"
     first.forget_flows()
     establish(first, builder)
-    first.set_slots(NODE_B)  # new flows go elsewhere
+    first.set_slots(NODE_B)  # New flows would go to another node.
     second.set_slots(NODE_B)
     assert adopt(second, first.exported()) == [0]
     assert first.exported() == [], "once is enough"
     second.hold()
-    answer = builder.from_node(to=source_of(builder))
+    reply = builder.from_node(to=source_of(builder))
     sent = builder.to_client()
-    sent.src = sent.dst = "00:00:00:00:00:00"  # the kernel looks for the client
-    second.private(answer).must_be("returned", sent)  # which need not say anything
+    sent.src = sent.dst = "00:00:00:00:00:00"  # The kernel has to resolve the client's MAC address.
+    second.private(reply).must_be("returned", sent)  # The client has not sent a packet to this load balancer yet.
     sent = second.public(builder.from_client())
     assert (sent.verdict, sent.packet) == ("forwarded", first.public(builder.from_client()).packet)
-    (here,), (there,) = second.flows.entries(), first.flows.entries()
-    assert (here.node, here.source_port) == (there.node, there.source_port) == (NUMBERS[NODE_A], SPORT)
+    (copy,), (original,) = second.flows.entries(), first.flows.entries()
+    assert (copy.node, copy.source_port) == (original.node, original.source_port) == (NUMBERS[NODE_A], SPORT)
 
 
 @pytest.mark.parametrize("everything", [False, True])
@@ -102,7 +102,7 @@ def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
     assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
 
 
-def test_the_end_of_a_flow_is_told(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_the_end_of_a_flow_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, second = pair
     establish(first, TCP4)
     adopt(second, first.exported())
@@ -112,14 +112,14 @@ def test_the_end_of_a_flow_is_told(pair: tuple[SyncingBalancer, SyncingBalancer]
         assert "ended" in table.entries()[0].flags
     assert first.exported() == first.exported(everything=True) == []
     first.idle(1)
-    establish(first, TCP4)  # the same client, from the same port
+    establish(first, TCP4)  # The same client connects again from the same port.
     assert adopt(second, first.exported()) == [0]
     for table in (second.flows, second.returns):
         assert "ended" not in table.entries()[0].flags
 
 
 def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    """Two clients have the same one."""
+    """Two clients use the same port, so one of them gets another SNAT port."""
     first, second = pair
     clients = "198.51.100.7", "198.51.100.8"
     for client in clients:
@@ -131,23 +131,23 @@ def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingB
     assert {flow.client: flow.source_port for flow in second.returns.entries()} == ports
 
 
-def test_only_the_holder_tells(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_only_the_holder_sends_flows(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, _ = pair
     establish(first, TCP4)
     first.table("leases").clear()
     assert first.exported() == first.exported(everything=True) == []
 
 
-def test_flows_of_addresses_that_stay_are_not_told(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_flows_of_addresses_that_do_not_float_are_not_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, _ = pair
     first.public(TCP4.from_client("S", to=SECOND_VIP))
     first.set_flag("established")
     assert first.exported() == first.exported(everything=True) == []
 
 
-def test_everything_is_told_again_and_changes_nothing(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_full_sync_of_known_flows_changes_nothing(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, second = pair
-    for port in range(1, 301):  # several frames
+    for port in range(1, 301):  # These need several frames.
         first.public(TCP4.from_client("S", sport=port))
     first.set_flag("established")
     parts = first.exported()
@@ -161,14 +161,16 @@ def test_everything_is_told_again_and_changes_nothing(pair: tuple[SyncingBalance
     assert [flow.index for flow in second.returns.entries()] == [flow.index for flow in before]
 
 
-def test_a_flow_that_was_quiet_for_too_long_is_not_told_again(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_an_expired_flow_is_left_out_of_a_full_sync(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     first, _ = pair
     establish(first, TCP4)
     first.idle(7_500)
     assert first.exported(everything=True) == []
 
 
-def test_a_number_that_another_node_has_by_now_misleads_nobody(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_flow_is_refused_if_its_node_number_belongs_to_another_node(
+    pair: tuple[SyncingBalancer, SyncingBalancer],
+) -> None:
     first, second = pair
     establish(first, TCP4)
     second.set_node(NUMBERS[NODE_A], NODE_B)
@@ -200,7 +202,7 @@ def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[SyncingBalance
     assert second.flows.entries() == []
 
 
-def test_what_is_no_flow_is_refused(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_entries_of_the_wrong_size_are_refused(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     with pytest.raises(DataplaneError, match="33 bytes are no flows of 32 bytes each"):
         pair[1].sharing.adopt(SharedFlows({}, bytes(33)))
 
@@ -227,8 +229,8 @@ def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBal
     assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
 
 
-def test_a_flow_takes_the_place_of_one_that_ended_unseen(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    """This load balancer was cut off meanwhile. Two ports can have one place in the table."""
+def test_a_received_flow_replaces_one_whose_end_was_missed(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    """This load balancer was cut off when the old flow ended. Two ports can map to the same entry of the table."""
     first, second = pair
     establish(first, TCP4)
     (index,) = first.returns.indexes()
@@ -240,7 +242,9 @@ def test_a_flow_takes_the_place_of_one_that_ended_unseen(pair: tuple[SyncingBala
     assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
 
 
-def test_a_flow_finds_room_among_those_that_ended_unseen(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_received_flow_evicts_one_from_a_full_set_of_stale_flows(
+    pair: tuple[SyncingBalancer, SyncingBalancer],
+) -> None:
     first, second = pair
     establish(first, TCP4)
     adopt(second, first.exported())
@@ -256,8 +260,8 @@ def test_a_flow_finds_room_among_those_that_ended_unseen(pair: tuple[SyncingBala
     assert len(second.flows.entries()) == 8
 
 
-def test_what_the_holder_no_longer_tells_has_ended(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    """It ended while this load balancer was away."""
+def test_a_flow_that_the_holder_no_longer_sends_has_ended(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    """The flow ended while this load balancer was disconnected."""
     first, second = pair
     for port in (SPORT, 99):
         establish(first, TCP4, port)
@@ -273,4 +277,4 @@ def test_what_the_holder_no_longer_tells_has_ended(pair: tuple[SyncingBalancer, 
         assert {entry.client_port: "ended" in entry.flags for entry in table.entries()} == {SPORT: False, 99: True}
     second.idle(10)
     second.hold()
-    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 0, "its own"
+    assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 0, "the holder never expires its own flows"

@@ -1,4 +1,4 @@
-"""Flows of real sockets are listed, counted and ended; and a large table holds up nobody."""
+"""Test listing, counting and killing flows of real sockets, and that a large table never blocks the event loop."""
 
 import asyncio
 import gc
@@ -40,7 +40,7 @@ from tests.patience import WAIT_S
 
 Ends = tuple[socket.socket, socket.socket]
 
-ENTRIES_PER_STEP = 1_024  # that are looked at together, at most
+ENTRIES_PER_STEP = 1_024  # At most this many entries are read in one step.
 ENTRIES, EVERY_SO_MANY = 1 << 20, 16
 EVERY = FlowChoice()
 LARGE = DataplaneSettings(
@@ -57,7 +57,7 @@ def net(shared_net: Network) -> Network:
 
 @pytest.fixture
 def dataplane(net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
-    """Attached, with one node that owns every slot, and without flows."""
+    """Provide an attached dataplane without flows, with one node that owns every slot."""
     with namespace(net.balancer):
         add_node(shared)
         asyncio.run(shared.flows.kill(EVERY))
@@ -66,7 +66,7 @@ def dataplane(net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
 
 @contextmanager
 def connections(net: Network, many: int = 1, service: str = PUBLIC) -> Iterator[list[Ends]]:
-    """Established, as both ends have seen: of each the client's end and the node's."""
+    """Open connections that both ends have seen established, and yield the client's and the node's socket of each."""
     with ExitStack() as stack:
         listening = stack.enter_context(net.listen(WEB_ON_NODES, address=SIDES[service][0]))
         pairs = []
@@ -129,7 +129,7 @@ def test_flows_are_chosen_and_counted(net: Network, dataplane: BpfDataplane) -> 
 def test_both_ends_of_a_flow_that_is_killed_notice_and_no_others(
     net: Network, dataplane: BpfDataplane, service: str
 ) -> None:
-    """Also while they only wait."""
+    """They notice although they only wait and send nothing."""
     with connections(net, 2, service) as ((client, node), (other, other_node)):
         assert asyncio.run(dataplane.flows.kill(FlowChoice(port=client.getsockname()[1]))) == 1
         for end in (client, node):
@@ -150,13 +150,13 @@ def test_datagrams_of_a_flow_that_is_killed_begin_another(net: Network, dataplan
 
 
 def table_words(dataplane: BpfDataplane, name: str) -> list[bool]:
-    """Which entries are in use."""
+    """Return for each entry of a table whether it is in use."""
     used = flags()["used"] << FLAGS_SHIFT
     return [bool(leaf.word & used) for _, leaf in dataplane._program.maps[name].entries()]
 
 
-def test_what_has_been_quiet_for_too_long_has_ended(net: Network, dataplane: BpfDataplane) -> None:
-    """As bpf/flow_timeout.h has it, of each protocol and state."""
+def test_a_flow_that_has_been_idle_for_too_long_is_listed_as_ended(net: Network, dataplane: BpfDataplane) -> None:
+    """The timeouts for each protocol and state are those of bpf/flow_timeout.h."""
     assert (quiet_s()["opening"], quiet_s()["established"]) == (60, 7440)
     assert (quiet_s()["unanswered"], quiet_s()["answered"]) == (30, 180)
     table = dataplane._program.maps["returns"]
@@ -180,7 +180,7 @@ def test_what_has_been_quiet_for_too_long_has_ended(net: Network, dataplane: Bpf
     assert [states[index] for index in range(len(rows))] == [row[-1] for row in rows]
 
 
-def test_without_l4_there_is_none(dataplane: BpfDataplane) -> None:
+def test_without_l4_there_are_no_flows(dataplane: BpfDataplane) -> None:
     direct = replace(SETTINGS, listeners=(Listener("web", PUBLIC, WEB, "tcp", WEB, "l2"),))
     program = load(direct)
     maps = Maps(program, direct)
@@ -196,7 +196,7 @@ def pinned_connections(program: Program, maps: Maps) -> PinnedConnections:
 
 @pytest.fixture(scope="module")
 def full(bpf: None) -> Iterator[FlowAdmin]:
-    """A table of a million places, each of them taken, and most by established flows."""
+    """Provide a full table of a million entries, most of which are established flows."""
     program = load(LARGE)
     table = program.maps["returns"]
     assert table.max_entries == ENTRIES
@@ -205,7 +205,7 @@ def full(bpf: None) -> Iterator[FlowAdmin]:
     first, rest = entry(table, 1, used), entry(table, 2, used | established)
     memory[:] = (bytes(first) + bytes(rest) * (EVERY_SO_MANY - 1)) * (ENTRIES // EVERY_SO_MANY)
     gc.collect()
-    gc.freeze()  # as gale-lb does: what other tests have left is not gone through
+    gc.freeze()  # gale-lb does this too. The collector then skips the objects that other tests have left.
     maps = Maps(program, LARGE)
     maps.set_node(1, "127.0.0.1", "", NO_HOP, NO_HOP)
     admin = FlowAdmin(FlowTables(program, maps, LARGE), pinned_connections(program, maps))
@@ -222,8 +222,8 @@ def entry(table: Any, client_port: int, word: int, quiet_s: int = 0) -> Any:
     return path
 
 
-def test_a_million_flows_hold_up_nobody(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each small part of the table is followed by a turn for others, once a slice of time has ended."""
+def test_a_million_flows_do_not_block_the_event_loop(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once a time slice has ended, other tasks get a turn after each small part of the table."""
     end_slices_at_once(monkeypatch)
     monkeypatch.setattr("gale.dataplane.flows.admin.PAUSE_S", 0.0)
     monkeypatch.setattr("gale.runner.PAUSE_S", 0.0)

@@ -1,4 +1,4 @@
-"""Datagrams that are too big for the way to their node, and may be fragmented: real sockets."""
+"""Test, with real sockets, datagrams that exceed the MTU towards their node and may be fragmented."""
 
 import os
 import socket
@@ -17,8 +17,8 @@ HEADERS = 20 + 8
 pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
 
 
-def test_they_arrive(net: Network) -> None:
-    """In fragments, and whole at the node, also where the packet was a fragment already."""
+def test_oversized_datagrams_arrive(net: Network) -> None:
+    """They travel in fragments and the node reassembles them, also if they reached the load balancer as fragments."""
     net.ip(net.balancer, "link", "set", "private", "mtu", str(CARRIED))
     dataplane = started(net)
     with net.datagrams(net.node, "0.0.0.0", DNS_ON_NODES) as node, net.datagrams(net.client, "0.0.0.0") as client:
@@ -32,7 +32,7 @@ def test_they_arrive(net: Network) -> None:
     dataplane.close()
 
 
-def test_nothing_stands_in_the_way_where_all_fits(net: Network) -> None:
+def test_no_handover_filter_is_attached_if_everything_fits(net: Network) -> None:
     dataplane = started(net)
     with namespace(net.balancer):
         assert not attach.filters("public", "gale_handover")

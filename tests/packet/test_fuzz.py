@@ -1,4 +1,4 @@
-"""The packet path against the model, on frames that nobody would think of: at length, and with faults planted in it."""
+"""Run the fuzzer: compare the packet path with the oracle on random frames, and check that it detects mutants."""
 
 import random
 import re
@@ -18,16 +18,16 @@ from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
 
 WITHIN_S = 1_200
-"""At idle priority, beside other tests."""
+"""The timeout is long because these tests run at idle priority, beside others."""
+# An epoch has a thousand frames. Together with the smaller scenarios, that makes about two million.
 PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
-"""Of a thousand frames each: two million with the six that serve less."""
 EPOCHS_FOR_A_MUTANT = 200
-"""The plant that is hardest to find takes 4 on average, so that one in 10²⁰ runs would miss it."""
+"""The hardest mutant takes 4 epochs on average to detect, so about one run in 10²⁰ would miss it."""
 FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
 REFUSED = {"banned", "denied"}
-PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these
+PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
 RARE = {"no_port", "no_room", "taking_over"} | FLOATING
-"""Verdicts that need full tables, a change of layout, or several load balancers; other tests see to them."""
+"""These verdicts need full tables, a change of layout or several load balancers. Other tests cover them."""
 
 
 thorough = pytest.mark.thorough("a million frames")
@@ -35,13 +35,16 @@ thorough = pytest.mark.thorough("a million frames")
 
 @pytest.fixture
 def one_cpu() -> Iterator[None]:
-    """The counters are one array."""
+    """Pin the test to one CPU, because the harness replaces the per-CPU verdict counters by a single array."""
     with on_one_cpu():
         yield
 
 
 def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
-    """pytest-randomly seeds `random` before each test alike; the seed that it prints gives the same frames again."""
+    """Run epochs of a scenario, fail on any difference from the oracle, and return the fuzzer.
+
+    pytest-randomly seeds `random` before each test, so the seed that it prints reproduces the frames.
+    """
     seed = random.randrange(1 << 32) + part
     fuzzer = Fuzzer(
         Harness(SCENARIOS[scenario].settings, source(), explain=scenario == "all"), seed, SCENARIOS[scenario]
@@ -62,7 +65,7 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("part", range(PARTS))
-def test_the_packet_path_is_the_models(part: int) -> None:
+def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
     assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | REFUSED, "the frames do not reach these"
 
@@ -71,8 +74,8 @@ def test_the_packet_path_is_the_models(part: int) -> None:
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed"}))
-def test_so_it_is_when_less_is_served(name: str) -> None:
-    """Load constants differ, and tables may be too small for all."""
+def test_smaller_configurations_agree_with_the_model(name: str) -> None:
+    """The load-time constants differ, and the tables may be too small for all flows."""
     fuzzed(name, EPOCHS)
 
 
@@ -80,7 +83,7 @@ def test_so_it_is_when_less_is_served(name: str) -> None:
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"derived", "to_holder"})])
-def test_so_it_is_while_floating_addresses_move(name: str, never: set[str]) -> None:
+def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never
 
@@ -99,15 +102,15 @@ def test_processes_share_the_epochs() -> None:
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_planted_fault_is_found(name: str) -> None:
-    """Of whatever seed; and what shows it is made small, for the same frames have the same outcome again."""
+def test_a_mutant_is_detected(name: str) -> None:
+    """This holds for any seed. The failing sequence can be shrunk, because the same frames give the same result."""
     text = patched_source(source(), MUTANTS[name])
     fuzzer = Fuzzer(Harness(SCENARIOS["all"].settings, text, explain="explanation" in name), random.randrange(1 << 32))
     failures = (fuzzer.epoch(number) for number in range(EPOCHS_FOR_A_MUTANT))
-    found = next((failure for failure in failures if failure), None)
-    assert found, f"{fuzzer.inputs} inputs, and nobody noticed"
-    assert len(found.inputs) < 20, "the sequence that shows it could be shorter"
+    first_failure = next((failure for failure in failures if failure), None)
+    assert first_failure, f"{fuzzer.inputs} inputs, and nobody noticed"
+    assert len(first_failure.inputs) < 20, "the sequence that shows it could be shorter"
 
 
-def test_lists_and_bans_keep_out_whom_the_model_does() -> None:
+def test_lists_and_bans_agree_with_the_model() -> None:
     assert REFUSED | {"forwarded", "bridged", "tunnelled"} <= fuzzed("access", 8).verdicts.keys()

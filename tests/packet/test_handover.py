@@ -1,4 +1,4 @@
-"""What XDP marks, and TC sends on: the same frame as a redirect's, and nothing else."""
+"""Test the handover from XDP to TC: TC sends a marked frame as a redirect would, and ignores all others."""
 
 import struct
 
@@ -34,19 +34,19 @@ def marked(balancer: Balancer) -> ProgramRun:
     return run_program(balancer.program.public_fd, bytes(packet("A")))
 
 
-def test_what_leaves_is_what_a_redirect_sends(balancer: Balancer) -> None:
+def test_tc_sends_the_same_frame_as_a_redirect(balancer: Balancer) -> None:
     balancer.public(packet("S"))
     redirected = balancer.public(packet("A"))
     passed = marked(balancer)
     assert redirected.verdict == "forwarded"
     assert passed.returned == XDP_PASS
     assert passed.packet[12:] == redirected.packet[12:]
-    assert not passed.packet[0] & 1, "a group's address would be looked at by others"
+    assert not passed.packet[0] & 1, "the mark must not look like a multicast address"
     sent = handover(balancer, passed.packet)
     assert (sent.returned, sent.packet) == (TC_ACT_REDIRECT, redirected.packet)
 
 
-def test_a_way_that_is_lost_meanwhile_still_holds_for_frames_under_way(balancer: Balancer) -> None:
+def test_a_marked_frame_is_sent_although_its_node_is_removed_meanwhile(balancer: Balancer) -> None:
     balancer.public(packet("S"))
     frame = marked(balancer).packet
     balancer.maps.clear_node(1)
@@ -54,25 +54,25 @@ def test_a_way_that_is_lost_meanwhile_still_holds_for_frames_under_way(balancer:
 
 
 @pytest.mark.parametrize("index", [7, 1 << 15, 0xFFFFFFFF])
-def test_without_the_mark_or_its_place_frames_are_left_alone(balancer: Balancer, index: int) -> None:
+def test_frames_without_the_mark_or_with_an_unknown_index_are_left_alone(balancer: Balancer, index: int) -> None:
     balancer.public(packet("S"))
     frame = marked(balancer).packet
     for other in (bytes(packet("A")), bytes(8) + frame[8:], frame[:8] + struct.pack("=I", index) + frame[12:]):
-        left = handover(balancer, other)
-        assert (left.returned, left.packet) == (TC_ACT_UNSPEC, other)
+        result = handover(balancer, other)
+        assert (result.returned, result.packet) == (TC_ACT_UNSPEC, other)
 
 
 @pytest.mark.thorough("compiles")
 def test_an_explanation_does_not_show_the_mark(balancer: Balancer) -> None:
     balancer.public(packet("S"))
     marked(balancer)
-    asked = explainers(balancer.program)
+    programs = explainers(balancer.program)
     macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
-    explanation = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
     assert (explanation.verdict, explanation.headers[0].fields) == (
         "forwarded",
         {"source": PRIVATE_MAC, "destination": NODE_MACS[NODE_A]},
     )
     balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO, macs=bytes(12))
-    explanation = explain(asked, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
     assert [header.name for header in explanation.headers] == ["ipv4", "tcp"]

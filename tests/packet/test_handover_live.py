@@ -1,4 +1,4 @@
-"""Nodes behind interfaces that take no frames from XDP: real sockets, through TC."""
+"""Test, with real sockets, nodes behind interfaces that accept no frames from XDP and are reached through TC."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ SIZE = 1 << 20
 
 
 def veth(net: Network) -> str:
-    """Without GRO at its other end."""
+    """Turn off GRO at the veth's other end, so that it accepts no redirected frames."""
     net.offload(net.node, "gro", "off")
     return "private"
 
@@ -43,6 +43,7 @@ def vlan_of_a_bridge(net: Network) -> str:
 
 
 def made(net: Network, kind: Callable[[Network], str]) -> str:
+    """Create an interface and return its name, or skip the test if the kernel lacks that type."""
     try:
         return kind(net)
     except subprocess.CalledProcessError as error:
@@ -52,6 +53,7 @@ def made(net: Network, kind: Callable[[Network], str]) -> str:
 
 
 def above(net: Network, name: str, *kind: str) -> str:
+    """Create an interface on top of the private one, move the addresses to it, and return its name."""
     net.ip(net.balancer, "address", "flush", "dev", "private")
     net.ip(net.balancer, "link", "add", "link", "private", "name", name, *kind)
     net.address(net.balancer, name, (PRIVATE, PRIVATE6))

@@ -1,4 +1,4 @@
-"""Checks that `gale-lb --detach` leaves the machine as it was found, also across releases."""
+"""Check that `gale-lb --detach` leaves the machine as it was found, also across releases."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What --check and the start of gale-lb find on a machine."""
+"""Test the problems of the machine that gale-lb reports for --check and when it starts."""
 
 import shutil
 import socket

@@ -1,4 +1,4 @@
-"""The machine around the packet path: its other interfaces, its own connections and its firewall."""
+"""Test the packet path together with its host's other interfaces, own connections and firewall."""
 
 import shutil
 import socket
@@ -118,9 +118,9 @@ def test_the_machine_keeps_some_ports(net: Network) -> None:
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 @pytest.mark.parametrize("offload", ["off", pytest.param("on", marks=pytest.mark.thorough("another network"))])
 def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:
-    """First of flows that the load balancer has lost, then of those whose node is gone."""
+    """This covers flows that the load balancer has lost, and flows whose node is gone."""
     net.offload(net.balancer, "tx", offload, interface="public")
-    net.offload(net.client, "rx", "off")  # it checks the sums
+    net.offload(net.client, "rx", "off")  # The client's kernel then verifies checksums.
     run("nft", "table inet t { chain c { type filter hook input priority 0; meta l4proto tcp drop; }; }")
     with net.listen(WEB_ON_NODES), net.listen(WEB_ON_NODES, address=SIDES[PUBLIC6][0]):
         with closing(started(net)):
@@ -144,7 +144,7 @@ def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, se
         client.send(b"still")
         accepted.settimeout(WAIT_S)
         assert accepted.recv(9) == b"still"
-        assert datagrams(net, service, 1, 8) == 1  # a socket that only listens takes no client
+        assert datagrams(net, service, 1, 8) == 1  # An unconnected socket takes no client away from the service.
         with net.datagrams(net.client, peer, 123) as far:
             own.connect((peer, 123))
             far.sendto(b"time", (service, DNS))
@@ -168,14 +168,15 @@ def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network)
     with closing(started(net)), net.listen(WEB_ON_NODES) as server:
         with net.connect(WEB) as client:
             node, seen = server.accept()
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # ends with a reset
+            # Closing then sends a reset.
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         time.sleep(0.6)
         with node, socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, source_address=seen):
             pass
 
 
 @pytest.mark.thorough("another network")
-def test_on_one_interface_an_answer_may_come_to_the_port_of_a_service() -> None:
+def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
     listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 45_000, "udp", 45_000))
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
     with (

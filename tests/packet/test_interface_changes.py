@@ -1,4 +1,4 @@
-"""What changes on a load balancer's machine is followed while it runs, and its flows go on."""
+"""Test that a running load balancer follows changes of its interfaces and addresses, and keeps its flows."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -40,19 +40,19 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def stay(settings: DataplaneSettings) -> DataplaneSettings:
+def unchanged(settings: DataplaneSettings) -> DataplaneSettings:
     return settings
 
 
 def live(
     net: Network,
     scenario: Callable[[DataplaneManager], Awaitable[None]],
-    follow: Follow = stay,
+    follow: Follow = unchanged,
     notify_nodes: NotifyNodes = lambda *_: None,
 ) -> None:
-    """In the load balancer's network, with a node that owns every slot."""
+    """Run a scenario in the load balancer's namespace, with a node that owns every slot."""
 
-    async def whole() -> None:
+    async def run_scenario() -> None:
         dataplane = DataplaneManager(SETTINGS4, follow, notify_nodes=notify_nodes)
         try:
             add_node(dataplane)
@@ -63,16 +63,16 @@ def live(
             dataplane.close()
 
     with namespace(net.balancer):
-        asyncio.run(whole())
+        asyncio.run(run_scenario())
 
 
-def whole(dataplane: DataplaneManager) -> Callable[[], bool]:
-    """Programs on both sides, and every node reached."""
+def is_complete(dataplane: DataplaneManager) -> Callable[[], bool]:
+    """Return a condition that holds once both interfaces have their programs and the dataplane has settled."""
     return lambda: dataplane.inspection.attachments.keys() == {"public", "private"} and dataplane.settled
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
-def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitStack, interface: str) -> None:
+def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, interface: str) -> None:
     async def scenario(dataplane: DataplaneManager) -> None:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "link", "del", interface)
@@ -84,7 +84,7 @@ def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitSta
             net.offload(net.client, "tx", "off")
         else:
             net.add_link("private", (PRIVATE,), net.node, "eth0", ("10.0.0.11",))
-        await until(dataplane, whole(dataplane))
+        await until(dataplane, is_complete(dataplane))
         await asyncio.to_thread(connections.assert_alive)
         assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
 
@@ -92,7 +92,7 @@ def test_an_interface_that_is_made_anew_is_taken_up(net: Network, stack: ExitSta
 
 
 def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
-    """The one that has the name is meant; gale's programs do not stay on the other."""
+    """gale uses the interface that has the name now, and removes its programs from the renamed one."""
 
     async def scenario(dataplane: DataplaneManager) -> None:
         net.ip(net.balancer, "link", "set", "public", "down")
@@ -104,14 +104,14 @@ def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, st
         net.ip(net.client, "address", "flush", "dev", "old")
         net.add_link("public", (PUBLIC,), net.client, "eth0", (CLIENT,))
         net.offload(net.client, "tx", "off")
-        await until(dataplane, whole(dataplane))
+        await until(dataplane, is_complete(dataplane))
         assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
         assert "xdp" not in run("ip", "-n", net.balancer, "link", "show", "before")
 
     live(net, scenario)
 
 
-def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Network, stack: ExitStack) -> None:
+def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continue(net: Network, stack: ExitStack) -> None:
     def follow(before: DataplaneSettings) -> DataplaneSettings:
         shown = run("ip", "-n", net.balancer, "address", "show", "dev", "public")
         if "inet 198" not in shown:
@@ -141,8 +141,8 @@ def test_an_address_that_comes_and_goes_is_listened_to_and_flows_go_on(net: Netw
     live(net, scenario, follow, lambda settings, listeners: notified.append(len(settings.listeners)))
 
 
-def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
-    """Also while the programs are swapped. What cannot be followed is tried again, and forwarding goes on."""
+def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network) -> None:
+    """This includes the moment when the programs are swapped. A reload that fails is tried again."""
 
     def follow(before: DataplaneSettings) -> DataplaneSettings:
         if tries.pop() if tries else False:
@@ -166,7 +166,7 @@ def test_what_is_committed_meanwhile_reaches_the_new_maps(net: Network) -> None:
 
 
 def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) -> None:
-    """As while strangers hold every descriptor."""
+    """This happens, for example, while unauthenticated clients hold every file descriptor."""
     reads = list[DataplaneSettings]()
 
     def follow(before: DataplaneSettings) -> DataplaneSettings:

@@ -1,4 +1,4 @@
-"""A way to a node that carries less than clients of IPv6 may send: gale-lb says which."""
+"""Test that gale-lb logs a node whose path cannot carry the smallest packets that IPv6 guarantees."""
 
 from dataclasses import replace
 

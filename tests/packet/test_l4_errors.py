@@ -1,6 +1,6 @@
-"""ICMP errors in mode l4: each reaches whoever sent the packet that it quotes, quoted as that one sent it.
+"""Test ICMP errors in mode l4: each reaches the sender of the quoted packet, and quotes it as it was sent.
 
-Scapy works out every checksum of what is expected: outside, of ICMP, and inside.
+Scapy computes all three checksums of the expected frames: the outer header's, ICMP's, and the quoted packet's.
 """
 
 from collections.abc import Callable
@@ -37,10 +37,10 @@ KINDS = {
     6: {"unreachable": (1, 4), "packet too big": (2, 0), "time exceeded": (3, 0), "parameter problem": (4, 1)},
 }
 FIRST_PORTS = 8
-"""Bytes of a transport header that are always quoted (RFC 792)."""
+"""An error always quotes this many bytes of the transport header (RFC 792)."""
 PORT_CHANGED = SPORT + 1
-PORT_RESTS_S = 120
-"""After a flow that nobody has answered."""
+PORT_REUSE_S = 120
+"""After this time, the SNAT port of an unanswered flow may be reused."""
 
 Quote = Callable[[FrameBuilder, Packet], bytes]
 
@@ -50,12 +50,12 @@ def whole(_: FrameBuilder, packet: Packet) -> bytes:
 
 
 def cut(missing: int) -> Quote:
-    """Without some of the transport header, of which TCP has 20 bytes."""
+    """Return a quote that ends `missing` bytes before the end of a 20-byte TCP header."""
     return lambda builder, packet: bytes(packet_of(packet))[: HEADER[builder.version] + 20 - missing]
 
 
 def as_first_fragment(builder: FrameBuilder, packet: Packet) -> bytes:
-    """Its sender's, with the ports in it."""
+    """Quote the packet's first fragment, which has the ports."""
     return bytes(packet_of(builder.fragments(packet)[0]))
 
 
@@ -79,7 +79,7 @@ every_kind = pytest.mark.parametrize(
 def error_from_router(
     builder: FrameBuilder, quoted: Packet | bytes, *, who: str = ROUTER, to: str = VIP, **more: Any
 ) -> Packet:
-    """From somewhere in the network, as it arrives on the public side."""
+    """Return an error from somewhere in the network, as it arrives on the public interface."""
     return builder.error((ROUTER_MAC, PUBLIC_MAC), (who, to), quoted, **{"ttl": 64, **more})
 
 
@@ -90,7 +90,7 @@ def error_to_node(builder: FrameBuilder, quoted: Packet | bytes, **more: Any) ->
 def error_from_node(
     builder: FrameBuilder, quoted: Packet | bytes, *, who: str = NODE_A, to: str = SOURCE, **more: Any
 ) -> Packet:
-    """From a node or a router beyond, as it arrives on the private side."""
+    """Return an error from a node or a router on the path to it, as it arrives on the private interface."""
     return builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (who, to), quoted, **{"ttl": 64, **more})
 
 
@@ -100,9 +100,9 @@ def error_to_client(builder: FrameBuilder, quoted: Packet | bytes, *, client: st
 
 @pytest.fixture(params=BUILDERS, ids=builder_id)
 def builder(request: pytest.FixtureRequest) -> FrameBuilder:
-    """One flow each, whose port is the client's own."""
-    found: FrameBuilder = request.param
-    return found
+    """Provide each combination of IP version and protocol."""
+    chosen: FrameBuilder = request.param
+    return chosen
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_of_every_kind(balancer: Balancer, builder: FrameBuilder, kind: tuple[in
 
 @every_quote
 def test_however_much_is_quoted(flow: Balancer, builder: FrameBuilder, quote: Quote) -> None:
-    """An odd number of bytes, too: the rest of the payload is the same on both sides."""
+    """The payload has an odd number of bytes, and is the same on both sides."""
     data = b"an odd number"
     sent, seen = builder.from_node(payload=data), builder.to_client(payload=data, ttl=64)
     flow.public(error_from_router(builder, quote(builder, seen))).must_be(
@@ -142,7 +142,7 @@ def test_however_much_is_quoted(flow: Balancer, builder: FrameBuilder, quote: Qu
 
 @pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
 def test_half_a_checksum_stays_as_it_is(flow: Balancer, builder: FrameBuilder) -> None:
-    """The other half is not there to carry into. What covers it all, ICMP's own checksum, is right."""
+    """Half a checksum cannot be updated. The ICMP checksum, which covers the whole quote, is still right."""
     half = cut(3)
     sent, seen = half(builder, builder.from_node()), half(builder, builder.to_client(ttl=64))
     flow.public(error_from_router(builder, seen)).must_be(
@@ -150,13 +150,13 @@ def test_half_a_checksum_stays_as_it_is(flow: Balancer, builder: FrameBuilder) -
     )
 
 
-def test_what_is_quoted_has_fewer_hops_left(flow: Balancer, builder: FrameBuilder) -> None:
-    """As whoever reports saw it; that stays."""
+def test_the_quoted_ttl_is_kept(flow: Balancer, builder: FrameBuilder) -> None:
+    """The quote shows the TTL that the reporting router saw."""
     sent, seen = (whole(builder, make(ttl=1)) for make in (builder.from_node, builder.to_client))
     flow.public(error_from_router(builder, seen)).must_be("error_forwarded", error_to_node(builder, sent))
 
 
-def test_what_is_quoted_has_options_or_an_extension_header(flow: Balancer, builder: FrameBuilder) -> None:
+def test_the_quoted_packet_has_options_or_an_extension_header(flow: Balancer, builder: FrameBuilder) -> None:
     some = {"options": [IPOption_NOP()] * 4} if builder.version == 4 else {"between": IPv6ExtHdrDestOpt()}
     sent, seen = (whole(builder, make(ttl=9, **some)) for make in (builder.from_node, builder.to_client))
     flow.public(error_from_router(builder, seen)).must_be("error_forwarded", error_to_node(builder, sent))
@@ -173,15 +173,15 @@ def test_the_error_has_options_or_an_extension_header(flow: Balancer, builder: F
 
 
 def test_of_a_datagram_without_a_checksum(balancer: Balancer) -> None:
-    def bare(packet: Packet) -> bytes:
+    def without_checksum(packet: Packet) -> bytes:
         packet[UDP].chksum = 0
         return bytes(packet[IP])
 
     builder = FrameBuilder(4, "udp")
     balancer.public(builder.from_client())
-    sent, seen = bare(builder.from_node()), bare(builder.to_client(ttl=64))
+    sent, seen = without_checksum(builder.from_node()), without_checksum(builder.to_client(ttl=64))
     balancer.public(error_from_router(builder, seen)).must_be("error_forwarded", error_to_node(builder, sent))
-    sent, seen = bare(builder.from_client()), bare(builder.to_node(ttl=64))
+    sent, seen = without_checksum(builder.from_client()), without_checksum(builder.to_node(ttl=64))
     balancer.private(error_from_node(builder, seen)).must_be("error_returned", error_to_client(builder, sent))
 
 
@@ -196,24 +196,24 @@ def test_of_a_flow_whose_port_is_not_its_clients(balancer: Balancer, builder: Fr
 
 
 def test_from_a_router_between_load_balancer_and_node(flow: Balancer, builder: FrameBuilder) -> None:
-    """To the client it comes from the service: nobody else it knows."""
+    """The client gets the error from the service's address, which is the only one that it knows."""
     sent, seen = (whole(builder, make(ttl=3)) for make in (builder.from_client, builder.to_node))
     flow.private(error_from_node(builder, seen, who=ROUTER)).must_be("error_returned", error_to_client(builder, sent))
 
 
-def test_no_hop_left(flow: Balancer, builder: FrameBuilder) -> None:
-    """A service's address is the end of a client's way, but not of a node's."""
-    there = error_from_router(builder, whole(builder, builder.to_client()), ttl=0)
-    flow.public(there).must_be("ttl_expired", there)
-    back = error_from_node(builder, whole(builder, builder.to_node()), ttl=1)
-    flow.private(back).must_be("ttl_expired", back)
+def test_an_expired_ttl(flow: Balancer, builder: FrameBuilder) -> None:
+    """A client's packet may arrive with a TTL of 1, because the service is its destination. A node's packet may not."""
+    inbound = error_from_router(builder, whole(builder, builder.to_client()), ttl=0)
+    flow.public(inbound).must_be("ttl_expired", inbound)
+    outbound = error_from_node(builder, whole(builder, builder.to_node()), ttl=1)
+    flow.private(outbound).must_be("ttl_expired", outbound)
 
 
 def test_about_no_flow(balancer: Balancer, builder: FrameBuilder) -> None:
-    there = error_from_router(builder, whole(builder, builder.to_client()))
-    balancer.public(there).must_be("unrelated_error", there)
-    back = error_from_node(builder, whole(builder, builder.to_node()))
-    balancer.private(back).must_be("not_a_reply", back)
+    inbound = error_from_router(builder, whole(builder, builder.to_client()))
+    balancer.public(inbound).must_be("unrelated_error", inbound)
+    outbound = error_from_node(builder, whole(builder, builder.to_node()))
+    balancer.private(outbound).must_be("not_a_reply", outbound)
 
 
 def test_about_another_flow(flow: Balancer, builder: FrameBuilder) -> None:
@@ -222,29 +222,29 @@ def test_about_another_flow(flow: Balancer, builder: FrameBuilder) -> None:
         builder.to_client(client=NEIGHBOUR),
         builder.to_client(source=NOT_A_VIP),
     ):
-        there = error_from_router(builder, whole(builder, seen))
-        flow.public(there).must_be("unrelated_error", there)
+        inbound = error_from_router(builder, whole(builder, seen))
+        flow.public(inbound).must_be("unrelated_error", inbound)
     for seen in (builder.to_node(sport=PORT_CHANGED), builder.to_node(dport=PORT_CHANGED)):
-        back = error_from_node(builder, whole(builder, seen))
-        flow.private(back).must_be("not_a_reply", back)
+        outbound = error_from_node(builder, whole(builder, seen))
+        flow.private(outbound).must_be("not_a_reply", outbound)
 
 
 def test_about_a_flow_whose_port_has_gone_to_another(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client("S"))
-    balancer.idle(PORT_RESTS_S)
+    balancer.idle(PORT_REUSE_S)
     balancer.public(builder.from_client("S", client=NEIGHBOUR)).must_be("opened", builder.to_node("S"))
-    there = error_from_router(builder, whole(builder, builder.to_client()))
-    balancer.public(there).must_be("unrelated_error", there)
+    inbound = error_from_router(builder, whole(builder, builder.to_client()))
+    balancer.public(inbound).must_be("unrelated_error", inbound)
     sent, seen = whole(builder, builder.from_node()), whole(builder, builder.to_client(client=NEIGHBOUR, ttl=64))
     balancer.public(error_from_router(builder, seen)).must_be("error_forwarded", error_to_node(builder, sent))
 
 
-def test_to_somebody_else(flow: Balancer, builder: FrameBuilder) -> None:
-    """An error goes to the address whose packet it quotes."""
-    there = error_from_router(builder, whole(builder, builder.to_client()), to=NOT_A_VIP)
-    flow.public(there).must_be("unrelated_error", there)
-    back = error_from_node(builder, whole(builder, builder.to_node()), to=CLIENT)
-    flow.private(back).must_be("not_a_reply", back)
+def test_to_another_address(flow: Balancer, builder: FrameBuilder) -> None:
+    """An error must be addressed to the source of the packet that it quotes."""
+    inbound = error_from_router(builder, whole(builder, builder.to_client()), to=NOT_A_VIP)
+    flow.public(inbound).must_be("unrelated_error", inbound)
+    outbound = error_from_node(builder, whole(builder, builder.to_node()), to=CLIENT)
+    flow.private(outbound).must_be("not_a_reply", outbound)
 
 
 @pytest.mark.parametrize("bytes_left", [0, 7, 19])
@@ -252,33 +252,33 @@ def test_too_little_is_quoted(flow: Balancer, builder: FrameBuilder, bytes_left:
     quoted = whole(builder, builder.to_client())[
         : bytes_left + (HEADER[builder.version] if bytes_left == FIRST_PORTS - 1 else 0)
     ]
-    there = error_from_router(builder, quoted)
-    flow.public(there).must_be("unrelated_error", there)
-    back = error_from_node(builder, quoted)
-    flow.private(back).must_be("not_a_reply", back)
+    inbound = error_from_router(builder, quoted)
+    flow.public(inbound).must_be("unrelated_error", inbound)
+    outbound = error_from_node(builder, quoted)
+    flow.private(outbound).must_be("not_a_reply", outbound)
 
 
 def test_a_later_fragment_is_quoted(flow: Balancer, builder: FrameBuilder) -> None:
-    """It has no ports, so nobody can tell whose it was."""
-    there = error_from_router(builder, bytes(packet_of(builder.fragments(builder.to_client(payload=bytes(64)))[1])))
-    flow.public(there).must_be("unrelated_error", there)
+    """A later fragment has no ports, so its flow cannot be found."""
+    inbound = error_from_router(builder, bytes(packet_of(builder.fragments(builder.to_client(payload=bytes(64)))[1])))
+    flow.public(inbound).must_be("unrelated_error", inbound)
 
 
-def test_an_error_in_fragments_is_the_kernels(flow: Balancer, builder: FrameBuilder) -> None:
+def test_a_fragmented_error_is_left_to_the_kernel(flow: Balancer, builder: FrameBuilder) -> None:
     for part in builder.fragments(error_from_router(builder, whole(builder, builder.to_client()))):
         flow.public(part).must_be("other_protocol", part)
 
 
 def test_the_node_is_gone(flow: Balancer, builder: FrameBuilder) -> None:
-    there = error_from_router(builder, whole(builder, builder.to_client()))
+    inbound = error_from_router(builder, whole(builder, builder.to_client()))
     flow.set_node(NUMBERS[NODE_A], NODE_A, link=0)
-    flow.public(there).must_be("no_neighbour", there)
+    flow.public(inbound).must_be("no_neighbour", inbound)
     flow.maps.clear_node(NUMBERS[NODE_A])
-    flow.public(there).must_be("node_gone", there)
+    flow.public(inbound).must_be("node_gone", inbound)
 
 
-def test_they_leave_no_flow_behind(flow: Balancer, builder: FrameBuilder) -> None:
-    """Nor do they change one: anybody can forge them."""
+def test_errors_neither_open_nor_change_flows(flow: Balancer, builder: FrameBuilder) -> None:
+    """They must not, because anybody can forge an ICMP error."""
     before = [flow.flows.memory.tobytes(), flow.returns.memory.tobytes()]
     flow.public(error_from_router(builder, whole(builder, builder.to_client())))
     flow.private(error_from_node(builder, whole(builder, builder.to_node())))

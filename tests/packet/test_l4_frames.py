@@ -1,4 +1,4 @@
-"""What may be special about a frame in mode l4: it is a fragment, it is in a VLAN, or it is too big."""
+"""Test special frames in mode l4: fragments, VLAN tags, and packets that exceed the MTU."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -32,7 +32,7 @@ DATA = bytes(range(120))
 FRAGMENTS_LIVE_S = 30
 ANSWERS_PER_S = 1000
 QUOTED = {4: 128, 6: 1232}
-"""Bytes of a packet that is too big, in the answer."""
+"""A "packet too big" error quotes this many bytes of the packet."""
 TRANSPORT = {"tcp": 20, "udp": 8}
 
 TAGS: dict[str, Sequence[Packet]] = {
@@ -57,31 +57,31 @@ def must_both_be(outcomes: Sequence[Outcome], verdict: str, expected: Sequence[P
 
 
 def fragments_with_id(builder: FrameBuilder, packet: Packet, number: int) -> tuple[Packet, Packet]:
-    """In fragments, numbered by the load balancer."""
+    """Return the packet's fragments with the ID that the load balancer assigns."""
     return builder.fragments(packet, identity=number)
 
 
 @every_builder
 def test_fragments_follow_their_first(balancer: Balancer, builder: FrameBuilder) -> None:
-    """In both directions; the checksum in the first covers the whole."""
+    """This holds in both directions. The checksum in the first fragment covers the whole datagram."""
     balancer.public(builder.from_client("S"))
-    there = builder.fragments(builder.from_client(payload=DATA))
+    inbound = builder.fragments(builder.from_client(payload=DATA))
     must_both_be(
-        [balancer.public(part) for part in there],
+        [balancer.public(part) for part in inbound],
         "forwarded",
         fragments_with_id(builder, builder.to_node(payload=DATA), 1),
     )
-    back = builder.fragments(builder.from_node(payload=DATA))
+    outbound = builder.fragments(builder.from_node(payload=DATA))
     must_both_be(
-        [balancer.private(part) for part in back],
+        [balancer.private(part) for part in outbound],
         "returned",
         fragments_with_id(builder, builder.to_client(payload=DATA), 2),
     )
 
 
 @every_builder
-def test_packets_of_two_clients_do_not_look_alike(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Both number theirs alike, and the node sees one sender (RFC 6864). A fragment that comes twice stays the same."""
+def test_fragments_of_two_clients_get_different_ids(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Both clients use the same ID, and the node sees a single sender (RFC 6864). A duplicate keeps its new ID."""
     for client in (CLIENT, NEIGHBOUR):
         balancer.public(builder.from_client("S", client=client, sport=SPORT + (client == NEIGHBOUR)))
     firsts, lasts = zip(
@@ -97,8 +97,8 @@ def test_packets_of_two_clients_do_not_look_alike(balancer: Balancer, builder: F
 
 
 @every_builder
-def test_packets_of_two_nodes_do_not_look_alike(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Their client sees one sender, the service."""
+def test_fragments_of_two_nodes_get_different_ids(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Their client sees a single sender, which is the service."""
     balancer.public(builder.from_client("S"))
     balancer.set_slots(NODE_B)
     balancer.public(builder.from_client("S", sport=SPORT + 1))
@@ -122,9 +122,9 @@ def test_fragments_of_a_flow_whose_port_is_not_its_clients(balancer: Balancer, b
     balancer.public(builder.from_client("S"))
     (port,) = (entry.source_port for entry in balancer.flows.entries() if entry.client == builder.address(CLIENT))
     assert port != SPORT
-    there = builder.fragments(builder.from_client(payload=DATA))
+    inbound = builder.fragments(builder.from_client(payload=DATA))
     expected = fragments_with_id(builder, builder.to_node(sport=port, payload=DATA), 1)
-    must_both_be([balancer.public(part) for part in there], "forwarded", expected)
+    must_both_be([balancer.public(part) for part in inbound], "forwarded", expected)
 
 
 @every_builder
@@ -183,7 +183,7 @@ def test_a_first_fragment_too_short_for_its_ports(balancer: Balancer, builder: F
 @every_hop
 @every_tag
 @every_builder
-def test_a_frame_leaves_with_the_tag_of_its_hop(
+def test_a_frame_leaves_with_the_tag_of_its_next_hop(
     balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...], vlan: int
 ) -> None:
     balancer.set_node(NUMBERS[NODE_A], NODE_A, vlan=vlan)
@@ -200,10 +200,10 @@ def test_a_frame_leaves_with_the_tag_of_its_hop(
 @every_hop
 @every_tag
 @every_builder
-def test_an_answer_leaves_with_the_tags_of_its_client(
+def test_a_reply_leaves_with_the_tags_of_its_client(
     balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...], vlan: int
 ) -> None:
-    """The kernel keeps the outer one beside the frame, where a test run does not show it; test_live.py sees it."""
+    """The kernel keeps the outer tag outside the frame, where a test run does not show it. test_live.py checks it."""
     balancer.public(builder.from_client("S", tags=tags))
     hop = (Dot1Q(vlan=vlan),) if vlan else ()
     inside = tuple(Dot1Q(vlan=tag.vlan) for tag in tags[1:])
@@ -211,8 +211,8 @@ def test_an_answer_leaves_with_the_tags_of_its_client(
 
 
 @every_builder
-def test_a_client_is_answered_where_its_last_frames_came_from(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Its next hop may change: another router, another VLAN. Looked at once a second at most."""
+def test_replies_go_to_where_the_clients_last_frames_came_from(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The client's next hop may change to another router or VLAN. The packet path checks at most once a second."""
     balancer.public(builder.from_client("S", tags=TAGS["two"]))
     balancer.private(builder.from_node("SA")).must_be("returned", builder.to_client("SA", tags=(Dot1Q(vlan=7),)))
     balancer.public(builder.from_client())
@@ -226,7 +226,7 @@ def test_a_client_is_answered_where_its_last_frames_came_from(balancer: Balancer
 
 
 @every_tag
-def test_what_is_for_no_service_keeps_its_tags(balancer: Balancer, tags: tuple[Packet, ...]) -> None:
+def test_a_frame_for_no_service_keeps_its_tags(balancer: Balancer, tags: tuple[Packet, ...]) -> None:
     for builder in BUILDERS:
         frame = builder.from_client(dport=9, tags=tags)
         balancer.public(frame).must_be("no_service", frame)
@@ -236,14 +236,14 @@ def test_what_is_for_no_service_keeps_its_tags(balancer: Balancer, tags: tuple[P
 
 
 def sized(builder: FrameBuilder, size: int, flags: str = "A", **more: Any) -> Packet:
-    """Of the client, with so many bytes in its IP packet."""
+    """Return a client's frame whose IP packet has the given size."""
     return builder.from_client(
         flags, payload=bytes(size - HEADER[builder.version] - TRANSPORT[builder.protocol]), **more
     )
 
 
 def answer(builder: FrameBuilder, packet: Packet, tags: Sequence[Packet] = ()) -> Packet:
-    """To a packet that is too big: what fits, and the start of it."""
+    """Return the error for a packet that is too big, which has the MTU and the start of the packet."""
     frame = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
     for tag in tags:
         frame = frame / tag.copy()
@@ -258,7 +258,7 @@ def answer(builder: FrameBuilder, packet: Packet, tags: Sequence[Packet] = ()) -
 
 @every_tag
 @every_builder
-def test_what_does_not_fit_the_way_to_the_node_is_answered(
+def test_a_packet_above_the_mtu_towards_the_node_is_answered(
     balancer: Balancer, builder: FrameBuilder, tags: tuple[Packet, ...]
 ) -> None:
     balancer.public(builder.from_client("S", tags=tags))
@@ -270,20 +270,20 @@ def test_what_does_not_fit_the_way_to_the_node_is_answered(
 
 
 def max_payload(builder: FrameBuilder) -> int:
-    """For data, in the largest packet that fits."""
+    """Return the payload size of the largest packet that fits."""
     return MTU - HEADER[builder.version] - TRANSPORT[builder.protocol]
 
 
 @every_builder
-def test_what_does_not_fit_opens_no_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_packet_above_the_mtu_opens_no_flow(balancer: Balancer, builder: FrameBuilder) -> None:
     packet = sized(builder, MTU + 1, "S")
     balancer.public(packet).must_be("too_big", answer(builder, packet))
     assert not balancer.flows.entries()
     assert not balancer.returns.entries()
 
 
-def test_not_everybody_is_answered_at_once(balancer: Balancer) -> None:
-    """So many in a second, by each processor."""
+def test_errors_are_rate_limited(balancer: Balancer) -> None:
+    """Each CPU sends a limited number per second."""
     packet = sized(BUILDERS[0], MTU + 1, "S")
     with on_one_cpu():
         balancer.public(packet)

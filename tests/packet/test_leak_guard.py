@@ -1,4 +1,4 @@
-"""Each gale-lb on a machine has its own routes that keep a tunnel's traffic off the default route."""
+"""Test that each gale-lb on a machine has its own routes that keep a tunnel's traffic off the default route."""
 
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from tests.packet.network import Network, namespace
@@ -14,7 +14,7 @@ def test_one_load_balancer_leaves_the_routes_of_another(net: Network) -> None:
         net.ip(net.balancer, "tuntap", "add", tunnel, "mode", "tun")
         net.ip(net.balancer, "address", "add", address, "dev", tunnel)
         net.ip(net.balancer, "link", "set", tunnel, "up")
-    net.ip(net.balancer, "route", "add", *OLD_GUARD)  # as version 0.4.0 leaves it when it is killed
+    net.ip(net.balancer, "route", "add", *OLD_GUARD)  # Version 0.4.0 leaves this behind when it is killed.
     with namespace(net.balancer):
         with leak_guard("eth0", "tun0"):
             for tunnel in ("tun0", "tun1"):

@@ -1,4 +1,4 @@
-"""`balance = "least_connections"`: the choice, and the counts that it follows."""
+"""Test `balance = "least_connections"`: the choice of a member, and the connection counts behind it."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -20,6 +20,7 @@ def four_nodes(balancer: Balancer) -> None:
 
 
 def recount(balancer: Balancer, *owners: int) -> dict[int, int]:
+    """Give the slots to these nodes in turn, recount the flows, and return each node's connection count."""
     balancer.set_owners((owners * 64)[:64])
     list(ConnectionCounts(balancer.program).recount({0: balancer.maps.slots.tables["web"].owners}))
     return {key.value: load.open for key, load in balancer.table("connection_counts").entries()}
@@ -34,7 +35,7 @@ def test_a_new_member_catches_up_in_one_burst(balancer: Balancer, builder: Frame
     assert before + open_flows(balancer, 120, builder, 3000) == pytest.approx(dict.fromkeys((1, 2, 3, 4), 105), abs=3)
 
 
-def test_weights_and_marks_count(balancer: Balancer) -> None:
+def test_weights_and_ejections_count(balancer: Balancer) -> None:
     recount(balancer, 1, 1, 2, 3)
     eject(balancer, 3)
     assert open_flows(balancer, 300) == pytest.approx({1: 200, 2: 100}, abs=2)
@@ -52,7 +53,7 @@ ENDS: dict[str, Callable[[Balancer], object]] = {
 def test_counts_follow_the_table(balancer: Balancer, end: str) -> None:
     open_flows(balancer, 30)
     balancer.set_flag("established")
-    open_flows(balancer, 5, first=3000)  # these never finish their handshakes
+    open_flows(balancer, 5, first=3000)  # These never finish their handshakes.
     balancer.idle(4)
     assert recount(balancer, 1) == {1: 30}
     ENDS[end](balancer)

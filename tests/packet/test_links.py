@@ -1,4 +1,4 @@
-"""Interfaces as the kernel describes them, and their places in the map."""
+"""Test reading interfaces from netlink, and assigning their indexes in the map of links."""
 
 import struct
 from typing import Any
@@ -16,7 +16,7 @@ UP = 1 | 1 << 16
 
 
 class Kernel:
-    """Answers what it was told to: index -> flags and attributes of the interface."""
+    """A Kernel is a fake netlink peer. `links` maps an interface's index to its flags and attributes."""
 
     def __init__(self, links: dict[int, tuple[int, dict[int, bytes]]]) -> None:
         self._links = links
@@ -27,12 +27,12 @@ class Kernel:
     def _answer(self, index: int) -> NetlinkReply:
         if index not in self._links:
             return NetlinkReply(19)
-        flags, found = self._links[index]
-        return NetlinkReply(0, struct.pack("=xxHiIxxxx", 1, index, flags), found)
+        flags, link_attributes = self._links[index]
+        return NetlinkReply(0, struct.pack("=xxHiIxxxx", 1, index, flags), link_attributes)
 
 
 def vlan(number: int, protocol: bytes = b"\x81\x00") -> bytes:
-    """IFLA_LINKINFO of such an interface."""
+    """Return the IFLA_LINKINFO attribute of a VLAN interface."""
     data = attribute(1, struct.pack("=H", number)) + attribute(5, protocol)
     return attribute(1, b"vlan\0") + attribute(2 | 1 << 15, data)
 
@@ -68,12 +68,12 @@ def test_the_other_end_of_a_veth_is_not_below_it(facts: dict[int, EgressInterfac
     assert facts[8].parent == 0
 
 
-def test_one_that_is_gone_is_missing(facts: dict[int, EgressInterface]) -> None:
+def test_an_interface_that_is_gone_is_missing(facts: dict[int, EgressInterface]) -> None:
     assert 99 not in facts
 
 
 @pytest.mark.parametrize(
-    ("index", "trouble"),
+    ("index", "reason"),
     [
         (3, ""),
         (4, ""),
@@ -82,43 +82,43 @@ def test_one_that_is_gone_is_missing(facts: dict[int, EgressInterface]) -> None:
         (7, "can0 is no Ethernet interface"),
     ],
 )
-def test_what_frames_cannot_be_sent_out_of(facts: dict[int, EgressInterface], index: int, trouble: str) -> None:
+def test_an_unusable_interface_has_a_reason(facts: dict[int, EgressInterface], index: int, reason: str) -> None:
     link = facts[index]
-    assert Resolver().why_unusable(link, facts[link.parent] if link.parent else link) == trouble
+    assert Resolver().why_unusable(link, facts[link.parent] if link.parent else link) == reason
 
 
-def test_places_are_given_out_once_and_taken_back_from_what_is_gone() -> None:
-    wrote, gone = dict[int, int](), set[int]()
-    places = LinkSlots(100, lambda place, index: wrote.update({place: index}), lambda index: index not in gone)
-    assert places.slot_of(100) == PUBLIC_LINK
-    given = [places.slot_of(index) for index in range(1, LINKS - 1)]
-    assert sorted(given) == list(range(PUBLIC_LINK + 1, LINKS))
-    assert wrote == dict(zip(given, range(1, LINKS - 1), strict=True))
-    assert places.slot_of(1) == given[0]
-    assert places.slot_of(200) == NO_LINK
+def test_indexes_are_assigned_once_and_reclaimed_from_removed_interfaces() -> None:
+    written, gone = dict[int, int](), set[int]()
+    link_slots = LinkSlots(100, lambda slot, index: written.update({slot: index}), lambda index: index not in gone)
+    assert link_slots.slot_of(100) == PUBLIC_LINK
+    assigned = [link_slots.slot_of(index) for index in range(1, LINKS - 1)]
+    assert sorted(assigned) == list(range(PUBLIC_LINK + 1, LINKS))
+    assert written == dict(zip(assigned, range(1, LINKS - 1), strict=True))
+    assert link_slots.slot_of(1) == assigned[0]
+    assert link_slots.slot_of(200) == NO_LINK
     gone |= {7, 100}
-    assert places.slot_of(200) == given[6]
-    assert wrote[given[6]] == 200
-    assert places.slot_of(201) == NO_LINK
+    assert link_slots.slot_of(200) == assigned[6]
+    assert written[assigned[6]] == 200
+    assert link_slots.slot_of(201) == NO_LINK
 
 
-def test_attributes_there_and_back() -> None:
+def test_attributes_survive_packing_and_parsing() -> None:
     packed = attribute(1, b"a") + attribute(2 | 1 << 15, attribute(3, b"four"))
     assert attributes(packed)[1] == b"a"
     assert attributes(attributes(packed)[2]) == {3: b"four"}
 
 
-def test_a_datagram_that_is_cut_off_ends() -> None:
+def test_parsing_stops_at_a_truncated_datagram() -> None:
     message = struct.pack("=IHHII", 20, 16, 0, 0, 0) + b"four"
     assert [(parsed.kind, parsed.begin, parsed.end) for parsed in messages(message * 2)] == [(16, 16, 20), (16, 36, 40)]
     assert [(parsed.begin, parsed.end) for parsed in messages(message + bytes(16))] == [(16, 20)]
     assert [(parsed.begin, parsed.end) for parsed in messages(message[:18])] == [(16, 18)]
 
 
-def test_answers_that_came_too_late_are_passed_over() -> None:
+def test_late_replies_to_other_requests_are_skipped() -> None:
     kernel = NetlinkSocket()
     loopback = NetlinkRequest(18, struct.pack("=xxHiIxxxx", 0, 1, 0), {})
     kernel._kernel.sendto(struct.pack("=IHHII", 32, 18, 1, 77, 0) + loopback.head, (0, 0))
-    (answer,) = kernel.ask(loopback)
-    assert answer.attributes[3] == b"lo\0"
+    (reply,) = kernel.ask(loopback)
+    assert reply.attributes[3] == b"lo\0"
     kernel.close()

@@ -1,4 +1,4 @@
-"""Numbers of listeners: kept over restarts, and never taken for one another."""
+"""Test the numbers of listeners: they survive restarts, and are never reused while flows may refer to them."""
 
 import random
 from collections.abc import Iterable
@@ -43,8 +43,8 @@ def test_a_listener_keeps_its_number_whatever_comes_and_goes() -> None:
     assert served(third) == {(VIP, 53, "udp"): 2, (VIP6, 80, "tcp"): 3, (VIP, 80, "tcp"): 4}
 
 
-def test_a_number_is_given_again_once_no_flow_names_it() -> None:
-    """It opens flows until the programs are swapped, so not at once either."""
+def test_a_number_is_reused_once_no_flow_refers_to_it() -> None:
+    """A removed listener opens flows until the programs are swapped, so its number is never reused at once."""
     directory = follow(assign_numbers([WEB, DNS], SERVICES), [DNS])
     assert not directory.entries[1].served
     assert directory.entries[1].service == NO_SERVICE
@@ -59,7 +59,7 @@ def test_a_number_is_given_again_once_no_flow_names_it() -> None:
     [Listener("web", VIP, 80, "tcp", 9090), Listener("web", VIP, 80, "tcp", 8080, "l2")],
     ids=["target port", "mode"],
 )
-def test_a_changed_listener_is_a_new_one_with_an_earlier_one(change: Listener) -> None:
+def test_a_changed_listener_gets_a_new_number_and_a_previous_listener(change: Listener) -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [change])
     assert served(directory) == {(VIP, 80, "tcp"): 2}
     assert directory.entries[2].previous == 1
@@ -72,8 +72,8 @@ def test_a_changed_listener_is_a_new_one_with_an_earlier_one(change: Listener) -
     assert gone.entries[2].previous == NO_LISTENER
 
 
-def test_an_earlier_listener_without_flows_of_its_own_stays() -> None:
-    """l2 and l3 keep no flows: nobody can tell when the last connection ends."""
+def test_a_previous_listener_of_l2_or_l3_stays() -> None:
+    """l2 and l3 keep no flows, so gale cannot know when the last connection ends."""
     directory = follow(assign_numbers([DNS], SERVICES), [Listener("dns", VIP, 53, "udp", 53, "l4")])
     assert directory.entries[2].previous == 1
     again = follow(directory, [Listener("dns", VIP, 53, "udp", 53, "l4")], used=[2])
@@ -81,7 +81,7 @@ def test_an_earlier_listener_without_flows_of_its_own_stays() -> None:
     assert again.entries[1].mode == "l3"
 
 
-def test_a_change_that_is_taken_back_finds_its_flows_again() -> None:
+def test_a_reverted_change_finds_its_flows_again() -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("web", VIP, 80, "tcp", 8080, "l2")])
     back = follow(directory, [WEB], used=[1])
     assert served(back) == {(VIP, 80, "tcp"): 1}
@@ -89,14 +89,17 @@ def test_a_change_that_is_taken_back_finds_its_flows_again() -> None:
     assert back.entries[2].mode == "l2"
 
 
-def test_what_concerns_no_flow_is_changed_in_place() -> None:
+def test_a_change_that_affects_no_flow_keeps_the_number() -> None:
     directory = follow(assign_numbers([DNS], SERVICES), [Listener("web", VIP, 53, "udp", 99, "l3", 4)])
     assert served(directory) == {(VIP, 53, "udp"): 1}
     assert (directory.entries[1].tunnel, directory.entries[1].service) == (4, 0)
 
 
-def test_affinity_is_another_choice_of_the_slot_for_each_packet_of_l2_and_l3() -> None:
-    """Connections that are open go on by the earlier one. Those of l4 have entries that name their node."""
+def test_a_change_of_affinity_needs_a_new_listener_in_l2_and_l3() -> None:
+    """Affinity changes the slot of every packet, so open connections need the previous listener.
+
+    In l4, a flow's entry names its node, and the slot does not matter.
+    """
     for mode, numbers in (("l2", {1, 2}), ("l3", {1, 2}), ("l4", {1})):
         before = Listener("web", VIP, 80, "tcp", 80, mode)
         directory = follow(assign_numbers([before], SERVICES), [replace(before, affinity=True)])
@@ -104,7 +107,7 @@ def test_affinity_is_another_choice_of_the_slot_for_each_packet_of_l2_and_l3() -
         assert directory.entries[max(numbers)].affinity
 
 
-def test_a_service_that_becomes_another_takes_its_earlier_listener_along() -> None:
+def test_a_previous_listener_follows_its_successor_to_another_service() -> None:
     directory = follow(assign_numbers([WEB], SERVICES), [Listener("dns", VIP, 80, "tcp", 8080, "l2")])
     assert [directory.entries[number].service for number in (1, 2)] == [1, 1]
 
@@ -114,18 +117,18 @@ def many(first: int, count: int) -> list[Listener]:
 
 
 def test_when_no_number_is_left_flows_of_listeners_long_gone_are_given_up() -> None:
-    whole = assign_numbers(many(1, LISTENERS_MAX), SERVICES)
+    full = assign_numbers(many(1, LISTENERS_MAX), SERVICES)
     with pytest.raises(DataplaneError, match="1 listeners are new or changed at once, and 0 numbers are left"):
-        follow(whole, many(2, LISTENERS_MAX), used=whole.entries)
-    fewer = follow(whole, many(2, LISTENERS_MAX - 1), used=whole.entries)
+        follow(full, many(2, LISTENERS_MAX), used=full.entries)
+    fewer = follow(full, many(2, LISTENERS_MAX - 1), used=full.entries)
     assert not fewer.reclaimed
-    replaced = follow(fewer, many(2, LISTENERS_MAX), used=whole.entries)
+    replaced = follow(fewer, many(2, LISTENERS_MAX), used=full.entries)
     assert replaced.reclaimed == {1}
     assert served(replaced)[VIP, LISTENERS_MAX + 1, "tcp"] == 1
 
 
 def test_random_changes_keep_the_rules() -> None:
-    """Nobody's number becomes another's while flows may name it."""
+    """No number changes its meaning while flows may refer to it."""
     rng = random.Random(7)
     pool = [
         Listener("web", VIP, port, protocol, target, mode)
@@ -161,8 +164,8 @@ def test_the_map_is_read_as_it_was_written(loaded: Balancer) -> None:
     assert read(table.Leaf()) == Directory({})
 
 
-def test_a_map_that_does_not_say_when_changes_were(loaded: Balancer) -> None:
-    """As an older build has it: they count as of now."""
+def test_a_map_without_times_of_change(loaded: Balancer) -> None:
+    """An older build's map lacks that field, so its changes count as made now."""
     name, members, kind = loaded.program.maps["directory"].layout.leaf
     older = ctype([name, [member for member in members if member[0] != "changed"], kind])
     leaf = loaded.program.maps["directory"].Leaf()
@@ -172,7 +175,7 @@ def test_a_map_that_does_not_say_when_changes_were(loaded: Balancer) -> None:
     assert {number: entry.changed for number, entry in read(before, 7).entries.items()} == {1: 0, 2: 7}
 
 
-def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:
+def test_nodes_have_more_requirements_when_a_service_becomes_tunnelled() -> None:
     bridged, tunnelled = (
         assign_numbers([Listener("web", VIP, 80, "tcp", 80, mode)], SERVICES) for mode in ("l2", "l3")
     )
@@ -183,7 +186,7 @@ def test_nodes_are_asked_for_more_when_a_service_becomes_tunnelled() -> None:
     )
 
 
-def test_a_known_listener_fits_its_like() -> None:
-    one = ListenerEntry(VIP, 80, "tcp", "l4", 1, 4)
-    assert one.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 1, 6))
-    assert not one.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 2, 4))
+def test_compatibility_depends_on_the_target_port_and_not_on_the_tunnel() -> None:
+    entry = ListenerEntry(VIP, 80, "tcp", "l4", 1, 4)
+    assert entry.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 1, 6))
+    assert not entry.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 2, 4))

@@ -1,4 +1,4 @@
-"""Real sockets through the attached programs."""
+"""Test the attached programs with real sockets."""
 
 import asyncio
 import os
@@ -53,14 +53,14 @@ def net(shared_net: Network) -> Network:
 
 @pytest.fixture
 def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
-    """Attached, with one node that owns every slot."""
+    """Provide an attached dataplane with one node that owns every slot."""
     with namespace(net.balancer):
         add_node(shared)
     return shared
 
 
 @pytest.mark.parametrize(("service", "source"), [(PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)])
-def test_megabytes_both_ways(net: Network, dataplane: BpfDataplane, service: str, source: str) -> None:
+def test_megabytes_in_both_directions(net: Network, dataplane: BpfDataplane, service: str, source: str) -> None:
     data, before = os.urandom(MEGABYTES << 20), dataplane.verdicts()
     to_node, to_client, peer = exchange(net, data, service)
     assert to_node == data
@@ -72,7 +72,7 @@ def test_megabytes_both_ways(net: Network, dataplane: BpfDataplane, service: str
 
 
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
-def test_datagrams_both_ways(net: Network, dataplane: BpfDataplane, service: str) -> None:
+def test_datagrams_in_both_directions(net: Network, dataplane: BpfDataplane, service: str) -> None:
     before = dataplane.verdicts()
     assert datagrams(net, service, count=1000, size=1024) == 1000
     assert verdicts_since(dataplane, before)["opened"] == 1
@@ -105,7 +105,7 @@ def test_a_port_nobody_listens_to_is_refused(net: Network, dataplane: BpfDatapla
     assert verdicts_since(dataplane, before)["returned"] == 1
 
 
-def test_other_traffic_is_the_kernels(net: Network, dataplane: BpfDataplane) -> None:
+def test_other_traffic_is_left_to_the_kernel(net: Network, dataplane: BpfDataplane) -> None:
     before = dataplane.verdicts()
     with namespace(net.balancer):
         listening = socket.create_server((PUBLIC, WEB + 1))
@@ -115,7 +115,7 @@ def test_other_traffic_is_the_kernels(net: Network, dataplane: BpfDataplane) -> 
 
 
 def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplane: BpfDataplane) -> None:
-    """As after the loss of the flow table: the client does not hang."""
+    """This keeps a client from hanging, for example after the flow table is lost."""
     before = dataplane.verdicts()
     with net.listen(WEB_ON_NODES) as listening, net.connect(WEB) as client, listening.accept()[0]:
         remove_node(dataplane)
@@ -126,7 +126,7 @@ def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplan
 
 
 def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
-    """The kernel takes the tag off a frame before TC sees it; the client gets it as its own frames are, without."""
+    """The kernel removes the tag before TC sees the frame. The client gets the reply untagged, like its own frames."""
     with net.listen(WEB_ON_NODES), net.connect(WEB) as client:
         mac = net.ip(net.balancer, "-br", "link", "show", "private").split()[2]
         before = dataplane.verdicts()
@@ -158,9 +158,8 @@ def test_one_interface_for_both_sides(bpf: None) -> None:
         dataplane.close()
 
 
-def test_generic_where_the_driver_cannot(bpf: None) -> None:
-    """A bridge has no XDP of its own. Checksums that are left to a network card get through, too; segments that are
-    bigger than the MTU would not."""
+def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(bpf: None) -> None:
+    """A bridge has no native XDP. Checksum offloading works in generic mode, but segments above the MTU would not."""
     with network() as net:
         net.bridge("bridge0", "public", (PUBLIC, PUBLIC6))
         net.offload(net.client, "tx", "on", "tso", "off", "gso", "off")
@@ -172,21 +171,22 @@ def test_generic_where_the_driver_cannot(bpf: None) -> None:
         dataplane.close()
 
 
-def test_explained_as_it_would_be(net: Network, dataplane: BpfDataplane) -> None:
+def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane: BpfDataplane) -> None:
     with net.listen(WEB_ON_NODES), net.connect(WEB) as client:
         port = client.getsockname()[1]
-        asyncio.run(dataplane.explain(PacketQuery(CLIENT, port, PUBLIC, WEB)))  # compiles; then all is quiet
+        # The first call compiles, which gives the connection time to settle.
+        asyncio.run(dataplane.explain(PacketQuery(CLIENT, port, PUBLIC, WEB)))
         before = asyncio.run(dataplane.counters())
-        questions = (
+        queries = (
             PacketQuery(CLIENT, port, PUBLIC, WEB),
             PacketQuery(CLIENT, port + 1, PUBLIC, WEB),
             PacketQuery(CLIENT, port + 1, PUBLIC, WEB, opening=True),
             PacketQuery(NODE, WEB_ON_NODES, PRIVATE, port),
             PacketQuery(CLIENT, port, PUBLIC, WEB + 1),
         )
-        known, unknown, new, back, other = [asyncio.run(dataplane.explain(question)) for question in questions]
+        known, unknown, new, reply, other = [asyncio.run(dataplane.explain(query)) for query in queries]
         after = asyncio.run(dataplane.counters())
-        explained = {answer.verdict for answer in (known, unknown, new, back, other)}
+        explained = {explanation.verdict for explanation in (known, unknown, new, reply, other)}
         assert not explained & verdicts_since(dataplane, before.verdicts).keys(), (
             "neighbours may talk meanwhile, and nobody else"
         )
@@ -200,20 +200,20 @@ def test_explained_as_it_would_be(net: Network, dataplane: BpfDataplane) -> None
     assert (unknown.verdict, unknown.flow, unknown.headers) == ("no_flow", None, ())
     assert (new.verdict, new.node, new.flow) == ("opened", 1, None)
     assert new.slot is not None
-    assert (back.verdict, back.side, back.interface) == ("returned", "private", "public")
+    assert (reply.verdict, reply.side, reply.interface) == ("returned", "private", "public")
     assert (other.verdict, other.action) == ("no_service", "pass")
 
 
-def test_the_interface_that_it_leaves_by(
+def test_an_explanation_names_the_egress_interface(
     net: Network, dataplane: BpfDataplane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The ways to a node by its two addresses may lead out of different ones."""
+    """A node's IPv4 and IPv6 addresses may be reached through different interfaces."""
     with namespace(net.balancer):
         eventually(lambda: not dataplane.nodes.unreachable)
-    ways = tuple(
+    hops = tuple(
         replace(hop, interface=name) for hop, name in zip(dataplane.nodes.next_hops(1), ("four", "six"), strict=True)
     )
-    monkeypatch.setattr(dataplane.nodes.tracker, "ways", lambda _: ways)
+    monkeypatch.setattr(dataplane.nodes.tracker, "next_hops", lambda _: hops)
     for client, service, interface in ((CLIENT, PUBLIC, "four"), (CLIENT6, PUBLIC6, "six")):
-        question = PacketQuery(client, 40_000, service, WEB, opening=True)
-        assert asyncio.run(dataplane.explain(question)).interface == interface
+        query = PacketQuery(client, 40_000, service, WEB, opening=True)
+        assert asyncio.run(dataplane.explain(query)).interface == interface

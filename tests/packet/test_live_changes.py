@@ -1,9 +1,9 @@
-"""Nodes that move, change and go, under flows of real sockets; and starts and ends of the programs."""
+"""Test nodes that change their MAC address or route, or are removed, while real sockets have flows to them."""
 
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -40,7 +40,7 @@ def net(shared_net: Network) -> Network:
 
 @pytest.fixture
 def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
-    """Attached, with one node that owns every slot."""
+    """Provide an attached dataplane with one node that owns every slot."""
     with namespace(net.balancer):
         add_node(shared)
         eventually(lambda: reachable(shared))
@@ -48,8 +48,8 @@ def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
 
 
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
-def test_a_flow_goes_on_when_its_node_changes_its_mac(net: Network, dataplane: BpfDataplane, service: str) -> None:
-    """The kernel learns it when the node speaks; `refresh_neighbours` takes it over and says so."""
+def test_a_flow_continues_when_its_node_changes_its_mac(net: Network, dataplane: BpfDataplane, service: str) -> None:
+    """The kernel learns the address when the node sends a packet, and `refresh_neighbours` copies and reports it."""
     with net.listen(WEB_ON_NODES, address=SIDES[service][0]) as listening, net.connect(WEB, address=service) as client:
         node, _ = listening.accept()
         mac = next_mac()
@@ -71,26 +71,21 @@ def test_a_flow_goes_on_when_its_node_changes_its_mac(net: Network, dataplane: B
 
 
 def next_mac() -> str:
-    """One that no other test gives."""
+    """Return a MAC address that no other test uses."""
     return f"02:00:00:00:01:{next(_MACS):02x}"
 
 
-def has(changes: list[object], more: Iterable[object]) -> bool:
-    changes += more
-    return bool(changes)
-
-
-def test_a_forgotten_mac_stays_good(net: Network, dataplane: BpfDataplane) -> None:
+def test_a_mac_address_that_the_kernel_forgets_stays_in_use(net: Network, dataplane: BpfDataplane) -> None:
     net.ip(net.balancer, "neigh", "flush", "dev", "private")
     assert dataplane.refresh_neighbours() == ()
     exchange(net, b"x")
 
 
-def test_a_flow_goes_on_when_the_route_moves_to_another_interface(net: Network, dataplane: BpfDataplane) -> None:
+def test_a_flow_continues_when_the_route_moves_to_another_interface(net: Network, dataplane: BpfDataplane) -> None:
     net.add_link("private2", ("10.0.2.1",), net.node, "eth1", ("10.0.2.11",))
     with net.listen(WEB_ON_NODES) as listening, net.connect(WEB) as client, listening.accept()[0] as node:
         net.ip(net.balancer, "route", "add", f"{NODE}/32", "via", "10.0.2.11", "dev", "private2", "src", PRIVATE)
-        with namespace(net.balancer):  # interfaces have other numbers elsewhere
+        with namespace(net.balancer):  # Interface indexes differ between namespaces.
             eventually(lambda: reaches_by(dataplane, "private2"), FOLLOWED_S)
         node.settimeout(WAIT_S)
         client.sendall(b"x")
@@ -109,7 +104,7 @@ def reaches_by(dataplane: BpfDataplane, interface: str) -> bool:
 
 @pytest.fixture
 async def followed(bpf: None) -> AsyncIterator[tuple[Network, BpfDataplane]]:
-    """Attached in the event loop, which follows what happens: nobody calls anything."""
+    """Provide a dataplane that is attached in the event loop, and so follows changes without being called."""
     with network() as net:
         dataplane = loaded(net, SETTINGS4)
         with namespace(net.balancer):
@@ -118,8 +113,8 @@ async def followed(bpf: None) -> AsyncIterator[tuple[Network, BpfDataplane]]:
         dataplane.close()
 
 
-async def test_the_loop_follows_by_itself(followed: tuple[Network, BpfDataplane]) -> None:
-    """A MAC, a route, an interface."""
+async def test_the_event_loop_follows_changes_by_itself(followed: tuple[Network, BpfDataplane]) -> None:
+    """It follows changes of a MAC address, a route and an interface."""
     net, dataplane = followed
 
     async def follows(condition: Callable[[], bool], *command: str) -> None:
@@ -160,8 +155,8 @@ def test_a_client_that_only_waits_notices_that_its_node_is_gone(
             client.recv(1)
 
 
-async def test_the_loop_takes_leave_by_itself(followed: tuple[Network, BpfDataplane]) -> None:
-    """Of many clients, and of nobody who has another node."""
+async def test_the_event_loop_resets_connections_by_itself(followed: tuple[Network, BpfDataplane]) -> None:
+    """All connections of a removed node are reset, and none while the node is still there."""
     net, dataplane = followed
     with net.listen(WEB_ON_NODES) as listening, namespace(net.balancer):
         clients = [net.connect(WEB) for _ in range(50)]

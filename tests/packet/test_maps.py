@@ -1,4 +1,4 @@
-"""Writes of a plan end up in the maps; a slot table changes in one step; what others write is found and mended."""
+"""Test that a plan's writes reach the maps, slot tables change atomically, and foreign writes are repaired."""
 
 import itertools
 import random
@@ -27,7 +27,7 @@ HOP = Hop(bytes(range(12)), PUBLIC_LINK, 0x123, 1500, True)
 
 @pytest.fixture
 def maps(loaded: Balancer) -> Maps:
-    """Nothing is written but what the settings say."""
+    """Provide maps that hold nothing but what the settings say."""
     for name in ("nodes", "active", "links", "directory", "handovers"):
         loaded.program.maps[name].clear()
     return Maps(loaded.program, SETTINGS)
@@ -39,7 +39,7 @@ def held(loaded: Balancer, maps: Maps) -> "Held":
 
 
 class Held:
-    """What the kernel holds."""
+    """Held reads what the kernel's maps hold."""
 
     def __init__(self, loaded: Balancer) -> None:
         self.maps = loaded.program.maps
@@ -48,7 +48,7 @@ class Held:
         return socket.inet_ntoa(struct.pack("=I", self.maps["nodes"][number].address))
 
     def view(self) -> View:
-        """The first nodes that have an address, and each service's table in use."""
+        """Return the first few nodes that have an address, and each service's active slot table."""
         entries = {number: self.maps["nodes"][number] for number in range(8)}
         nodes = {
             number: Addresses(
@@ -93,13 +93,13 @@ def test_every_write_of_a_plan_is_read_back(maps: Maps, held: Held) -> None:
         View(nodes={2: Addresses(NODE_A)}, slots=dict.fromkeys(SETTINGS.services, ALL_OF[2])),
         empty,
     ]
-    should = held.view()
-    assert should == empty
+    expected = held.view()
+    assert expected == empty
     for old, new in itertools.pairwise(views):
         for write in plan(old, new):
-            should = after(should, write)
+            expected = after(expected, write)
             perform(maps, write)
-            assert held.view() == should
+            assert held.view() == expected
     assert maps.verify() == ()
 
 
@@ -112,12 +112,12 @@ def test_a_hop_is_written_as_the_packet_path_reads_it(maps: Maps, held: Held) ->
     assert (entry.hop6.link, entry.hop6.mtu, entry.hop6.on_link) == (2, 1400, 0)
 
 
-def test_the_public_interface_has_its_place(held: Held) -> None:
+def test_the_public_interface_has_a_fixed_index(held: Held) -> None:
     assert held.maps["links"].lookup(PUBLIC_LINK) == struct.pack("=i", LO)
 
 
 def test_the_table_in_use_is_never_written(maps: Maps, held: Held) -> None:
-    """However often it is replaced, for each service by itself."""
+    """This holds however often the table is replaced, and other services' tables stay as they are."""
     for service in SETTINGS.services:
         maps.slots.assign(service, bytes(2 * SLOTS))
     for _ in range(100):
@@ -150,37 +150,37 @@ def test_a_refused_write_changes_nothing(maps: Maps, held: Held, write: Write, c
     assert maps.verify() == ()
 
 
-def test_flows_of_a_node_are_marked_with_its_birth(maps: Maps, held: Held) -> None:
-    """It stays while the number stands for the same node, however it comes and goes."""
+def test_a_nodes_generation_changes_when_its_number_goes_to_another_node(maps: Maps, held: Held) -> None:
+    """The generation stays while the number stands for the same node, even if the node is removed and added again."""
 
-    def birth(address: str, address6: str = "") -> int:
+    def generation(address: str, address6: str = "") -> int:
         maps.set_node(1, address, address6, HOP, NO_HOP)
         assert held.maps["nodes"][1].birth == maps.generation(1)
         return maps.generation(1)
 
-    assert birth(NODE_A) == 0
-    assert birth(NODE_A, NODE_A6) == 0, "it has come to have an IPv6 address"
-    assert birth(NODE_A) == 0
+    assert generation(NODE_A) == 0
+    assert generation(NODE_A, NODE_A6) == 0, "it has gained an IPv6 address"
+    assert generation(NODE_A) == 0
     maps.clear_node(1)
     assert held.maps["nodes"][1].birth == 0
-    assert birth(NODE_A, NODE_A6) == 0, "it came back"
-    assert birth(NODE_A, "fd00::b") == 1, "another node by its IPv6 address"
-    assert birth(NODE_B) == 2
+    assert generation(NODE_A, NODE_A6) == 0, "it came back"
+    assert generation(NODE_A, "fd00::b") == 1, "another node by its IPv6 address"
+    assert generation(NODE_B) == 2
     maps.clear_node(1)
     assert held.maps["nodes"][1].birth == 2
     assert maps.has_node(1, 2) is False
-    assert birth(NODE_A) == 3
+    assert generation(NODE_A) == 3
     assert maps.has_node(1, 3) is True
     assert maps.has_node(1, 2) is False
 
 
-def test_births_go_round(maps: Maps) -> None:
+def test_generations_wrap_around(maps: Maps) -> None:
     for number in range(300):
         maps.set_node(1, (NODE_A, NODE_B)[number % 2], "", HOP, NO_HOP)
     assert maps.generation(1) == 299 % 256
 
 
-def test_births_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> None:
+def test_generations_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> None:
     for address in (NODE_A, NODE_B, NODE_A):
         maps.set_node(1, address, NODE_A6, HOP, NO_HOP)
     maps.set_node(2, NODE_A, "", HOP, NO_HOP)
@@ -194,10 +194,10 @@ def test_births_outlive_gale_lb(loaded: Balancer, maps: Maps, held: Held) -> Non
     again.set_node(1, NODE_A, "", HOP, NO_HOP)
     assert again.generation(1) == 2
     again.set_node(2, NODE_B, "", HOP, NO_HOP)
-    assert again.generation(2) == 2, "whose the number was is not known: better another one"
+    assert again.generation(2) == 2, "the number's previous node is unknown, so it counts as another"
 
 
-def test_what_others_write_is_found_and_mended(maps: Maps, held: Held) -> None:
+def test_foreign_writes_are_found_and_repaired(maps: Maps, held: Held) -> None:
     perform(maps, SetNode(1, NODE_A))
     for service in SETTINGS.services:
         perform(maps, SetSlots(service, ALL_OF[1]))
@@ -217,8 +217,8 @@ def test_what_others_write_is_found_and_mended(maps: Maps, held: Held) -> None:
     in_use = held.in_use(1)
     SlotPages(held.maps).write(in_use, MovedSlots.of(ALL_OF[1][:-4] + b"\7\0\7\0"))
 
-    found = maps.verify()
-    assert [line.split(":")[0] for line in found] == [
+    differences = maps.verify()
+    assert [line.split(":")[0] for line in differences] == [
         "map directory, entry 0",
         "map nodes, entry 1",
         "map nodes, entry 7",
@@ -227,22 +227,22 @@ def test_what_others_write_is_found_and_mended(maps: Maps, held: Held) -> None:
         "map links, entry 9",
         f"service {SETTINGS.services[1]}",
     ]
-    assert "birth 09 instead of nothing" in found[1]
-    assert found[4] == "map links, entry 1: nothing instead of 01000000"
-    assert found[6].endswith(": 2 of 64 slots name another node than they should")
+    assert "birth 09 instead of nothing" in differences[1]
+    assert differences[4] == "map links, entry 1: nothing instead of 01000000"
+    assert differences[6].endswith(": 2 of 64 slots name another node than they should")
     assert {name: held.maps[name].read() for name in before} == before
     assert maps.verify() == ()
 
 
-def test_of_very_many_differences_some_are_told(maps: Maps, held: Held) -> None:
+def test_only_the_first_of_many_differences_are_reported(maps: Maps, held: Held) -> None:
     held.maps["nodes"].update_many({number: bytes([1]) * 64 for number in range(1, 101)})
-    found = maps.verify()
-    assert len(found) == 21
-    assert found[-1] == "map nodes: and 80 more entries"
+    differences = maps.verify()
+    assert len(differences) == 21
+    assert differences[-1] == "map nodes: and 80 more entries"
     assert maps.verify() == ()
 
 
-def test_a_thousand_nodes_are_written_whole(maps: Maps) -> None:
+def test_a_thousand_nodes_are_all_written(maps: Maps) -> None:
     maps.slots.assign("web", struct.pack(f"={SLOTS}H", *(1 + slot % 1000 for slot in range(SLOTS))))
     for number in range(1, 1001):
         maps.set_node(number, NODE_A, NODE_A6, HOP, HOP)

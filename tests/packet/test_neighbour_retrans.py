@@ -1,4 +1,4 @@
-"""The kernel asks for neighbours more often while gale-lb runs, and as before when it has ended, however it ended."""
+"""Test that the kernel retries neighbour lookups faster while gale-lb runs, and as before however it has ended."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,15 +33,15 @@ def settings() -> list[int]:
     return [int(setting(version).read_text()) for version in ("ipv4", "ipv6")]
 
 
-def test_meanwhile_and_put_back(net: Network) -> None:
+def test_the_setting_is_changed_and_restored(net: Network) -> None:
     setting("ipv6").write_text("700")
     with fast_neighbour_retries("private"):
         assert settings() == [RETRANS_MS, RETRANS_MS]
     assert settings() == [USUAL_MS, 700]
 
 
-def test_after_one_that_was_killed(net: Network) -> None:
-    """Nothing says what it was before: what new interfaces get is put back."""
+def test_the_default_is_restored_after_a_killed_gale_lb(net: Network) -> None:
+    """The previous value is unknown, so the default for new interfaces is restored."""
     for version in ("ipv4", "ipv6"):
         setting(version).write_text(str(RETRANS_MS))
     with fast_neighbour_retries("private"):
@@ -49,21 +49,21 @@ def test_after_one_that_was_killed(net: Network) -> None:
     assert settings() == [USUAL_MS, USUAL_MS]
 
 
-def test_detached_after_one_that_was_killed(net: Network) -> None:
+def test_detaching_restores_the_default_after_a_killed_gale_lb(net: Network) -> None:
     setting("ipv4").write_text(str(RETRANS_MS))
     setting("ipv6").write_text("700")
     restore_neighbour_retries("private")
     assert settings() == [USUAL_MS, 700]
 
 
-def test_an_interface_that_is_gone_is_nothing_to_put_back(net: Network) -> None:
+def test_restoring_ignores_an_interface_that_is_gone(net: Network) -> None:
     with fast_neighbour_retries("private"):
         net.ip(net.balancer, "link", "del", "private")
     restore_neighbour_retries("private")
 
 
-def test_what_somebody_resets_is_set_again(net: Network) -> None:
-    """And put back in the end, also on an interface that was made anew."""
+def test_a_value_that_others_reset_is_set_again(net: Network) -> None:
+    """It is also restored in the end, even on an interface that was recreated."""
     with fast_neighbour_retries("private"):
         assert repair_neighbour_retries("private") == ()
         setting("ipv6").write_text("1000")

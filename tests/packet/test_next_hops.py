@@ -1,4 +1,4 @@
-"""How nodes are reached, and that changes are followed: neighbours, routes and interfaces of real namespaces."""
+"""Test the next hops of nodes while neighbours, routes and interfaces change in real namespaces."""
 
 from collections.abc import Iterator
 
@@ -26,7 +26,10 @@ def net() -> Iterator[Network]:
 
 
 class Node:
-    """One node, number 1, and the ways last written for it. `buffer`: of the socket that listens."""
+    """A Node tracks node number 1, and records the next hops last written for it.
+
+    `buffer` is the size of the receive buffer for netlink events.
+    """
 
     def __init__(self, net: Network, buffer: int = BUFFER) -> None:
         self.written: dict[int, tuple[NextHop, NextHop]] = {}
@@ -39,7 +42,7 @@ class Node:
 
     @property
     def hop(self) -> NextHop:
-        """Once what the kernel has said is done."""
+        """Process the kernel's pending events, and return the IPv4 next hop."""
         self.tracker.read_events()
         at_once(self.tracker.resolve_stale())
         return self.written[1][0]
@@ -52,7 +55,7 @@ class Node:
 
 @pytest.fixture
 def node(net: Network) -> Iterator[Node]:
-    """Reached."""
+    """Provide a node that is reachable over both IP versions."""
     node = Node(net)
     eventually(lambda: node.hop.is_reachable and node.hop6.is_reachable, WITHIN_S)
     yield node
@@ -64,7 +67,7 @@ def mac(net: Network, where: str, interface: str) -> bytes:
     return bytes.fromhex(text.replace(":", ""))
 
 
-def test_both_versions_are_found_without_anybody_else_asking(net: Network, node: Node) -> None:
+def test_both_ip_versions_are_resolved_without_other_traffic(net: Network, node: Node) -> None:
     for hop in (node.hop, node.hop6):
         assert hop.mac == mac(net, net.node, "eth0")
         assert hop.interface_mac == mac(net, net.balancer, "private")
@@ -87,8 +90,8 @@ def test_a_node_that_changes_its_mac_is_noticed_when_it_speaks(net: Network, nod
     eventually(lambda: node.hop.mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
 
 
-def test_its_other_address_is_looked_for_again_then(net: Network, node: Node) -> None:
-    """The kernel believes for most of a minute that it knows it."""
+def test_the_other_address_of_a_node_with_a_new_mac_is_resolved_again(net: Network, node: Node) -> None:
+    """Otherwise the kernel would trust its old entry for most of a minute."""
     net.ip(net.node, "link", "set", "eth0", "address", MAC)
     with net.datagrams(net.node, NODE) as speaking:
         speaking.sendto(b"hello", (PRIVATE, 9))
@@ -113,7 +116,7 @@ def test_a_lost_source_address_leaves_the_route(net: Network, node: Node) -> Non
     assert node.hop.is_reachable
 
 
-def test_what_an_operator_has_set_stays(net: Network, node: Node) -> None:
+def test_a_permanent_neighbour_entry_stays(net: Network, node: Node) -> None:
     permanent = ("lladdr", node.hop6.mac.hex(":") if node.hop6.mac else "", "dev", "private", "nud", "permanent")
     net.ip(net.balancer, "neigh", "replace", NODE6, *permanent)
     net.ip(net.balancer, "neigh", "replace", NODE, "lladdr", MAC, "dev", "private", "nud", "reachable")
@@ -121,7 +124,7 @@ def test_what_an_operator_has_set_stays(net: Network, node: Node) -> None:
     assert "PERMANENT" in net.ip(net.balancer, "neigh", "show", NODE6)
 
 
-def test_what_the_kernel_forgets_stays_good_and_is_asked_for_again(net: Network, node: Node) -> None:
+def test_a_neighbour_that_the_kernel_forgets_stays_in_use_and_is_resolved_again(net: Network, node: Node) -> None:
     before = node.hop, node.hop6
     for version in ("-4", "-6"):
         net.ip(net.balancer, version, "neigh", "flush", "dev", "private")
@@ -169,7 +172,7 @@ def test_an_interface_that_changes_mac_and_mtu(net: Network, node: Node) -> None
     eventually(lambda: node.hop.interface_mac == bytes.fromhex(MAC.replace(":", "")), WITHIN_S)
 
 
-def test_no_way_and_why(net: Network, node: Node) -> None:
+def test_a_missing_next_hop_has_a_reason(net: Network, node: Node) -> None:
     net.ip(net.balancer, "route", "add", "blackhole", f"{NODE}/32")
     eventually(lambda: node.hop.error == "there is no route", WITHIN_S)
     net.ip(net.balancer, "address", "add", f"{NODE6}/128", "dev", "lo", "nodad")
@@ -177,8 +180,10 @@ def test_no_way_and_why(net: Network, node: Node) -> None:
 
 
 def test_an_interface_that_takes_no_frames_from_xdp(net: Network, node: Node) -> None:
-    """It would lose them without a word, so they go through TC. The kernel does not say when that changes: the sweep
-    finds out."""
+    """Such an interface would drop the frames silently, so they go through TC.
+
+    The kernel sends no event when that changes, so the periodic sweep has to notice it.
+    """
     net.offload(net.node, "gro", "off")
     node.tracker.set_native(True)
     eventually(lambda: node.hop.handover.startswith("private takes no frames from XDP"), WITHIN_S)
@@ -191,7 +196,7 @@ def test_an_interface_that_takes_no_frames_from_xdp(net: Network, node: Node) ->
     eventually(lambda: not node.hop.handover, WITHIN_S)
 
 
-def test_changes_are_told_once(net: Network, node: Node) -> None:
+def test_changes_are_reported_once(net: Network, node: Node) -> None:
     node.tracker.changes()
     net.ip(net.balancer, "link", "set", "private", "mtu", "1300")
     eventually(lambda: node.hop.mtu == 1300, WITHIN_S)
@@ -202,7 +207,7 @@ def test_changes_are_told_once(net: Network, node: Node) -> None:
 
 
 def test_a_burst_that_the_socket_cannot_hold(net: Network, node: Node) -> None:
-    """What was lost is found out by asking for everything."""
+    """The tracker makes up for the lost events by resolving everything again."""
     node.tracker.close()
     node = Node(net, buffer=4096)
     routes = "".join(f"route add 10.{n >> 8}.{n & 255}.0/24 dev lo\n" for n in range(256, 1024))
@@ -212,7 +217,7 @@ def test_a_burst_that_the_socket_cannot_hold(net: Network, node: Node) -> None:
 
 
 def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
-    """A change of all of them takes many slices, between which others have their turn."""
+    """Updating all of them takes many time slices, between which other tasks can run."""
     macs = dict[int, bytes | None]()
     with namespace(net.balancer):
         tracker = NextHopTracker(lambda number, _, __, hop, ___: macs.update({number: hop.mac}))

@@ -1,4 +1,4 @@
-"""A hundred thousand packets arrive without a wrong checksum, in every combination of offloads."""
+"""Test that a hundred thousand packets arrive without a wrong checksum, in every combination of offloads."""
 
 import itertools
 import os
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETH
 
 
 def wrong_checksums(net: Network) -> int:
-    """That either end has counted, of both IP versions."""
+    """Return how many wrong checksums the client and the node have counted, over both IP versions."""
     return sum(_wrong(where) for where in (net.client, net.node))
 
 
@@ -32,7 +32,7 @@ def _wrong(where: str) -> int:
 
 
 def segments(net: Network) -> int:
-    """That have arrived at either end, in the sizes they had on the way."""
+    """Return how many packets have arrived at the client and the node. A merged segment counts as one."""
     packets = 0
     for where in (net.client, net.node):
         with namespace(where), open("/proc/thread-self/net/dev") as devices:
@@ -42,12 +42,14 @@ def segments(net: Network) -> int:
 
 @pytest.mark.timeout(120)
 def test_no_wrong_checksum_in_any_combination(net: Network) -> None:
-    """node tx on       packets reach the private side with unfinished checksums (CHECKSUM_PARTIAL), in large segments
-    node tx off      with finished ones, in segments of the MTU
-    public tx off    packets to the client are finished in software, and the client's kernel checks them
-    gro              segments are merged before the programs see them, or not
+    """Three offloads are turned on and off.
 
-    The client's tx stays off: XDP sees finished checksums, as every network card delivers them
+    - With tx on at the node, packets reach the private interface in large segments with incomplete checksums
+      (CHECKSUM_PARTIAL). With it off, they have complete checksums and fit the MTU.
+    - With tx off at the public interface, checksums are completed in software, and the client's kernel verifies them.
+    - With GRO on, segments are merged before the programs see them.
+
+    The client's tx offload stays off, so that XDP sees complete checksums as it does behind every real NIC
     (docs/contributing/TESTING.md).
     """
     dataplane = started(net)

@@ -1,4 +1,4 @@
-"""The model itself, before anything is judged by it: what it says must leave is what scapy builds from scratch."""
+"""Test the oracle itself: the frames that it expects must equal those that scapy builds from scratch."""
 
 from itertools import product
 from typing import Any
@@ -67,8 +67,8 @@ def ip(version: int, source: str, destination: str, ttl: int = 64, **fields: Any
     return IPv6(src=source, dst=destination, hlim=ttl, **fields)
 
 
-def asked(version: int, mode: str, transport: type[Packet], **fields: Any) -> Packet:
-    """From the client, as it arrives but for Ethernet."""
+def request(version: int, mode: str, transport: type[Packet], **fields: Any) -> Packet:
+    """Return a client's IP packet to a service, without the Ethernet header."""
     flags = {"flags": "S"} if transport is TCP else {}
     above = transport(sport=SPORT, dport=PORT, **flags) / b"hello"
     return ip(version, CLIENTS[version], SERVICES[mode][version], **fields) / above
@@ -86,14 +86,14 @@ def leaving(version: int, packet: Packet) -> bytes:
 
 
 def must_be(model: Model, frame: bytes, verdict: str, expected: bytes, private: bool = False) -> None:
-    """The model takes it, and would not take it with any byte changed."""
+    """Check that the model accepts this verdict and output for the frame."""
     ask = model.private if private else model.public
     text = ask(frame, (verdict, expected), at(0.0))
     assert not text, f"{text}\n{difference(_wanted(text), expected)}"
 
 
 def _wanted(complaint: str) -> bytes:
-    """The frame that a complaint asks for."""
+    """Return the frame that the model's error message says it expected."""
     last = complaint.splitlines()[-1]
     return bytes.fromhex(last) if len(last) > 28 and " " not in last else b""
 
@@ -103,7 +103,7 @@ BOTH = [(version, transport) for version, transport in product((4, 6), (TCP, UDP
 
 @pytest.mark.parametrize(("version", "transport"), BOTH)
 def test_bridged(model: Model, version: int, transport: type[Packet]) -> None:
-    packet = asked(version, "l2", transport)
+    packet = request(version, "l2", transport)
     must_be(model, arriving(packet), "bridged", leaving(4, packet))
 
 
@@ -113,9 +113,9 @@ def test_tunnelled(model: Model, version: int, transport: type[Packet], mode: st
     mark = {"tos": 0xB9} if version == 4 else {"tc": 0xB9}
     flow = flow_hash(packed(CLIENTS[version]), SPORT, packed(SERVICES[mode][version]), PORT, PROTOCOLS[transport])
     above = {"tos": 0xB9, "id": 0, "flags": "DF"} if outer == 4 else {"tc": 0xB9, "fl": flow_label(flow)}
-    inner = asked(version, mode, transport, ttl=63, **mark)
+    inner = request(version, mode, transport, ttl=63, **mark)
     expected = leaving(outer, ip(outer, SOURCES[outer], NODES[outer], **above) / inner)
-    must_be(model, arriving(asked(version, mode, transport, **mark)), "tunnelled", expected)
+    must_be(model, arriving(request(version, mode, transport, **mark)), "tunnelled", expected)
 
 
 def translated(version: int, transport: type[Packet], **fields: Any) -> Packet:
@@ -126,19 +126,19 @@ def translated(version: int, transport: type[Packet], **fields: Any) -> Packet:
 
 @pytest.mark.parametrize(("version", "transport"), BOTH)
 def test_translated_and_back(model: Model, version: int, transport: type[Packet]) -> None:
-    """The port that the program chose is the model's from then on."""
+    """The model adopts the SNAT port that the program chose."""
     expected = leaving(version, translated(version, transport))
-    must_be(model, arriving(asked(version, "l4", transport)), "opened", expected)
-    must_be(model, arriving(asked(version, "l4", transport)), "forwarded", expected)
+    must_be(model, arriving(request(version, "l4", transport)), "opened", expected)
+    must_be(model, arriving(request(version, "l4", transport)), "forwarded", expected)
     above = transport(sport=TARGET, dport=CHOSEN) / b"odd"
-    answer = Ether(src=HOPS[version], dst=OWN) / ip(version, NODES[version], SOURCES[version]) / above
-    back = transport(sport=PORT, dport=SPORT) / b"odd"
-    there = ip(version, SERVICES["l4"][version], CLIENTS[version], ttl=63) / back
-    must_be(model, bytes(answer), "returned", bytes(Ether(src=PUBLIC, dst=ROUTER) / there), private=True)
+    reply = Ether(src=HOPS[version], dst=OWN) / ip(version, NODES[version], SOURCES[version]) / above
+    segment = transport(sport=PORT, dport=SPORT) / b"odd"
+    to_client = ip(version, SERVICES["l4"][version], CLIENTS[version], ttl=63) / segment
+    must_be(model, bytes(reply), "returned", bytes(Ether(src=PUBLIC, dst=ROUTER) / to_client), private=True)
 
 
 def opened(model: Model, version: int, transport: type[Packet]) -> None:
-    frame = arriving(asked(version, "l4", transport))
+    frame = arriving(request(version, "l4", transport))
     must_be(model, frame, "opened", leaving(version, translated(version, transport)))
 
 
@@ -148,7 +148,7 @@ def error(version: int, source: str, destination: str, about: Packet, ttl: int =
 
 
 @pytest.mark.parametrize(("version", "transport"), BOTH)
-def test_errors_about_answers(model: Model, version: int, transport: type[Packet]) -> None:
+def test_errors_about_replies(model: Model, version: int, transport: type[Packet]) -> None:
     """Whole packets are quoted, so that all of their checksums can be compared."""
     opened(model, version, transport)
     service, client = SERVICES["l4"][version], CLIENTS[version]
@@ -173,7 +173,7 @@ def test_errors_about_requests(model: Model, version: int, transport: type[Packe
 
 @pytest.mark.parametrize(("version", "transport"), BOTH)
 @pytest.mark.parametrize("mode", ["l2", "l3"])
-def test_errors_take_the_way_of_their_flow(model: Model, version: int, transport: type[Packet], mode: str) -> None:
+def test_errors_are_forwarded_like_their_flow(model: Model, version: int, transport: type[Packet], mode: str) -> None:
     about = ip(version, SERVICES[mode][version], CLIENTS[version]) / transport(sport=PORT, dport=SPORT)
     sent = error(version, CLIENTS[version], SERVICES[mode][version], about)
     expected = leaving(4, sent)
@@ -192,18 +192,18 @@ def test_a_quote_may_end_behind_the_ports(model: Model) -> None:
     must_be(model, arriving(sent), "error_forwarded", leaving(4, expected))
 
 
-def test_tags_come_off_and_go_on(model: Model) -> None:
-    """A hop's tag is put on; those of the client's network are not seen by the node."""
+def test_vlan_tags_are_replaced(model: Model) -> None:
+    """The next hop's tag is added, and the node does not see the tags of the client's network."""
     node = model.world.nodes[1]
     model.world.nodes[1] = Node(node.address, node.address6, hop(4, vlan=7), hop(6))
-    packet = asked(4, "l2", TCP)
+    packet = request(4, "l2", TCP)
     tagged = Ether(src=OWN, dst=HOPS[4]) / Dot1Q(vlan=7) / packet
     must_be(model, arriving(packet, Dot1AD(vlan=100), Dot1Q(vlan=5)), "bridged", bytes(tagged))
 
 
-def test_options_and_extension_headers_travel_on(model: Model) -> None:
+def test_options_and_extension_headers_are_forwarded(model: Model) -> None:
     options = [IPOption_NOP()] * 8
-    packet = asked(4, "l4", TCP, options=options)
+    packet = request(4, "l4", TCP, options=options)
     must_be(model, arriving(packet), "opened", leaving(4, translated(4, TCP, options=options)))
     chain = IPv6ExtHdrHopByHop() / IPv6ExtHdrDestOpt()
     sent = IPv6(src=CLIENTS[6], dst=SERVICES["l4"][6]) / chain / UDP(sport=SPORT, dport=PORT) / b"hello"
@@ -219,7 +219,7 @@ def test_too_many_extension_headers(model: Model) -> None:
 
 
 def test_fragments_follow_their_first(model: Model) -> None:
-    """A later one without its first is the kernel's."""
+    """A later fragment that arrives without its first is left to the kernel."""
     first = IPv6(src=CLIENTS[6], dst=SERVICES["l2"][6]) / IPv6ExtHdrFragment(m=1, id=5, nh=17)
     later = IPv6(src=CLIENTS[6], dst=SERVICES["l2"][6]) / IPv6ExtHdrFragment(offset=1, id=5, nh=17) / b"12345678"
     first /= Raw(bytes(UDP(sport=SPORT, dport=PORT, len=16, chksum=1)))
@@ -229,27 +229,27 @@ def test_fragments_follow_their_first(model: Model) -> None:
 
 
 def too_big(version: int, mtu: int) -> tuple[bytes, bytes]:
-    """A packet for l3, and the answer to it."""
-    packet = asked(version, "l3", UDP) / Raw(bytes(1500))
+    """Return an oversized frame for an l3 service, and the ICMP error for it."""
+    packet = request(version, "l3", UDP) / Raw(bytes(1500))
     service, client = SERVICES["l3"][version], CLIENTS[version]
     kind = ICMP(type=3, code=4, nexthopmtu=mtu) if version == 4 else ICMPv6PacketTooBig(mtu=mtu)
-    answer = ip(version, service, client) / kind / Raw(bytes(packet)[:128])
-    return arriving(packet), bytes(Ether(src=PUBLIC, dst=ROUTER) / answer)
+    reply = ip(version, service, client) / kind / Raw(bytes(packet)[:128])
+    return arriving(packet), bytes(Ether(src=PUBLIC, dst=ROUTER) / reply)
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_answers_to_what_is_too_big(model: Model, version: int) -> None:
-    frame, answer = too_big(version, 1480)
-    must_be(model, frame, "too_big", answer)
+def test_errors_for_oversized_packets(model: Model, version: int) -> None:
+    frame, reply = too_big(version, 1480)
+    must_be(model, frame, "too_big", reply)
     must_be(model, frame, "too_big_quiet", frame)
-    for offset in (*range(12), 30, len(answer) - 1):
-        wrong = answer[:offset] + bytes((answer[offset] ^ 1,)) + answer[offset + 1 :]
+    for offset in (*range(12), 30, len(reply) - 1):
+        wrong = reply[:offset] + bytes((reply[offset] ^ 1,)) + reply[offset + 1 :]
         assert model.public(frame, ("too_big", wrong), at(0.0)), f"byte {offset}"
     assert model.public(frame, ("too_big", too_big(version, 1500)[1]), at(0.0))
 
 
 def test_every_byte_counts(model: Model) -> None:
-    frame = arriving(asked(6, "l4", UDP))
+    frame = arriving(request(6, "l4", UDP))
     expected = leaving(6, translated(6, UDP))
     must_be(model, frame, "opened", expected)
     for offset in range(len(expected)):
@@ -268,8 +268,8 @@ def test_no_two_flows_share_a_port(model: Model) -> None:
 def test_a_flow_that_has_ended_may_be_gone(model: Model) -> None:
     opened(model, 4, TCP)
     reset = ip(4, CLIENTS[4], SERVICES["l4"][4]) / TCP(sport=SPORT, dport=PORT, flags="R")
-    there = ip(4, SOURCES[4], NODES[4], ttl=63) / TCP(sport=CHOSEN, dport=TARGET, flags="R")
-    must_be(model, arriving(reset), "forwarded", leaving(4, there))
+    to_node = ip(4, SOURCES[4], NODES[4], ttl=63) / TCP(sport=CHOSEN, dport=TARGET, flags="R")
+    must_be(model, arriving(reset), "forwarded", leaving(4, to_node))
     gone = "no_flow", arriving(reset)
     assert model.public(arriving(reset), gone, at(0.1))
     assert not model.public(arriving(reset), gone, at(1.0))
@@ -292,7 +292,7 @@ def test_the_two_zeroes(checksum: int, change: int, expected: int) -> None:
 
 
 def test_slots_of_known_flows() -> None:
-    """On every load balancer and in every version the same: a change of these numbers moves every flow."""
+    """These must be the same on every load balancer and in every version. A change would move every connection."""
     assert slot("198.51.100.7", 40000, "192.0.2.80", 80, 16384) == 11781
     assert slot("2001:db8:c::7", 40000, "2001:db8::1", 80, 16384, 17) == 15493
 

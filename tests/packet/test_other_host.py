@@ -1,4 +1,4 @@
-"""Frames that a switch has flooded, and those for all: for this machine are its own MAC addresses alone."""
+"""Test that only frames to this machine's own MAC addresses are forwarded, and not flooded or broadcast ones."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,7 +33,7 @@ def to(address: str, frame: Packet) -> bytes:
 
 @pytest.fixture
 def known(balancer: Balancer) -> Iterator[Balancer]:
-    """It knows its MAC addresses, and has one flow of each kind."""
+    """Provide a load balancer that knows its MAC addresses, and has a flow of each IP version and protocol."""
     set_macs(balancer.program.maps, map(mac, (PUBLIC_MAC, VIRTUAL)), map(mac, (PRIVATE_MAC, VIRTUAL)))
     for builder in BUILDERS:
         assert balancer.public(builder.from_client("S")).verdict == "opened"
@@ -43,7 +43,7 @@ def known(balancer: Balancer) -> Iterator[Balancer]:
 
 @pytest.mark.parametrize("address", NOT_OURS)
 @every_builder
-def test_what_is_for_others_is_passed(known: Balancer, builder: FrameBuilder, address: str) -> None:
+def test_frames_for_other_hosts_are_passed(known: Balancer, builder: FrameBuilder, address: str) -> None:
     for frame in (to(address, builder.from_client()), to(address, builder.from_client("S", sport=1))):
         known.public(frame).must_be("other_host", frame)
     frame = to(address, builder.from_node("SA"))
@@ -60,7 +60,7 @@ def test_a_virtual_address_is_ours(known: Balancer, builder: FrameBuilder) -> No
 
 @every_builder
 def test_an_address_is_ours_on_its_own_side(known: Balancer, builder: FrameBuilder) -> None:
-    """With both interfaces on one switch, a flooded frame comes in by both."""
+    """If both interfaces are on one switch, a flooded frame arrives on both."""
     assert known.public(to(PRIVATE_MAC, builder.from_client())).verdict == "other_host"
     assert known.private(to(PUBLIC_MAC, builder.from_node("SA"))).verdict == "other_host"
 
@@ -78,7 +78,7 @@ def test_nothing_is_bridged_or_tunnelled_for_others(dsr: DsrBalancer, method: Me
 
 
 def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
-    """Also while a connection is open."""
+    """An open connection survives the change."""
     dataplane = started(net)
     try:
         with net.listen(8080) as listening, net.connect(80) as client:
@@ -97,11 +97,11 @@ def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
 
 
 def test_a_macvlan_has_an_address_of_ours(net: Network) -> None:
-    """As keepalived makes one for a virtual router; and one that was added by hand."""
+    """keepalived creates such a macvlan for a virtual router."""
     dataplane = started(net)
     try:
         for host in (net.client, net.node):
-            with namespace(host):  # IPv6 sends multicast frames by itself, which count too
+            with namespace(host):  # IPv6 sends multicast frames by itself, which would be counted too.
                 Path("/proc/sys/net/ipv6/conf/eth0/disable_ipv6").write_text("1")
         net.ip(net.balancer, "link", "add", "vrrp", "link", "public", "address", VIRTUAL, "type", "macvlan")
         net.ip(net.balancer, "link", "set", "vrrp", "up")

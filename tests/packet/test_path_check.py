@@ -1,4 +1,4 @@
-"""Pings find ways that carry only small packets, and are not misled by a node's firewall."""
+"""Test that pings detect paths that carry only small packets, and are not misled by a node's firewall."""
 
 import asyncio
 import shutil
@@ -18,29 +18,30 @@ PING = "icmp type echo-request"
 
 
 @pytest.mark.parametrize(
-    ("rule", "answer"),
+    ("rule", "expected"),
     [
         ("ip length > 1300 drop", {NODE: False}),
-        ("ip length > 1300 reject with icmp frag-needed", {NODE: True}),  # the senders learn of it
+        # The senders learn the MTU, so nothing is lost.
+        ("ip length > 1300 reject with icmp frag-needed", {NODE: True}),
         (f"{PING} drop", {}),
         ("drop", {}),
         (f"{PING} limit rate over 1/second burst 1 packets drop", {NODE: True}),
         (f"{PING} limit rate over 1/minute burst 2 packets drop", {NODE: True}),
     ],
 )
-def test_whether_large_packets_arrive_at_nodes_that_answer_pings(rule: str, answer: dict[str, bool]) -> None:
+def test_whether_large_packets_arrive_at_nodes_that_answer_pings(rule: str, expected: dict[str, bool]) -> None:
     with network() as net:
         filtered(net, rule)
-        assert asked(net) == answer
+        assert check_path(net) == expected
 
 
 def filtered(net: Network, rule: str) -> None:
-    """The node drops packets before it looks at them, as somebody on the way would."""
-    rules = "add table ip way\nadd chain ip way in { type filter hook prerouting priority -300; }\n"
-    run("nsenter", f"--net=/run/netns/{net.node}", "nft", "-f", "-", text=f"{rules}add rule ip way in {rule}\n")
+    """Make the node drop packets before it processes them, as a router on the path would."""
+    rules = "add table ip path\nadd chain ip path in { type filter hook prerouting priority -300; }\n"
+    run("nsenter", f"--net=/run/netns/{net.node}", "nft", "-f", "-", text=f"{rules}add rule ip path in {rule}\n")
 
 
-def asked(net: Network) -> dict[str, bool]:
+def check_path(net: Network) -> dict[str, bool]:
     with namespace(net.balancer):
         check = PathMtuCheck()
     try:

@@ -1,4 +1,4 @@
-"""What routers say of tunnels that do not fit, and whom gale believes."""
+"""Test parsing routers' "packet too big" errors about tunnelled packets, and which of them gale ignores."""
 
 import pytest
 from scapy.layers.inet import ICMP, IP, TCP, UDP
@@ -19,7 +19,7 @@ ENDS = {4: (OWN, NODE), 6: (OWN6, NODE6)}
 
 
 def message(version: int, tunnel: Packet, mtu: int, cut: int = 548, **kind: int) -> bytes:
-    """As it comes to a raw socket."""
+    """Return an ICMP error about a tunnelled packet, without its own IP header."""
     quoted = Raw(bytes(tunnel)[:cut])
     if version == 4:
         return bytes(ICMP(**{"type": 3, "code": 4, "nexthopmtu": mtu, **kind}) / quoted)
@@ -32,21 +32,21 @@ def parsed(version: int, data: bytes) -> tuple[str, str, int] | None:
 
 @pytest.mark.parametrize("inside", [4, 6])
 @pytest.mark.parametrize("outside", [4, 6])
-def test_a_narrow_link(outside: int, inside: int) -> None:
+def test_a_link_with_a_small_mtu(outside: int, inside: int) -> None:
     tunnel = OUTSIDE[outside] / INSIDE[inside]
     assert parsed(outside, message(outside, tunnel, 1400)) == (*ENDS[outside], 1400)
     header = 20 if outside == 4 else 40
     assert parsed(outside, message(outside, tunnel, 1400, header + 8)) == (*ENDS[outside], 1400), "old routers"
 
 
-def test_no_way_becomes_narrower_than_sense() -> None:
+def test_the_mtu_never_falls_below_the_minimum() -> None:
     for mtu in (0, 68, 575):
         assert parsed(4, message(4, OUTSIDE[4] / INSIDE[4], mtu)) == (OWN, NODE, 576)
         assert parsed(6, message(6, OUTSIDE[6] / INSIDE[6], mtu)) == (OWN6, NODE6, 1280)
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_what_is_not_believed(version: int) -> None:
+def test_implausible_errors_are_ignored(version: int) -> None:
     tunnel = OUTSIDE[version] / INSIDE[version]
     elsewhere, other = INSIDE[version].copy(), INSIDE[version].copy()
     elsewhere.dst, other.version = {4: "192.0.2.99", 6: "2001:db8::99"}[version], 7
@@ -75,5 +75,5 @@ def test_what_is_not_believed(version: int) -> None:
         (VIP, "l3", 6, (0, 0)),
     ],
 )
-def test_what_clients_of_ipv6_need(address: str, mode: str, tunnel: int, needed: tuple[int, int]) -> None:
+def test_the_mtu_that_ipv6_clients_need(address: str, mode: str, tunnel: int, needed: tuple[int, int]) -> None:
     assert required_mtus([Listener("web", address, 80, "tcp", 80, mode, tunnel)]) == needed

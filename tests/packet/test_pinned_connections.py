@@ -1,5 +1,7 @@
-"""Connections of l2 and l3 stay with their node when their slot moves; new ones go to the owner
-(bpf/pinned_connections.h)."""
+"""Test that l2 and l3 connections keep their node when their slot moves, and new ones go to the slot's owner.
+
+bpf/pinned_connections.h explains the rules.
+"""
 
 import struct
 from collections import Counter
@@ -44,7 +46,7 @@ def test_a_connection_stays_when_its_slot_moves(moving: MovingSlots, client: Cli
         assert moving.node_for(client.packet()) is NODE
 
 
-def test_a_new_one_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
+def test_a_new_connection_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
     assert moving.dsr.public(client.syn(999)).verdict == client.method.verdict
@@ -53,7 +55,7 @@ def test_a_new_one_goes_to_the_owner(moving: MovingSlots, client: Client) -> Non
         assert moving.node_for(client.packet()) is OTHER
 
 
-def test_what_is_quiet_for_too_long_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
+def test_a_connection_that_is_idle_while_its_slot_learns_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
@@ -67,18 +69,18 @@ def test_what_is_quiet_for_too_long_goes_to_the_owner(moving: MovingSlots, clien
 
 
 def test_a_dead_nodes_connections_go_to_the_owner(moving: MovingSlots, client: Client) -> None:
-    """Also those that are known to be its own; and if another node gets its number."""
-    known = Client(client.method, client.version, 40001)
+    """This includes connections that are pinned to it, also if another node gets its number."""
+    pinned = Client(client.method, client.version, 40001)
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
-    assert moving.node_for(known.packet()) is NODE
+    assert moving.node_for(pinned.packet()) is NODE
     moving.maps.clear_node(NODE.number)
     assert moving.node_for(client.packet()) is OTHER
-    assert moving.node_for(known.packet()) is OTHER
+    assert moving.node_for(pinned.packet()) is OTHER
     moving.set_node(NODE)
-    assert moving.node_for(known.packet()) is NODE, "it was the network's fault"
+    assert moving.node_for(pinned.packet()) is NODE, "the same node is back"
     moving.maps.set_node(NODE.number, "10.0.0.99", "", NODE.hop4, NODE.hop6)
-    assert moving.node_for(known.packet()) is OTHER
+    assert moving.node_for(pinned.packet()) is OTHER
 
 
 def test_a_port_that_is_used_again(moving: MovingSlots, client: Client) -> None:
@@ -95,8 +97,8 @@ def test_a_port_that_is_used_again(moving: MovingSlots, client: Client) -> None:
         assert moving.node_for(client.packet()) is OTHER
 
 
-def test_a_syn_in_somebody_elses_name(moving: MovingSlots, client: Client) -> None:
-    """It goes to the owner, and moves no connection, whether that is known yet or not, and whatever time it is."""
+def test_a_spoofed_syn_moves_no_connection(moving: MovingSlots, client: Client) -> None:
+    """The SYN goes to the owner. The connection stays, whether or not it is pinned yet and the slot still learns."""
     forged = Client(client.method, client.version, client.port)
     moving.assign_slots([NODE])
     opened(moving, client)
@@ -108,7 +110,7 @@ def test_a_syn_in_somebody_elses_name(moving: MovingSlots, client: Client) -> No
             assert moving.node_for(client.packet()) is NODE
 
 
-def test_what_goes_on_behind_a_lost_packet(moving: MovingSlots, client: Client) -> None:
+def test_a_new_connection_is_recognised_after_a_lost_packet(moving: MovingSlots, client: Client) -> None:
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
@@ -118,17 +120,17 @@ def test_what_goes_on_behind_a_lost_packet(moving: MovingSlots, client: Client) 
     assert moving.node_for(client.packet(ahead=1 << 20)) is OTHER
 
 
-def test_a_late_packet_of_what_was_before(moving: MovingSlots, client: Client) -> None:
-    before = Client(client.method, client.version, client.port, client.number)
+def test_a_late_packet_of_the_previous_connection(moving: MovingSlots, client: Client) -> None:
+    previous = Client(client.method, client.version, client.port, client.number)
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
     moving.node_for(client.syn(123_456))
-    assert moving.node_for(before.packet()) is NODE
+    assert moving.node_for(previous.packet()) is NODE
     assert moving.node_for(client.packet()) is OTHER
 
 
 def test_slots_that_move_again(moving: MovingSlots, client: Client) -> None:
-    """While they learn, the first owner's connections that nobody has seen yet are still known as that."""
+    """While a slot learns, connections that have not been seen yet still count as its first owner's."""
     second, third = (Client(client.method, client.version, port) for port in (40001, 40002))
     moving.assign_slots([NODE])
     opened(moving, client)
@@ -154,14 +156,14 @@ def test_the_only_node_drains(moving: MovingSlots, client: Client) -> None:
     assert moving.dsr.public(client.syn(5)).verdict == "no_node"
 
 
-def test_a_slot_that_had_no_owner_is_not_asked_twice(moving: MovingSlots) -> None:
+def test_a_slot_that_had_no_owner_does_not_count_as_moved(moving: MovingSlots) -> None:
     moving.assign_slots([None])
     moving.assign_slots([NODE])
     assert moving.moved() == 0
 
 
-def test_a_restart_knows_what_was(moving: MovingSlots, client: Client) -> None:
-    """Also of slots that move while there is no gale-lb."""
+def test_pinned_connections_survive_a_restart(moving: MovingSlots, client: Client) -> None:
+    """They also do for slots that move while gale-lb is not running."""
     second = Client(client.method, client.version, 40001)
     moving.assign_slots([NODE])
     opened(moving, client)
@@ -177,14 +179,14 @@ def test_a_restart_knows_what_was(moving: MovingSlots, client: Client) -> None:
     assert moving.node_for(client.syn(7)) is THIRD
 
 
-def test_flags_are_taken_away(moving: MovingSlots, client: Client) -> None:
-    """As soon as no connection needs them; what is known from before them counts no more."""
+def test_moved_flags_are_cleared(moving: MovingSlots, client: Client) -> None:
+    """A flag is cleared as soon as no connection needs it. Entries from before a later flag are ignored."""
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
     moving.node_for(client.packet())
     moving.sweep()
-    assert moving.moved() == SLOTS * len(METHODS), "they learn; flows of l4 have tables"
+    assert moving.moved() == SLOTS * len(METHODS), "all slots of l2 and l3 learn; l4 has flow tables instead"
     moving.advance_time(LEARNING_S + 1)
     moving.sweep()
     assert moving.moved() == 1, "the slot of the connection"
@@ -196,8 +198,8 @@ def test_flags_are_taken_away(moving: MovingSlots, client: Client) -> None:
     assert moving.node_for(client.packet()) is OTHER
 
 
-def test_entries_that_are_of_no_use_are_deleted(moving: MovingSlots, client: Client) -> None:
-    """Those of slots without a flag; and in others what was quiet for a day."""
+def test_useless_entries_are_deleted(moving: MovingSlots, client: Client) -> None:
+    """These are the entries of slots without a flag, and entries that have been idle for a day."""
     silent = Client(client.method, client.version, 40001)
     moving.assign_slots([NODE])
     opened(moving, client)
@@ -215,8 +217,8 @@ def test_entries_that_are_of_no_use_are_deleted(moving: MovingSlots, client: Cli
     assert len(moving.program.maps["strays"]) == 0
 
 
-def test_a_connection_stays_for_longer_than_stamps_can_be_compared(moving: MovingSlots, client: Client) -> None:
-    """Its slot keeps its flag meanwhile. The whole range is gone through, once and a half."""
+def test_a_connection_stays_pinned_while_timestamps_wrap_around(moving: MovingSlots, client: Client) -> None:
+    """Its slot keeps its flag throughout. The timestamps go through their whole range one and a half times."""
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
@@ -230,7 +232,7 @@ def test_a_connection_stays_for_longer_than_stamps_can_be_compared(moving: Movin
     assert moving.moved() == 1
 
 
-def test_an_entry_of_long_ago_is_none_of_a_later_flag(moving: MovingSlots, client: Client) -> None:
+def test_an_old_entry_does_not_apply_to_a_later_move(moving: MovingSlots, client: Client) -> None:
     moving.assign_slots([NODE])
     opened(moving, client)
     moving.assign_slots([OTHER])
@@ -254,7 +256,7 @@ def test_slots_whose_connections_have_ended(moving: MovingSlots, client: Client)
 
 
 @pytest.mark.parametrize(("method", "version"), [(L2, 4), (L3_4, 6)])
-def test_what_a_draining_node_still_has(moving: MovingSlots, method: Method, version: int) -> None:
+def test_the_connections_of_a_draining_node_are_counted(moving: MovingSlots, method: Method, version: int) -> None:
     clients = [Client(method, version, port) for port in range(40000, 40010)]
     moving.assign_slots([NODE])
     for client in clients:
@@ -279,7 +281,7 @@ def test_what_a_draining_node_still_has(moving: MovingSlots, method: Method, ver
     assert count(moving) == {(method.name, "tcp", NODE.number, "ended"): 10}
 
 
-def test_what_others_write_is_found_and_mended(moving: MovingSlots) -> None:
+def test_foreign_writes_are_found_and_repaired(moving: MovingSlots) -> None:
     moving.assign_slots([NODE])
     moving.assign_slots([OTHER])
     maps, table = moving.program.maps, moving.maps.slots.tables[L2.name]
@@ -294,5 +296,5 @@ def test_what_others_write_is_found_and_mended(moving: MovingSlots) -> None:
 
 
 def count(moving: MovingSlots, **choice: Any) -> Counter[Row]:
-    """Of the node that had the slots."""
+    """Count the pinned connections of NODE, which is the slots' previous owner."""
     return sum(moving.pinned.count(FlowChoice(node=NODE.number, **choice), jiffies.now()), Counter())

@@ -1,4 +1,4 @@
-"""Whatever happens to slots and nodes, in whatever order: who sends something once a minute stays where it is."""
+"""Test random histories of slots and nodes: a connection that sends a packet once a minute keeps its node."""
 
 import random
 from collections.abc import Callable
@@ -21,7 +21,7 @@ PORTS = range(40000, 40040)
 
 @dataclass
 class Flow:
-    """An established connection. `last_packet_s`: when its client last sent something."""
+    """A Flow is an established connection. `last_packet_s` is when its client last sent a packet."""
 
     client: Client
     pinned_to: Node
@@ -29,7 +29,7 @@ class Flow:
 
 
 class RandomHistory:
-    """What happens, by chance; `flows` by their client's port."""
+    """A RandomHistory performs random events, and checks where packets go. `flows` is keyed by the client's port."""
 
     def __init__(self, moving: MovingSlots, method: Method, version: int) -> None:
         self.moving, self.method, self.version = moving, method, version
@@ -69,7 +69,8 @@ class RandomHistory:
         self.stayed += flow.pinned_to is not self.owner(flow.client.port)
 
     def open(self) -> None:
-        """Also at a port that had a connection before: without an end, as when the client's machine was restarted."""
+        """Open a connection, possibly on the port of one that never ended, as after a reboot of the client's
+        machine."""
         port, begins = random.choice(PORTS), random.randrange(1 << 32)
         client = Client(self.method, self.version, port)
         before = self.flows.get(port)
@@ -82,7 +83,7 @@ class RandomHistory:
             self.flows[port] = Flow(client, owner, self.now_s)
 
     def forge(self) -> None:
-        """Somebody sends a SYN in the name of a client, and cannot know its numbers."""
+        """Send a SYN in a client's name, from a sender that does not know the client's sequence numbers."""
         port = random.choice(PORTS)
         known = self.flows[port].client.number if port in self.flows else 0
         forged = Client(self.method, self.version, port)
@@ -106,7 +107,7 @@ class RandomHistory:
         self.owners = random.sample(some, len(some)) or [None]
 
     def move(self) -> None:
-        """Nodes are added, drained, weighted otherwise: those that own nothing are there all the same."""
+        """Reassign the slots, as when nodes are added, drained or reweighted. Nodes without slots stay in the map."""
         self._choose()
         self.moving.assign_slots(self.owners)
 

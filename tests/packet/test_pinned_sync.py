@@ -1,4 +1,4 @@
-"""Connections of l2 and l3 whose slot has moved, told to another load balancer: they keep their node there."""
+"""Test that pinned connections of l2 and l3 keep their node at another load balancer that receives them."""
 
 from dataclasses import replace
 
@@ -24,6 +24,8 @@ pytestmark = pytest.mark.thorough("builds of its own")
 
 
 class SyncingBalancer(MovingSlots):
+    """A SyncingBalancer is a load balancer with moving slots that can send and receive pinned connections."""
+
     sharing: CombinedTransfer
 
     def begin(self, *words: object, **named: object) -> None:
@@ -33,18 +35,18 @@ class SyncingBalancer(MovingSlots):
         self.sharing = transfer
 
     def exported(self, everything: bool = False) -> list[SharedFlows]:
-        """Parts with connections in them."""
+        """Return the exported batches that contain connections."""
         parts = self.sharing.everything() if everything else self.sharing.changes()
         return [part for part in parts if part.strays]
 
     def sync_to(self, other: "SyncingBalancer", everything: bool = False) -> int:
-        """How many connections."""
+        """Send connections to another load balancer, and return how many were sent."""
         parts = self.exported(everything)
         assert [other.sharing.adopt(part) for part in parts] == [0] * len(parts)
         return sum(part.count for part in parts)
 
     def count(self) -> int:
-        """As operators see it."""
+        """Return the number of connections that operators see."""
         return sum((batch.total() for batch in self.pinned.count(FlowChoice(), jiffies.now())), start=0)
 
 
@@ -59,7 +61,7 @@ def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[DsrBalancer, Ds
 
 @pytest.fixture
 def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
-    """The first one holds the address, and NODE owns every slot."""
+    """Provide two load balancers. The first holds the address, and NODE owns every slot."""
     first, second = (SyncingBalancer(dsr) for dsr in programs)
     for balancer in (first, second):
         balancer.program.maps["leases"].clear()
@@ -84,7 +86,7 @@ def advance_time(pair: tuple[SyncingBalancer, SyncingBalancer], seconds: float) 
         balancer.advance_time(seconds)
 
 
-def test_a_connection_that_had_stayed_stays_at_another_load_balancer(
+def test_a_pinned_connection_keeps_its_node_at_another_load_balancer(
     pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
 ) -> None:
     first, second = pair
@@ -103,14 +105,14 @@ def test_a_connection_that_was_opened_since_the_move_stays(
     first, second = pair
     move(pair, OTHER)
     first.node_for(client.syn(999))
-    assert first.exported() == [], "nobody has gone on with it"
+    assert first.exported() == [], "no packet has continued the SYN yet"
     assert first.node_for(client.packet()) is OTHER
     assert first.sync_to(second) == 1
     assert second.node_for(client.packet()) is OTHER
 
 
-def test_news_that_come_before_the_move(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
-    """The other load balancer does not know the new owner yet."""
+def test_updates_that_arrive_before_the_move(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+    """The receiver does not know the slot's new owner yet."""
     first, second = pair
     old = Client(client.method, client.version, 40001)
     second.maps.clear_node(THIRD.number)
@@ -128,7 +130,7 @@ def test_news_that_come_before_the_move(pair: tuple[SyncingBalancer, SyncingBala
     assert [second.node_for(peer.packet()) for peer in (client, old)] == [THIRD, NODE]
 
 
-def test_one_that_has_just_started_is_told_everything(
+def test_a_load_balancer_that_has_just_started_gets_a_full_sync(
     pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
 ) -> None:
     first, second = pair
@@ -148,7 +150,9 @@ def test_one_that_has_just_started_is_told_everything(
     assert second.moved() == 0
 
 
-def test_whoever_saw_the_client_last_is_right(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_the_load_balancer_that_saw_the_client_last_wins(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
     first, second = pair
     hold_for_ever(second.settings, second.program.maps)
     move(pair, OTHER)
@@ -160,7 +164,9 @@ def test_whoever_saw_the_client_last_is_right(pair: tuple[SyncingBalancer, Synci
     assert first.node_for(client.packet()) is second.node_for(client.packet()) is OTHER
 
 
-def test_it_is_not_kept_alive_by_being_told(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_syncing_does_not_keep_a_connection_alive(
+    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
+) -> None:
     first, second = pair
     hold_for_ever(second.settings, second.program.maps)
     move(pair, OTHER)
@@ -172,7 +178,7 @@ def test_it_is_not_kept_alive_by_being_told(pair: tuple[SyncingBalancer, Syncing
     assert first.exported(everything=True) == second.exported(everything=True) == []
 
 
-def test_copies_are_neither_counted_nor_told_as_news(
+def test_copies_are_neither_counted_nor_sent_as_updates(
     pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
 ) -> None:
     first, second = pair
@@ -182,23 +188,23 @@ def test_copies_are_neither_counted_nor_told_as_news(
     first.sync_to(second)
     assert (first.count(), second.count()) == (1, 0)
     assert second.exported() == []
-    second.advance_time(1)  # its packets come here now
+    second.advance_time(1)  # From now on, the client's packets arrive here.
     second.node_for(client.packet())
     assert second.count() == 1
 
 
-def test_the_end_of_a_connection_is_told(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_the_end_of_a_connection_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
     first, second = pair
     move(pair, OTHER)
     first.node_for(client.packet())
     assert first.sync_to(second) == 1
     first.node_for(client.packet("FA"))
     assert first.sync_to(second) == 1
-    ((_, stray),) = second.program.maps["strays"].entries()
-    assert stray.ended == 1
+    ((_, connection),) = second.program.maps["strays"].entries()
+    assert connection.ended == 1
 
 
-def test_what_is_malformed_is_refused(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_malformed_records_are_refused(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
     first, second = pair
     move(pair, OTHER)
     first.node_for(client.packet())
@@ -215,7 +221,7 @@ def test_what_is_malformed_is_refused(pair: tuple[SyncingBalancer, SyncingBalanc
 
 
 @pytest.mark.parametrize("programs", [FLOATING], indirect=True, ids=["held"])
-def test_only_the_holder_tells(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_only_the_holder_sends_connections(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
     _, second = pair
     move(pair, OTHER)
     second.node_for(client.packet())

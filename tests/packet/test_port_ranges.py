@@ -1,4 +1,4 @@
-"""Services with ranges of ports: each port is a listener, and there are more than the map has structs for."""
+"""Test services with port ranges. Each port is a listener, so there are more listeners than the map has structs."""
 
 import struct
 from dataclasses import replace
@@ -65,7 +65,7 @@ def ranged(loaded_ranged: Ranged) -> Ranged:
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("mode", MODES)
 def test_each_port_is_served_and_none_beside_them(ranged: Ranged, mode: str, version: int) -> None:
-    """The node is asked at the same port."""
+    """The node gets each packet on the port to which the client sent it."""
     first = FIRST[mode]
     for port in (first, first + 1, first + PORTS // 2, first + PORTS - 1):
         outcome = ranged.public(from_client(ip(version) / TCP(sport=port, dport=port, flags="S")))
@@ -77,33 +77,33 @@ def test_each_port_is_served_and_none_beside_them(ranged: Ranged, mode: str, ver
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_connections_from_one_port_to_two_are_two_flows(ranged: Ranged, version: int) -> None:
-    """As the streams of a call may be. Answers come back from the port that was asked."""
+    """The media streams of a call may do this. Each reply comes back from the port that the client used."""
     first, kind = FIRST["l4"], {4: IP, 6: IPv6}[version]
     seen = {}
     for port in (first, first + PORTS - 1):
         sent = Ether(ranged.public(from_client(ip(version) / TCP(sport=7, dport=port, flags="S"))).packet)
         seen[port] = (sent[kind].src, sent[TCP].sport, sent[kind].dst, sent[TCP].dport)
     for port, (source, sport, node, dport) in seen.items():
-        answer = kind(src=node, dst=source) / TCP(sport=dport, dport=sport, flags="SA")
+        reply = kind(src=node, dst=source) / TCP(sport=dport, dport=sport, flags="SA")
         before = ranged.counters()["returned"]
-        ranged.private(Ether(src=NODE.mac, dst="00:00:00:00:00:00") / answer)
+        ranged.private(Ether(src=NODE.mac, dst="00:00:00:00:00:00") / reply)
         assert ranged.counters()["returned"] == before + 1, port
     assert len(ranged.maps["flows"].items()) >= 2
 
 
 @pytest.mark.parametrize(("client", "address"), [(CLIENT, VIP), (CLIENT6, VIP6)])
-def test_it_is_explained(ranged: Ranged, client: str, address: str) -> None:
-    """With affinity, all ports of all services have one slot for a client."""
+def test_ports_of_ranges_are_explained(ranged: Ranged, client: str, address: str) -> None:
+    """With affinity, a client has the same slot on all ports of all services."""
     ranged.set_node(OTHER)
     ranged.set_owners([(NODE.number, OTHER.number)[number % 2] for number in range(SLOTS)])
     macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
-    program, answers = explainers(ranged.program), []
+    program, explanations = explainers(ranged.program), []
     for mode in MODES:
         for port in (FIRST[mode], FIRST[mode] + PORTS - 1):
-            question = PacketQuery(client, 1 + port, address, port, opening=True)
-            answers.append(explain(program, ranged.settings, question, macs))
-            assert (answers[-1].verdict, answers[-1].service) == (MODES[mode], mode)
-    assert len({(answer.slot, answer.node) for answer in answers}) == 1
+            query = PacketQuery(client, 1 + port, address, port, opening=True)
+            explanations.append(explain(program, ranged.settings, query, macs))
+            assert (explanations[-1].verdict, explanations[-1].service) == (MODES[mode], mode)
+    assert len({(explanation.slot, explanation.node) for explanation in explanations}) == 1
 
 
 def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
@@ -114,8 +114,8 @@ def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
     assert struct.calcsize("H") * (1 << 16) < table.value_size
 
 
-def test_as_many_as_there_can_be(bpf: None) -> None:
-    """The kernel takes a map of that size, and a start takes it over."""
+def test_the_largest_number_of_listeners(bpf: None) -> None:
+    """The kernel accepts a map of that size, and a restart can take it over."""
     listeners = tuple(Listener("web", VIP, port, "tcp", port) for port in range(1, LISTENERS_MAX + 1))
     most = Ranged(DataplaneSettings("lo", "lo", SOURCE, SOURCE6, listeners, SLOTS, 1 << 10))
     directory = read(most.program.maps["directory"][0])

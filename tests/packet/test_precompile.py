@@ -1,4 +1,4 @@
-"""What the package compiles when it is installed is what a first start asks for."""
+"""Test that the programs compiled when the package is installed are the ones that the first start needs."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""gale-node's changes to a machine, with real packets between two namespaces (machine.py)."""
+"""Test gale-node's changes to its machine, with real packets between two namespaces (node_host.py)."""
 
 import json
 import socket
@@ -28,7 +28,7 @@ from tests.packet.node_host import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, N
 
 VIP, VIP6, PORT = "10.0.0.80", "fd00::80", 20080
 NAME = "10.0.0.2:7070"
-NATIVE, GENERIC = 1, 2  # as `ip link` numbers them
+NATIVE, GENERIC = 1, 2  # These are the numbers that `ip link` gives the XDP modes.
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
 pytestmark = needs.NAMESPACES
@@ -63,29 +63,33 @@ def undo(net: Net, instance: Preparer) -> bool:
         return instance.undo()
 
 
-def answered(net: Net, question: Packet, address: str) -> bool:
-    """Asks for the address, then for the node's own, whose answer comes after any other."""
+def answered(net: Net, request: Packet, address: str) -> bool:
+    """Return whether the node answers an ARP request or a solicitation for an address.
+
+    A second request is for the node's own address. Its reply comes last, and ends the wait.
+    """
     own = NODE6 if ":" in address else NODE
     with net.raw_socket() as raw_socket:
         for target in (address, own):
-            raw_socket.send(bytes(about(question.copy(), target)))
+            raw_socket.send(bytes(about(request.copy(), target)))
         while True:
             frame = Ether(raw_socket.recv(2048))
-            who = frame[ARP].psrc if ARP in frame and frame[ARP].op == 2 else None
-            who = frame[ICMPv6ND_NA].tgt if ICMPv6ND_NA in frame else who
-            if who in (address, own):
-                return bool(who == address)
+            announced = frame[ARP].psrc if ARP in frame and frame[ARP].op == 2 else None
+            announced = frame[ICMPv6ND_NA].tgt if ICMPv6ND_NA in frame else announced
+            if announced in (address, own):
+                return bool(announced == address)
 
 
-def about(question: Packet, target: str) -> Packet:
-    if ARP in question:
-        question[ARP].pdst = target
+def about(request: Packet, target: str) -> Packet:
+    """Set the target of an ARP request or a neighbour solicitation."""
+    if ARP in request:
+        request[ARP].pdst = target
     else:
-        question[ICMPv6ND_NS].tgt = target
+        request[ICMPv6ND_NS].tgt = target
         group = socket.inet_ntop(socket.AF_INET6, bytes.fromhex("ff0200000000000000000001ff") + ip(target)[-3:])
-        question[IPv6].dst = group
-        question[Ether].dst = "33:33:" + ":".join(f"{byte:02x}" for byte in ip(group)[-4:])
-    return question
+        request[IPv6].dst = group
+        request[Ether].dst = "33:33:" + ":".join(f"{byte:02x}" for byte in ip(group)[-4:])
+    return request
 
 
 def ip(address: str) -> bytes:
@@ -100,20 +104,22 @@ def who_has(net: Net, sender: str) -> Packet:
 
 
 @pytest.mark.parametrize(("address", "sender"), [(VIP, LB), (VIP6, LB6)])
-def test_nobody_is_answered_for_the_services_address(net: Net, tmp_path: Path, address: str, sender: str) -> None:
+def test_the_node_answers_no_request_for_the_services_address(
+    net: Net, tmp_path: Path, address: str, sender: str
+) -> None:
     prepare(net, preparer(net, tmp_path), L2)
     assert address in net.inside("ip", "address", "show", "lo")
     assert not answered(net, who_has(net, sender), address)
 
 
 def test_without_the_settings_it_would_be_answered(net: Net) -> None:
-    """So the test above can fail."""
+    """This shows that the test above can fail."""
     net.inside("ip", "address", "add", f"{VIP}/32", "dev", "lo")
     assert answered(net, who_has(net, LB), VIP)
 
 
-def test_no_question_names_the_services_address(net: Net, tmp_path: Path) -> None:
-    """A neighbour would learn from it that the address lives here."""
+def test_no_arp_request_names_the_services_address(net: Net, tmp_path: Path) -> None:
+    """A neighbour would learn from such a request that the address is on this node."""
     prepare(net, preparer(net, tmp_path), L2)
     with (
         net.raw_socket() as raw_socket,
@@ -151,8 +157,8 @@ def service(net: Net, address: str) -> Iterator[socket.socket]:
         yield listening
 
 
-def answer(raw_socket: socket.socket, port: int) -> Packet:
-    """The next TCP segment from the service to this port."""
+def next_reply(raw_socket: socket.socket, port: int) -> Packet:
+    """Return the next TCP segment from the service to this port."""
     while True:
         frame = Ether(raw_socket.recv(2048))
         if TCP in frame and (frame[TCP].sport, frame[TCP].dport) == (PORT, port):
@@ -175,7 +181,7 @@ def test_a_tunnel_reaches_a_server(net: Net, tmp_path: Path, outside: int, insid
     with service(net, VIP if inside == 4 else VIP6) as listening, net.raw_socket() as raw_socket:
         port = 30001 + 10 * outside + inside
         raw_socket.send(bytes(frame / TCP(sport=port, dport=PORT, flags="S", seq=1000, options=[("MSS", 1460)])))
-        syn_ack = answer(raw_socket, port)
+        syn_ack = next_reply(raw_socket, port)
         assert syn_ack[Ether].dst == MAC_CLIENT
         assert syn_ack.sprintf("%TCP.flags%") == "SA"
         assert dict(syn_ack[TCP].options)["MSS"] == segment
@@ -190,23 +196,23 @@ def test_a_tunnel_reaches_a_server(net: Net, tmp_path: Path, outside: int, insid
 
 
 def checksum_holds(frame: Packet) -> bool:
-    """The wire's copy has the full checksum: the node's offload is off."""
+    """Return whether the TCP checksum is right. It is complete on the link, because the node's offload is off."""
     again = frame.copy()
     del again[TCP].chksum
     return bool(Ether(bytes(again))[TCP].chksum == frame[TCP].chksum)
 
 
 def reaches(net: Net, link_header: Packet, tags: int = 0) -> int:
-    """A SYN in a tunnel; gives the largest segment of the answer, whose frame has this many VLAN tags."""
+    """Send a tunnelled SYN and return the MSS of the reply, which must have `tags` VLAN tags."""
     with service(net, VIP), net.raw_socket() as raw_socket:
         raw_socket.send(bytes(link_header / outer(4) / inner(4) / TCP(sport=30001, dport=PORT, flags="S")))
-        reply = answer(raw_socket, 30001)
+        reply = next_reply(raw_socket, 30001)
         assert reply.haslayer(Dot1Q) == tags
         return int(dict(reply[TCP].options)["MSS"])
 
 
-def test_where_the_driver_refuses_it_goes_generic(net: Net, tmp_path: Path) -> None:
-    """A bridge has no XDP of its own."""
+def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Net, tmp_path: Path) -> None:
+    """A bridge has no native XDP."""
     net.inside("ip", "link", "add", "bridge", "type", "bridge")
     net.inside("ip", "link", "set", "eth0", "master", "bridge")
     net.move_to("bridge")
@@ -244,13 +250,13 @@ def test_only_load_balancers_may_tunnel(net: Net, tmp_path: Path) -> None:
         for port, source in ((30001, UNKNOWN_HOST), (30002, LB)):
             syn = inner(4) / TCP(sport=port, dport=PORT, flags="S")
             raw_socket.send(bytes(Ether(dst=net.mac, src=net.mac_outside) / outer(4, source) / syn))
-        assert answer_of_either(raw_socket, 30001, 30002) == 30002
+        assert port_of_next_reply(raw_socket, 30001, 30002) == 30002
     counted = {verdict: packets for (verdict, _), packets in instance.counted().items() if packets}
-    assert counted.pop("clamped") >= 1  # the service sends its SYN/ACK again
+    assert counted.pop("clamped") >= 1  # The server may retransmit its SYN-ACK.
     assert counted == {"decapsulated": 1, "not_a_load_balancer": 1}
 
 
-def answer_of_either(raw_socket: socket.socket, *ports: int) -> int:
+def port_of_next_reply(raw_socket: socket.socket, *ports: int) -> int:
     while True:
         frame = Ether(raw_socket.recv(2048))
         if TCP in frame and frame[TCP].sport == PORT and frame[TCP].dport in ports:
@@ -258,7 +264,7 @@ def answer_of_either(raw_socket: socket.socket, *ports: int) -> int:
 
 
 def test_strict_reverse_path_filtering_is_loosened(net: Net, tmp_path: Path) -> None:
-    """The way back to the client is another interface than that of the load balancers."""
+    """The route back to the client uses another interface than the one that faces the load balancers."""
     net.inside("ip", "link", "add", "eth1", "type", "veth", "peer", "name", "eth2")
     net.inside("ip", "link", "set", "eth1", "up")
     net.inside("ip", "link", "set", "eth2", "up")
@@ -279,7 +285,7 @@ def test_strict_reverse_path_filtering_is_loosened(net: Net, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("what", [L2, L3])
-def test_everything_is_put_back(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
+def test_everything_is_restored(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
     before = net.machine()
     instance = preparer(net, tmp_path)
     assert prepare(net, instance, what) == Readiness({NAME: ""}, NODE6)
@@ -290,7 +296,7 @@ def test_everything_is_put_back(net: Net, tmp_path: Path, what: dict[str, LoadBa
 
 
 @pytest.mark.parametrize("what", [L2, L3])
-def test_what_was_there_before_stays(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
+def test_existing_configuration_stays(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
     net.inside("ip", "address", "add", f"{VIP}/32", "dev", "lo")
     net.inside("sysctl", "-w", "net.ipv4.conf.all.arp_ignore=2", "net.ipv4.conf.all.arp_announce=1")
     net.inside("tc", "qdisc", "add", "dev", "eth0", "clsact")
@@ -302,7 +308,7 @@ def test_what_was_there_before_stays(net: Net, tmp_path: Path, what: dict[str, L
     assert net.machine() == before
 
 
-def test_an_empty_qdisc_of_somebody_else_stays(net: Net, tmp_path: Path) -> None:
+def test_an_empty_foreign_qdisc_stays(net: Net, tmp_path: Path) -> None:
     net.inside("tc", "qdisc", "add", "dev", "eth0", "clsact")
     before = net.machine()
     instance = preparer(net, tmp_path)
@@ -312,7 +318,9 @@ def test_an_empty_qdisc_of_somebody_else_stays(net: Net, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("what", [L2, L3])
-def test_a_successor_knows_what_was_there(net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]) -> None:
+def test_a_successor_can_undo_its_predecessors_changes(
+    net: Net, tmp_path: Path, what: dict[str, LoadBalancerConfig]
+) -> None:
     before = net.machine()
     prepare(net, preparer(net, tmp_path), what)
     prepared = net.machine()
@@ -324,7 +332,7 @@ def test_a_successor_knows_what_was_there(net: Net, tmp_path: Path, what: dict[s
 
 
 class Killed(BaseException):
-    """As by kill -9: nothing is cleaned up."""
+    """Killed stands for `kill -9`, after which nothing is cleaned up."""
 
 
 @pytest.mark.parametrize("done", [False, True])
@@ -332,7 +340,7 @@ class Killed(BaseException):
 def test_killed_at_any_change_it_can_be_undone(
     net: Net, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int, done: bool
 ) -> None:
-    """Before or after the change itself: memory is written before."""
+    """gale-node is killed just before or just after a change. The undo log is always written first."""
     before, make, made = net.machine(), NodeConfigurator.make, 0
 
     def or_die(self: NodeConfigurator, change: HostChange, again: bool) -> None:
@@ -352,7 +360,7 @@ def test_killed_at_any_change_it_can_be_undone(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_successor_waits_for_all_load_balancers_before_it_takes_anything_back(net: Net, tmp_path: Path) -> None:
+def test_a_successor_waits_for_all_load_balancers_before_it_undoes_anything(net: Net, tmp_path: Path) -> None:
     prepare(net, preparer(net, tmp_path), L3)
     prepared = net.machine()
     second = preparer(net, tmp_path, load_balancers=2)
@@ -362,7 +370,7 @@ def test_a_successor_waits_for_all_load_balancers_before_it_takes_anything_back(
     assert VIP not in net.inside("ip", "address")
 
 
-def test_what_somebody_takes_away_is_put_back(net: Net, tmp_path: Path) -> None:
+def test_changes_that_others_remove_are_made_again(net: Net, tmp_path: Path) -> None:
     instance = preparer(net, tmp_path)
     prepare(net, instance, L3)
     prepared = net.machine()
@@ -383,7 +391,7 @@ def test_a_setting_that_somebody_changes_later_is_left_alone(net: Net, tmp_path:
 
 
 def test_an_ingress_qdisc_is_not_taken_for_clsact(net: Net, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It takes the filter and never asks it: then segments are not clamped, which is said once. The node serves."""
+    """An ingress qdisc accepts the filter but never runs it. gale-node logs once that it cannot clamp, and serves."""
     net.inside("tc", "qdisc", "add", "dev", "eth0", "ingress")
     instance = preparer(net, tmp_path)
     for _ in range(2):
@@ -396,10 +404,10 @@ def test_an_ingress_qdisc_is_not_taken_for_clsact(net: Net, tmp_path: Path, caps
     assert undo(net, instance)
 
 
-def test_an_interface_that_goes_away_during_a_look_is_no_reason(
+def test_an_interface_that_disappears_during_preparation_is_no_error(
     net: Net, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a container's does, that had a route."""
+    """This happens to the interface of a container that had a route."""
     net.inside("ip", "link", "add", "short", "type", "veth", "peer", "name", "lived")
     net.inside("ip", "address", "add", "10.9.0.1/24", "dev", "short")
     net.inside("ip", "link", "set", "short", "up")
@@ -427,14 +435,14 @@ def test_another_xdp_program_is_not_touched(net: Net, tmp_path: Path) -> None:
     assert net.machine() == before
 
 
-def test_a_load_balancer_that_asks_in_vain_is_no_reason_against_another(net: Net, tmp_path: Path) -> None:
+def test_one_load_balancers_impossible_request_does_not_affect_another(net: Net, tmp_path: Path) -> None:
     instance = preparer(net, tmp_path, load_balancers=2)
     outcome = prepare(net, instance, {**L2, "odd": LoadBalancerConfig((OfferedService("web", (NODE,), "l2"),), (LB,))})
     assert outcome.reasons[NAME] == ""
     assert "is on eth0, which answers for it" in outcome.reasons["odd"]
 
 
-def test_where_ipv6_is_off_the_rest_is_done_and_the_reason_is_told(net: Net, tmp_path: Path) -> None:
+def test_where_ipv6_is_off_the_rest_is_done_and_the_reason_is_reported(net: Net, tmp_path: Path) -> None:
     net.inside("sysctl", "-w", "net.ipv6.conf.lo.disable_ipv6=1")
     before = net.machine()
     instance = preparer(net, tmp_path)
@@ -475,7 +483,7 @@ def test_one_gale_node_at_a_time(net: Net, tmp_path: Path) -> None:
         undo(net, preparer(net, tmp_path))
 
 
-def test_memory_is_of_one_network_namespace_and_one_boot(net: Net, tmp_path: Path) -> None:
+def test_the_undo_log_belongs_to_one_network_namespace_and_one_boot(net: Net, tmp_path: Path) -> None:
     prepare(net, preparer(net, tmp_path), L2)
     (file,) = tmp_path.iterdir()
     with namespace(net.outside):

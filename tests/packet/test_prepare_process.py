@@ -1,5 +1,7 @@
-"""The real gale-node as a process on a node's machine, started, stopped, killed and refused; outside, a load balancer
-that tells what it listens for and keeps what it hears."""
+"""Test the real gale-node process while it is started, stopped, killed, or lacks privileges.
+
+A stand-in load balancer in another namespace sends it the listeners, and records its heartbeats.
+"""
 
 import asyncio
 import os
@@ -36,7 +38,7 @@ pytestmark = [pytest.mark.thorough("many starts"), needs.NAMESPACES]
 
 
 class Gate:
-    """Takes every check, and remembers the last."""
+    """A Gate accepts every heartbeat, and remembers the last one."""
 
     def __init__(self) -> None:
         self.last: tuple[bool, str] | None = None
@@ -71,7 +73,7 @@ def listeners(mode: str) -> list[Listener]:
 
 @contextmanager
 def load_balancer(net: Net, mode: str) -> Iterator[Gate]:
-    """In a thread of its own, whose sockets are outside."""
+    """Run the stand-in load balancer in a thread of its own, whose sockets are in the outer namespace."""
     gate, loop = Gate(), asyncio.new_event_loop()
 
     async def start() -> grpc.aio.Server:
@@ -98,7 +100,7 @@ def load_balancer(net: Net, mode: str) -> Iterator[Gate]:
 
 
 class Agent:
-    """gale-node on the node's machine; `before` stands before its command, such as setpriv."""
+    """An Agent is a gale-node process on the node's machine. `before` is a command prefix, such as setpriv."""
 
     def __init__(self, net: Net, folder: Path, *before: str, python_path: str = "") -> None:
         self.config = config = folder / "node.toml"
@@ -148,25 +150,25 @@ def net() -> Iterator[Net]:
 
 @pytest.fixture
 def start(net: Net, tmp_path: Path) -> Iterator[Callable[..., Agent]]:
-    """Starts an agent; whatever a test leaves of it is ended, and its memory removed."""
+    """Provide a function that starts an agent. Afterwards, the agents are killed and their undo log is removed."""
     agents: list[Agent] = []
     with namespace(net.node):
-        memory = RUN / f"{cookie()}.json"
+        undo_log = RUN / f"{cookie()}.json"
 
-    def one(*before: str, **more: str) -> Agent:
+    def start_agent(*before: str, **more: str) -> Agent:
         agents.append(Agent(net, tmp_path, *before, **more))
         return agents[-1]
 
-    yield one
+    yield start_agent
     for agent in agents:
         agent.process.kill()
         agent.process.wait(START_S)
         sys.stdout.write(agent.log.read_text())
-    memory.unlink(missing_ok=True)
+    undo_log.unlink(missing_ok=True)
 
 
 @pytest.mark.parametrize("mode", ["l2", "l3"])
-def test_it_prepares_its_machine_and_puts_everything_back(net: Net, start: Callable[..., Agent], mode: str) -> None:
+def test_it_prepares_its_machine_and_restores_everything(net: Net, start: Callable[..., Agent], mode: str) -> None:
     before = net.machine()
     with load_balancer(net, mode) as gate:
         agent = start()
@@ -188,8 +190,8 @@ def test_it_prepares_its_machine_and_puts_everything_back(net: Net, start: Calla
     assert "service address taken off loopback" in agent.log.read_text()
 
 
-def test_a_service_that_it_takes_no_part_in_any_more_keeps_its_address(net: Net, start: Callable[..., Agent]) -> None:
-    """Connections go on, and until that is committed new ones come."""
+def test_the_address_of_a_service_that_the_node_leaves_stays(net: Net, start: Callable[..., Agent]) -> None:
+    """Existing connections continue, and new ones arrive until the change is committed."""
     before = net.machine()
     with load_balancer(net, "l2") as gate:
         agent = start()
@@ -224,7 +226,7 @@ def test_killed_and_undone(net: Net, start: Callable[..., Agent], mode: str) -> 
 
 
 def test_killed_and_started_again(net: Net, start: Callable[..., Agent]) -> None:
-    """The successor changes nothing, serves at once, and puts back what its predecessor changed."""
+    """The successor changes nothing, serves at once, and finally undoes its predecessor's changes."""
     before = net.machine()
     with load_balancer(net, "l3") as gate:
         first = start()
@@ -241,8 +243,8 @@ def test_killed_and_started_again(net: Net, start: Callable[..., Agent]) -> None
     assert net.machine() == before
 
 
-def test_few_rights_are_enough_also_for_one_that_finds_what_another_left(net: Net, start: Callable[..., Agent]) -> None:
-    """Those of the unit: CAP_SYS_ADMIN, by which the kernel tells whose programs are attached, is not among them."""
+def test_the_units_capabilities_are_enough_also_for_a_successor(net: Net, start: Callable[..., Agent]) -> None:
+    """They do not include CAP_SYS_ADMIN, which the kernel requires for looking up attached programs by ID."""
     before = net.machine()
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin", "--inh-caps=-all", "--")
     Pins("lo").mount()

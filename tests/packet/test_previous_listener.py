@@ -1,4 +1,4 @@
-"""A start of gale-lb with another mode or target port of a service: flows that are open go on as they began."""
+"""Test that open flows continue unchanged when gale-lb restarts with another mode or target port for a service."""
 
 from dataclasses import replace
 from typing import Any
@@ -36,7 +36,7 @@ every_tcp = pytest.mark.parametrize("builder", [builder for builder in BUILDERS 
 
 
 def start_again(balancer: Balancer, **changes: Any) -> None:
-    """With changes of the service "web"; what flows know stays."""
+    """Restart with changes to the service "web", and keep the flow tables."""
     changed = tuple(
         replace(listener, **changes) if listener.service == "web" else listener for listener in SETTINGS.listeners
     )
@@ -49,7 +49,7 @@ def start_again(balancer: Balancer, **changes: Any) -> None:
 
 
 def bridged(packet: Packet) -> Packet:
-    """As l2 sends it on."""
+    """Return the frame as l2 forwards it."""
     frame = packet.copy()
     frame[Ether].src, frame[Ether].dst = PRIVATE_MAC, NODE_MACS[NODE_A]
     return frame
@@ -61,8 +61,8 @@ def establish(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client())
 
 
-def must_go_on(balancer: Balancer, builder: FrameBuilder) -> None:
-    """In both directions, and still after a second, when more is looked at; errors, too."""
+def must_continue(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Check that the flow works in both directions, also on the full path after a second, and for ICMP errors."""
     for seconds in (0, 2, 0):
         balancer.idle(seconds)
         balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
@@ -77,22 +77,22 @@ def must_go_on(balancer: Balancer, builder: FrameBuilder) -> None:
 def test_another_target_port(balancer: Balancer, builder: FrameBuilder) -> None:
     establish(balancer, builder)
     start_again(balancer, target_port=OTHER_PORT)
-    must_go_on(balancer, builder)
+    must_continue(balancer, builder)
     new = builder.from_client("S", sport=SPORT + 1)
     balancer.public(new).must_be("opened", builder.to_node("S", sport=SPORT + 1, dport=OTHER_PORT))
-    answer = builder.from_node("SA", sport=OTHER_PORT, dport=SPORT + 1)
-    balancer.private(answer).must_be("returned", builder.to_client("SA", dport=SPORT + 1))
-    must_go_on(balancer, builder)
+    reply = builder.from_node("SA", sport=OTHER_PORT, dport=SPORT + 1)
+    balancer.private(reply).must_be("returned", builder.to_client("SA", dport=SPORT + 1))
+    must_continue(balancer, builder)
 
 
 @every_builder
-def test_a_change_that_is_taken_back(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Flows of both are open then."""
+def test_a_change_that_is_reverted(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Flows of both target ports are open afterwards."""
     establish(balancer, builder)
     start_again(balancer, target_port=OTHER_PORT)
     balancer.public(builder.from_client("S", sport=SPORT + 1))
     start_again(balancer, target_port=WEB_ON_NODES)
-    must_go_on(balancer, builder)
+    must_continue(balancer, builder)
     other = builder.from_client(sport=SPORT + 1)
     balancer.public(other).must_be("forwarded", builder.to_node(sport=SPORT + 1, dport=OTHER_PORT))
     balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
@@ -102,7 +102,7 @@ def test_a_change_that_is_taken_back(balancer: Balancer, builder: FrameBuilder) 
 def test_from_l4_to_l2(balancer: Balancer, builder: FrameBuilder) -> None:
     establish(balancer, builder)
     start_again(balancer, mode="l2")
-    must_go_on(balancer, builder)
+    must_continue(balancer, builder)
     new = builder.from_client("S", sport=SPORT + 1)
     balancer.public(new).must_be("bridged", bridged(new))
     balancer.public(builder.from_client(sport=SPORT + 1)).must_be(
@@ -112,7 +112,7 @@ def test_from_l4_to_l2(balancer: Balancer, builder: FrameBuilder) -> None:
 
 @every_tcp
 def test_from_l2_to_l4(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Nobody knows a connection that was stateless, so what is not known is taken for one."""
+    """l2 keeps no flows, so a packet without a flow is taken to belong to a connection from before the change."""
     start_again(balancer, mode="l2")
     balancer.public(builder.from_client("S")).must_be("bridged", bridged(builder.from_client("S")))
     start_again(balancer)
@@ -122,8 +122,8 @@ def test_from_l2_to_l4(balancer: Balancer, builder: FrameBuilder) -> None:
 
 
 @every_tcp
-def test_a_syn_begins_a_flow_of_the_present_service(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Also where the client had one of the earlier."""
+def test_a_syn_opens_a_flow_of_the_current_listener(balancer: Balancer, builder: FrameBuilder) -> None:
+    """It does so even if the client has a flow of the previous listener."""
     establish(balancer, builder)
     start_again(balancer, target_port=OTHER_PORT)
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", dport=OTHER_PORT))
@@ -160,13 +160,13 @@ LEARNING_S = SETTINGS.learning_s
 
 @pytest.fixture
 def dsr(balancer: Balancer) -> Balancer:
-    """What earlier tests have left of connections is gone."""
+    """Provide a load balancer without the pinned connections of other tests."""
     balancer.table("strays").clear()
     return balancer
 
 
 def sent(balancer: Balancer, builder: FrameBuilder, sport: int, flags: str = "A", seq: int = 1) -> str:
-    """The verdict on a packet of a client."""
+    """Send a client's packet, and return its verdict."""
     return balancer.public(builder.from_client(flags, sport=sport, seq=seq)).verdict
 
 
@@ -186,7 +186,7 @@ both_directions = pytest.mark.parametrize(("first", "second"), [("l2", "l3"), ("
 @both_directions
 @every_tcp
 class TestBetweenL2AndL3:
-    def test_new_connections_go_the_new_way_whole(
+    def test_new_connections_use_the_new_mode_throughout(
         self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
     ) -> None:
         start_again(dsr, mode=first)
@@ -197,7 +197,7 @@ class TestBetweenL2AndL3:
         advance_time(dsr, LEARNING_S + 1)
         assert sent(dsr, builder, SPORT, seq=50_000) == DSR_VERDICTS[second]
 
-    def test_what_was_open_goes_on_until_it_ends(
+    def test_open_connections_keep_the_previous_mode_until_they_end(
         self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
     ) -> None:
         start_again(dsr, mode=first)
@@ -205,20 +205,20 @@ class TestBetweenL2AndL3:
         for seconds in (0, LEARNING_S - 1, LEARNING_S, 600):
             advance_time(dsr, seconds)
             assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
-        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[second], "nobody had heard of it for too long"
+        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[second], "it was idle for the whole learning period"
         assert sent(dsr, builder, SPORT, "FA") == DSR_VERDICTS[first]
         assert sent(dsr, builder, SPORT, "S", 70_000) == DSR_VERDICTS[second]
         assert sent(dsr, builder, SPORT, seq=70_001) == DSR_VERDICTS[second]
 
     def test_a_forged_syn_changes_nothing(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-        """Who cannot go on from it has not sent it."""
+        """The sender of a forged SYN cannot continue from it."""
         start_again(dsr, mode=first)
         start_again(dsr, mode=second)
         for _ in range(2):
             assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
             assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
 
-    def test_taken_back_before_it_has_completed(
+    def test_a_change_that_is_reverted_before_it_completes(
         self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
     ) -> None:
         start_again(dsr, mode=first)
@@ -227,11 +227,11 @@ class TestBetweenL2AndL3:
         assert sent(dsr, builder, SPORT, seq=100) == DSR_VERDICTS[second]
         start_again(dsr, mode=first)
         assert sent(dsr, builder, SPORT, seq=200) == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first], "it was open before any of it"
+        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first], "it was open before both changes"
         assert sent(dsr, builder, SPORT + 2, "S", 99) == DSR_VERDICTS[first]
         assert sent(dsr, builder, SPORT + 2, seq=100) == DSR_VERDICTS[first]
 
-    def test_a_start_in_between(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+    def test_a_restart_during_the_change(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
         start_again(dsr, mode=first)
         start_again(dsr, mode=second)
         sent(dsr, builder, SPORT, "S", 99)
@@ -240,7 +240,7 @@ class TestBetweenL2AndL3:
         assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first]
 
     def test_it_completes(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-        """Then packets pay for it no more, and nobody asks nodes for what it was."""
+        """Afterwards, packets need no extra lookup, and nodes no longer have to support the previous mode."""
         start_again(dsr, mode=first)
         start_again(dsr, mode=second)
         assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
@@ -256,7 +256,7 @@ class TestBetweenL2AndL3:
 
 @both_directions
 @pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
-def test_datagrams_go_the_new_way_at_once(dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
+def test_datagrams_use_the_new_mode_at_once(dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
     start_again(dsr, mode=first)
     start_again(dsr, mode=second)
     for fragment in builder.fragments(builder.from_client(payload=bytes(64))):
@@ -265,7 +265,8 @@ def test_datagrams_go_the_new_way_at_once(dsr: Balancer, builder: FrameBuilder, 
 
 @every_tcp
 def test_from_l3_to_l4_in_time(dsr: Balancer, builder: FrameBuilder) -> None:
-    """What nobody has heard of for too long is the present service's, which does not know it."""
+    """A connection that was idle for the whole learning period goes to the current listener, which has no flow for
+    it."""
     start_again(dsr, mode="l3")
     start_again(dsr)
     assert sent(dsr, builder, SPORT) == "tunnelled"

@@ -1,4 +1,4 @@
-"""A load that takes what another has compiled is its own in everything that differs from one start to the next."""
+"""Test the cache of compiled programs. A cached program still gets the secrets and addresses of its own start."""
 
 import struct
 from dataclasses import replace
@@ -33,14 +33,14 @@ def empty_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def mixed(number: int) -> int:
-    """bpf/hash.h"""
+    """Mix a number as bpf/hash.h does."""
     number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9 & WORD
     number = (number ^ number >> 27) * 0x94D049BB133111EB & WORD
     return number ^ number >> 31
 
 
 def indexes(entry: Entry, secrets: Secrets) -> set[int]:
-    """Where bpf/flow.h would have this flow."""
+    """Return the indexes at which bpf/flow.h would store this flow."""
     first, second = struct.unpack("=2Q", packed(entry.client))
     (port,) = struct.unpack("=H", struct.pack("!H", entry.client_port))
     rest = (port << 16 | entry.listener) * (secrets.second | 1) & WORD
@@ -54,27 +54,27 @@ def source_of(frame: bytes) -> str:
 
 
 @pytest.mark.usefixtures("empty_cache")
-def test_secrets_and_addresses_are_those_of_the_start() -> None:
+def test_a_cached_program_gets_its_own_secrets_and_addresses() -> None:
     known = Secrets(0x0123456789ABCDEF, 0xFEDCBA9876543210), Secrets(5, 0)
-    compiled, taken = Balancer(SETTINGS, known[0]), Balancer(OTHER, known[1])
+    compiled, cached = Balancer(SETTINGS, known[0]), Balancer(OTHER, known[1])
     assert compiled.program.file is None
-    assert taken.program.file is not None
-    asked = explainers(taken.program)
+    assert cached.program.file is not None
+    explain_programs = explainers(cached.program)
     own = {4: (SOURCE, "10.0.0.2"), 6: (SIX[SOURCE], "2001:db8:1::2")}
     for version, sources in own.items():
-        opening = FrameBuilder(version).from_client("S")
-        for balancer, secrets, source in zip((compiled, taken), known, sources, strict=True):
+        syn = FrameBuilder(version).from_client("S")
+        for balancer, secrets, source in zip((compiled, cached), known, sources, strict=True):
             balancer.forget_flows()
-            outcome = balancer.public(opening)
+            outcome = balancer.public(syn)
             assert (outcome.verdict, source_of(outcome.packet)) == ("opened", source)
             (entry,) = balancer.flows.entries()
             assert entry.client == FrameBuilder(version).address(CLIENT)
             assert entry.index in indexes(entry, secrets)
-        assert source_of(run_program(asked.fds["gale_explain_public"], bytes(opening)).packet) == sources[1]
+        assert source_of(run_program(explain_programs.fds["gale_explain_public"], bytes(syn)).packet) == sources[1]
 
 
 @pytest.mark.usefixtures("empty_cache")
-def test_nothing_is_compiled_that_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cached_program_is_not_compiled_again(monkeypatch: pytest.MonkeyPatch) -> None:
     load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
     monkeypatch.setattr(compiler, "WITHIN_S", 0.0)
     program = load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
@@ -84,7 +84,7 @@ def test_nothing_is_compiled_that_is_kept(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.usefixtures("empty_cache")
-def test_what_is_kept_was_damaged() -> None:
+def test_a_damaged_cache_file_is_replaced() -> None:
     load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
     (file,) = program_cache.DIRECTORY.iterdir()
     file.write_bytes(file.read_bytes().replace(b"programs", b"PROGRAMS"))
@@ -93,7 +93,7 @@ def test_what_is_kept_was_damaged() -> None:
 
 
 @pytest.mark.usefixtures("empty_cache")
-def test_what_the_verifier_refuses_is_refused_from_a_file_as_well() -> None:
+def test_the_verifier_also_checks_cached_programs() -> None:
     for _ in range(2):
         with pytest.raises(DataplaneError, match=r"^bpf/: program: the kernel refuses it: invalid access to packet"):
             load_source(TEXT % b"*(int *)(long)ctx->data", [], {"program": "xdp"})
@@ -101,7 +101,7 @@ def test_what_the_verifier_refuses_is_refused_from_a_file_as_well() -> None:
 
 
 def test_a_map_that_the_kernel_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where there was memory for it when it was compiled."""
+    """This can happen if there was enough memory for the map when the program was compiled."""
     large = Layout("large", ARRAY, 4, 1 << 31, 1 << 31, 0, "unsigned int", "char")
     monkeypatch.setattr(program_cache, "compiled", lambda *_: (Compiled({5: large}, {}), None))
     with pytest.raises(DataplaneError, match=r"^bpf/: map large: the kernel refuses it: \w"):

@@ -1,4 +1,7 @@
-"""The PROXY protocol, frame by frame. The client's first byte is FIRST, so that lowered numbers wrap."""
+"""Test the PROXY protocol frame by frame.
+
+The client's first byte has the sequence number FIRST, which is so small that lowered numbers wrap around.
+"""
 
 import re
 import struct
@@ -43,6 +46,8 @@ PROXIED = replace(
 
 
 class Flow:
+    """A Flow sends the frames of one proxied connection. `start` is the sequence number of the PROXY header."""
+
     def __init__(self, balancer: Balancer, builder: FrameBuilder) -> None:
         self.balancer, self.builder = balancer, builder
         client, service = (ip_address(builder.address(who)).packed for who in (CLIENT, VIP))
@@ -57,12 +62,14 @@ class Flow:
         return self.balancer.private(self.builder.from_node(flags, seq=int("S" not in flags), ack=ack))
 
     def answered(self) -> None:
+        """Send the SYN and the SYN-ACK, and check how their numbers are translated."""
         self.client("S", FIRST - 1, payload=b"Fast Open").must_be(
             "opened", self.builder.to_node("S", seq=self.start - 1)
         )
         self.node("SA", self.start).must_be("returned", self.builder.to_client("SA", ack=FIRST))
 
     def carries(self, outcome: Outcome, data: bytes = b"") -> None:
+        """Check that the frame carries the PROXY header, followed by `data`."""
         outcome.must_be("proxy_sent", self.builder.to_node("PA", seq=self.start, payload=self.header + data))
 
     @property
@@ -90,14 +97,16 @@ def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, da
 
 def test_the_duplicate_ack_for_a_full_segment_fetches_the_header(flow: Flow) -> None:
     flow.answered()
-    assert flow.node("A", flow.start).verdict == "proxy_awaited", "the client has not shown yet that it hears"
+    assert flow.node("A", flow.start).verdict == "proxy_awaited", (
+        "the client has not yet shown that it receives replies"
+    )
     flow.client(payload=flow.full).must_be("forwarded", flow.builder.to_node(seq=FIRST, payload=flow.full))
     duplicate = flow.builder.from_node(seq=1, ack=flow.start)
-    turned = flow.builder.to_node("PA", seq=flow.start, payload=flow.header, ttl=64, id=0)
-    packet_of(turned).fl = 0
-    for frame, times in ((duplicate, (7, 8)), (turned, (8, 7))):
+    bounced = flow.builder.to_node("PA", seq=flow.start, payload=flow.header, ttl=64, id=0)
+    packet_of(bounced).fl = 0
+    for frame, times in ((duplicate, (7, 8)), (bounced, (8, 7))):
         frame[TCP].options = [("NOP", None), ("NOP", None), ("Timestamp", times)]
-    flow.balancer.private(duplicate).must_be("proxy_repeated", turned)
+    flow.balancer.private(duplicate).must_be("proxy_repeated", bounced)
     assert [flow.node("A", flow.start).verdict for _ in range(2)] == ["proxy_repeated", "proxy_awaited"]
 
 
@@ -118,7 +127,7 @@ def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
 
 
 def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> None:
-    """Its client may guess the node's number, and need not wait for the SYN/ACK."""
+    """The client may guess the node's sequence number, and need not wait for the SYN-ACK."""
     flow.answered()
     flow.client()
     flow.node("A", FIRST)
@@ -128,7 +137,8 @@ def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> No
 
 
 def established_at_the_cookie(flow: Flow) -> dict[str, int]:
-    """Return numbers with the `ack - seq` of the handshake, as after an answer of the header's size."""
+    """Establish the flow, and return numbers with the handshake's `ack - seq`, as after a reply of the header's
+    size."""
     flow.answered()
     flow.client()
     flow.node("A", FIRST)
@@ -167,7 +177,7 @@ def is_guarded_after(flow: Flow, epochs: int) -> tuple[bool, ...]:
     flow.balancer.forget_flows()
     numbers = established_at_the_cookie(flow)
     with flow.balancer.table("cookie_filter").mmap() as memory:
-        for at in {found.start() // 8 * 8 for found in re.finditer(b"[^\0]", memory)}:
+        for at in {match.start() // 8 * 8 for match in re.finditer(b"[^\0]", memory)}:
             (epoch,) = struct.unpack_from("=H", memory, at + 6)
             struct.pack_into("=H", memory, at + 6, (epoch - epochs) % (1 << 16))
     flow.balancer.idle(2)
@@ -180,7 +190,7 @@ def test_cookies_are_remembered_for_one_whole_epoch(flow: Flow) -> None:
     assert not any(is_guarded_after(flow, 2))
 
 
-def test_a_flow_whose_handshake_was_missed_goes_on_where_the_node_waits(flow: Flow) -> None:
+def test_a_flow_whose_handshake_was_missed_continues_where_the_node_waits(flow: Flow) -> None:
     flow.answered()
     flow.balancer.table("handshakes").clear()
     assert not flow.client(payload=b"POST").packet.endswith(b"POST")

@@ -26,7 +26,8 @@ LOSSY = (
     "table inet lossy { chain in { type filter hook input priority 0; meta l4proto tcp numgen inc mod 10 0 drop; }; }"
 )
 ALWAYS_FAST_OPEN = 0x607
-LOSSY_S, WITHIN_S = 3, 90  # the loss ends, because each one in a row doubles the wait
+# The loss ends after LOSSY_S, because every consecutive loss doubles the retransmission timeout.
+LOSSY_S, WITHIN_S = 3, 90
 
 
 def echo(listening: socket.socket) -> None:
@@ -37,9 +38,10 @@ def echo(listening: socket.socket) -> None:
 
 
 def visit(net: Network, service: str, size: int, start: str) -> None:
+    """Connect in one of several ways, send `size` bytes, and check that the echo starts with the right header."""
     with namespace(net.client), socket.socket(socket.AF_INET6 if ":" in service else socket.AF_INET) as client:
         client.settimeout(WITHIN_S)
-        if start != "plain":  # 30: TCP_FASTOPEN_CONNECT
+        if start != "plain":  # Option 30 is TCP_FASTOPEN_CONNECT.
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT if start == "data in the ACK" else 30, 1)
         client.connect((service, WEB))
         client.sendall(b"x" * size)
@@ -55,7 +57,7 @@ def test_every_start_of_a_connection_under_loss(net: Network, cookies: bool) -> 
     """A client that waits for the server to speak hangs after a lost ACK of a SYN cookie, with or without gale."""
     starts = [*product((5, 5000), ("plain", "data in the ACK", "Fast Open")), *[(0, "plain")] * (not cookies)]
     cases = [(service, *start) for service in (PUBLIC, PUBLIC6) for start in starts] * 15
-    net.offload(net.balancer, "tx", "off", interface="private")  # so it completes partial checksums
+    net.offload(net.balancer, "tx", "off", interface="private")  # The kernel then completes partial checksums.
     net.offload(net.balancer, "tx", "off", interface="public")
     for host in (net.client, net.node):
         net.offload(host, "rx", "off")

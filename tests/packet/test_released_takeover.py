@@ -1,4 +1,4 @@
-"""Takeovers under live flows: from the released build, and where TC sends packets on."""
+"""Test takeovers under live traffic: from released builds, and while packets are forwarded through TC."""
 
 import subprocess
 import sys
@@ -33,26 +33,26 @@ os._exit(0)
 
 @contextmanager
 def continuous_traffic(net: Network, stack: ExitStack) -> Iterator[None]:
-    """Without a pause, TCP and UDP both ways; a datagram that is lost fails the test."""
+    """Send TCP and UDP in both directions without a pause. A single lost datagram fails the test."""
     connections, failures, rounds = OpenConnections(net, stack), list[BaseException](), 0
-    going = threading.Event()
-    going.set()
+    running = threading.Event()
+    running.set()
 
-    def speak() -> None:
+    def send_traffic() -> None:
         nonlocal rounds
         try:
-            while going.is_set():
+            while running.is_set():
                 connections.assert_alive()
                 rounds += 1
         except BaseException as error:
             failures.append(error)
 
-    thread = threading.Thread(target=speak)
+    thread = threading.Thread(target=send_traffic)
     thread.start()
     try:
         yield
     finally:
-        going.clear()
+        running.clear()
         thread.join()
     assert not failures, failures
     assert rounds > 10
@@ -63,7 +63,8 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
     released.unpack(tmp_path, version)
     names = net.client, net.balancer, net.node
     subprocess.run([sys.executable, "-c", START, *names], cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, check=True)
-    # The kernel drops what leaves an interface while it adds a qdisc there. Releases before 0.4.0 have left none.
+    # The kernel drops packets that leave an interface while a qdisc is added to it. Releases before 0.4.0 leave no
+    # qdisc behind, so it is added here, before the traffic starts.
     if version < "0.4.0":
         subprocess.run(
             ["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True
@@ -73,8 +74,8 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
         started(net, SETTINGS4).close()
 
 
-def test_where_tc_sends_packets_on(net: Network) -> None:
-    """Frames that one start has marked are known to the next one's program."""
+def test_while_packets_are_forwarded_through_tc(net: Network) -> None:
+    """The new TC program recognises frames that the previous XDP program has marked."""
     net.offload(net.node, "gro", "off")
     dataplane = started(net, SETTINGS4)
     with ExitStack() as stack, continuous_traffic(net, stack):

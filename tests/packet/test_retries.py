@@ -1,4 +1,4 @@
-"""Connections that their member does not take, packet by packet."""
+"""Test, packet by packet, retries of connections that a member refuses or ignores, and outlier detection."""
 
 import pytest
 
@@ -32,7 +32,7 @@ both_versions = pytest.mark.parametrize("builder", [FrameBuilder(4), FrameBuilde
 
 
 def begin_at_a(balancer: Balancer, builder: FrameBuilder = BUILDER) -> None:
-    """NODE_B has half of the other slots."""
+    """Open a flow to NODE_A, and then give every other slot to NODE_B."""
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
     own = slot(builder.address(CLIENT), SPORT, builder.address(VIP), WEB, SLOTS)
     balancer.set_owners(1 + (slot_number - own) % 2 for slot_number in range(SLOTS))
@@ -68,18 +68,18 @@ def test_a_client_that_uses_its_port_again_is_retried_too(balancer: Balancer) ->
 
 
 @both_versions
-def test_a_repeated_syn_leaves_a_silent_member_and_marks_nobody(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_repeated_syn_leaves_a_silent_member_and_ejects_nobody(balancer: Balancer, builder: FrameBuilder) -> None:
     begin_at_a(balancer, builder)
     balancer.idle(1)
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", node=NODE_B))
     assert balancer.private(builder.from_node("SA")).verdict == "not_a_reply"
-    assert [member.node for member in Ejections(balancer.program.maps).read()] == [1], "gale-lb is to probe it"
+    assert [member.node for member in Ejections(balancer.program.maps).read()] == [1], "gale-lb should probe it"
     assert open_flows(balancer, builder=builder).keys() == {1, 2}
     balancer.idle(2)
     balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S", node=NODE_B))
 
 
-def test_an_answered_flow_stays_with_a_marked_member(balancer: Balancer) -> None:
+def test_an_answered_flow_stays_with_an_ejected_member(balancer: Balancer) -> None:
     begin_at_a(balancer)
     balancer.private(BUILDER.from_node("SA"))
     eject(balancer, 1)
@@ -104,7 +104,7 @@ def test_a_member_without_a_next_hop_gets_no_connection(balancer: Balancer) -> N
 
 
 @pytest.mark.parametrize(("flags", "seq", "mac"), [("R", 0, None), ("RA", 7, None), ("RA", 0, ROUTER_MAC)])
-def test_resets_that_a_client_can_cause_mark_nobody(balancer: Balancer, flags: str, seq: int, mac: str | None) -> None:
+def test_resets_that_a_client_can_cause_eject_nobody(balancer: Balancer, flags: str, seq: int, mac: str | None) -> None:
     begin_at_a(balancer)
     reset = BUILDER.from_node(flags, seq=seq)
     reset.src = mac or reset.src
@@ -113,14 +113,14 @@ def test_resets_that_a_client_can_cause_mark_nobody(balancer: Balancer, flags: s
 
 
 @pytest.mark.parametrize(("affinity", "verdict"), [(False, "retry_asked"), (True, "returned")])
-def test_a_closed_port_of_a_range_marks_nobody(balancer: Balancer, affinity: bool, verdict: str) -> None:
+def test_a_closed_port_of_a_range_ejects_nobody(balancer: Balancer, affinity: bool, verdict: str) -> None:
     serve(balancer, options=ListenerOption.IN_RANGE, affinity=affinity)
     begin_at_a(balancer)
     assert balancer.private(BUILDER.from_node("RA")).verdict == verdict
     assert not Ejections(balancer.program.maps).read()
 
 
-def test_with_affinity_a_client_leaves_only_a_marked_member_and_for_one_other(balancer: Balancer) -> None:
+def test_with_affinity_a_client_leaves_only_an_ejected_member_and_for_one_other(balancer: Balancer) -> None:
     serve(balancer, affinity=True)
     balancer.set_node(3, "10.0.0.77")
     balancer.set_owners(1 + slot_number % 3 for slot_number in range(SLOTS))
@@ -133,7 +133,7 @@ def test_with_affinity_a_client_leaves_only_a_marked_member_and_for_one_other(ba
     assert other != pinned_to
 
 
-def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer) -> None:
+def test_the_others_share_by_weight_until_the_member_is_restored(balancer: Balancer) -> None:
     balancer.set_node(3, "10.0.0.77")
     balancer.set_owners([1] * 48 + [2] * 12 + [3] * 4)
     member = eject(balancer, 1)
@@ -142,13 +142,13 @@ def test_the_others_share_by_weight_until_the_mark_is_lifted(balancer: Balancer)
     assert open_flows(balancer, 800, first=3000) == pytest.approx({1: 600, 2: 150, 3: 50}, abs=40)
 
 
-def test_a_mark_expires_without_gale_lb(balancer: Balancer) -> None:
+def test_an_ejection_expires_without_gale_lb(balancer: Balancer) -> None:
     begin_at_a(balancer)
     balancer.private(BUILDER.from_node("RA"))
     assert open_flows(balancer, ejected_s=3.1).keys() == {1, 2}
 
 
-def test_only_ports_with_a_neighbour_are_in_a_range() -> None:
+def test_only_consecutive_ports_are_in_a_range() -> None:
     service = read_service({"name": "ftp", "port": 21, "ports": ["990", "3000-3002"]})
     ranged = [
         listener.port for listener in listeners([service], (VIP,), "lo") if ListenerOption.IN_RANGE in listener.options
@@ -168,9 +168,9 @@ def test_another_port_of_the_same_machine_takes_over(balancer: Balancer) -> None
 
 
 def test_a_node_falls_silent_when_new_flows_get_nothing_back(balancer: Balancer) -> None:
-    marks = Ejections(balancer.program.maps)
+    ejections = Ejections(balancer.program.maps)
     begin_at_a(balancer)
     balancer.private(BUILDER.from_node("SA"))
-    assert [marks.silent_nodes([1]) for _ in range(3)] == [[], [], []]
+    assert [ejections.silent_nodes([1]) for _ in range(3)] == [[], [], []]
     open_flows(balancer)
-    assert [marks.silent_nodes([1]) for _ in range(3)] == [[], [1], []]
+    assert [ejections.silent_nodes([1]) for _ in range(3)] == [[], [1], []]

@@ -1,4 +1,4 @@
-"""Where routers lead clients to every load balancer, each opens flows with a source that it holds."""
+"""Test routed addresses: clients reach every load balancer, and each opens flows with a source that it holds."""
 
 import asyncio
 import struct
@@ -37,6 +37,8 @@ pytestmark = pytest.mark.thorough("builds of its own")
 
 
 class Routed(Balancer):
+    """A Routed is a load balancer with routed floating addresses, whose leases the tests can set."""
+
     def __init__(self, settings: DataplaneSettings) -> None:
         super().__init__(settings, SECRETS, with_dsr=False)
         write_sources(self.program.maps["sources"], settings, None)
@@ -46,14 +48,14 @@ class Routed(Balancer):
         )
 
     def hold(self, *indexes: int) -> None:
-        """These floating addresses and no other, since long ago."""
+        """Hold exactly these floating addresses, as if they had been acquired long ago."""
         for index in range(len(SOURCES)):
             self.addresses.serve(index, 1 << 40 if index in indexes else 0)
             since = struct.pack("=2Q", (1 << 40) * 1_000_000 if index in indexes else 0, 0)
             self.table("leases").update(index + 1, since)
 
     def expect_flow_updates(self, seconds: float) -> None:
-        """Flows of other load balancers may be missing for so long."""
+        """Set for how long flows of other load balancers may still be missing."""
         self.addresses._awaited_until_ns = time.monotonic_ns() + round(seconds * S)
         self.addresses._write_routing()
 
@@ -68,7 +70,7 @@ def programs(bpf: None) -> Iterator[tuple[Routed, Routed]]:
 
 @pytest.fixture
 def pair(programs: tuple[Routed, Routed]) -> tuple[Routed, Routed]:
-    """Each holds one source. They have other numbers for listeners and sources."""
+    """Provide two load balancers that hold one source each, and number their listeners and sources differently."""
     first, second = programs
     for balancer in programs:
         balancer.reset()
@@ -84,8 +86,8 @@ def source(pair_member: int, builder: FrameBuilder) -> str:
 
 def establish(balancer: Balancer, builder: FrameBuilder, to: str) -> None:
     assert balancer.public(builder.from_client("S", seq=1)).verdict == "opened"
-    answer = builder.from_node("SA", to=to, dport=SPORT, seq=9, ack=2)
-    assert balancer.private(answer).verdict == "returned"
+    reply = builder.from_node("SA", to=to, dport=SPORT, seq=9, ack=2)
+    assert balancer.private(reply).verdict == "returned"
     assert balancer.public(builder.from_client("A", seq=2, ack=10)).verdict == "forwarded"
 
 
@@ -97,7 +99,7 @@ def test_a_flow_opens_with_the_source_that_is_held_here(pair: tuple[Routed, Rout
 
 
 @every_builder
-def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
+def test_another_load_balancer_continues_a_flow(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
     first, second = pair
     establish(first, builder, source(0, builder))
     parts = [part for part in first.sharing.changes() if part.entries]
@@ -107,7 +109,7 @@ def test_another_load_balancer_goes_on_with_a_flow(pair: tuple[Routed, Routed], 
 
 
 @every_builder
-def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
+def test_replies_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
     first, second = pair
     establish(first, builder, source(0, builder))
     for part in first.sharing.changes():
@@ -118,7 +120,7 @@ def test_answers_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder
     )
 
 
-def test_a_flow_is_counted_where_its_node_answers(pair: tuple[Routed, Routed]) -> None:
+def test_a_flow_is_counted_where_its_replies_arrive(pair: tuple[Routed, Routed]) -> None:
     def counted() -> list[int]:
         counts = []
         for balancer in pair:
@@ -143,7 +145,7 @@ def test_without_a_source_no_flow_opens(pair: tuple[Routed, Routed]) -> None:
     assert first.public(TCP4.from_client("S")).verdict == "not_held"
 
 
-def test_unknown_flows_may_be_told_soon(pair: tuple[Routed, Routed]) -> None:
+def test_an_unknown_flow_is_awaited_while_updates_are_expected(pair: tuple[Routed, Routed]) -> None:
     first, _ = pair
     assert first.public(TCP4.from_client("A")).verdict == "no_flow"
     first.expect_flow_updates(60)

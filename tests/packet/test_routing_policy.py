@@ -1,4 +1,4 @@
-"""gale's reading of routing rules and tables, against the kernel's own answers."""
+"""Compare gale's evaluation of routing rules and tables with the kernel's own route lookups."""
 
 import random
 import subprocess
@@ -23,6 +23,7 @@ TABLES = ("main", "7", "1000")
 
 
 def commands(rng: random.Random, version: int) -> Iterator[str]:
+    """Yield `ip` commands that set up random routes and rules."""
     own = OWN[version].format
     networks = [str(network) for bits in range(4) for network in FAR[version].subnets(bits)] + ["default"] * 3
     yield "link add name one up type veth peer name two"

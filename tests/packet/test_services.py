@@ -1,4 +1,4 @@
-"""Services come, change and go in running programs, while real connections stay open."""
+"""Test adding, changing and removing services in running programs, while real connections stay open."""
 
 import asyncio
 import struct
@@ -30,7 +30,7 @@ NODES = {1: Addresses(NODE, NODE6), 2: Addresses(NODE, NODE6, 9002), 3: Addresse
 
 
 class Machine:
-    """A load balancer whose file has SITE and NAMES."""
+    """A Machine is a load balancer whose configuration file has the services SITE and NAMES."""
 
     def __init__(self, net: Network, stack: ExitStack) -> None:
         self.net, self.stack = net, stack
@@ -48,19 +48,19 @@ class Machine:
             self.plane.perform(write)
 
     def connect(self, port: int, on_node: int) -> Callable[[], None]:
-        """Returns a function that sends a word each way."""
+        """Open a connection, and return a function that checks it by sending a word in each direction."""
         with self.net.listen(on_node) as listening:
             client = self.stack.enter_context(self.net.connect(port))
             node = self.stack.enter_context(listening.accept()[0])
         node.settimeout(WAIT_S)
 
-        def talk() -> None:
+        def check_alive() -> None:
             for sender, receiver in ((node, client), (client, node)):
                 sender.sendall(b"hello")
                 assert receiver.recv(100) == b"hello"
 
-        talk()
-        return talk
+        check_alive()
+        return check_alive
 
     async def flows(self) -> dict[str, int]:
         return {name: traffic.flows for name, traffic in (await self.plane.inspection.counters()).services.items()}
@@ -71,20 +71,20 @@ class Machine:
 
 
 def on_a_machine(scenario: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:
-    """The story changes nothing for the connections of SITE and NAMES."""
+    """Turn a scenario into a test, which also checks that connections of SITE and NAMES survive it."""
 
-    async def whole(net: Network) -> None:
+    async def run_scenario(net: Network) -> None:
         with ExitStack() as stack:
             machine = Machine(net, stack)
             await machine.start(SITE, NAMES)
-            talk = OpenConnections(net, stack)
+            connections = OpenConnections(net, stack)
             await scenario(machine)
-            talk.assert_alive()
+            connections.assert_alive()
             assert machine.plane.verify() == ()
 
     def test(net: Network) -> None:
         with namespace(net.balancer):
-            asyncio.run(whole(net))
+            asyncio.run(run_scenario(net))
 
     return test
 
@@ -117,36 +117,36 @@ async def test_a_service_comes_changes_and_goes_in_the_same_programs(machine: Ma
 
 @on_a_machine
 async def test_one_machine_is_two_members_and_fails_as_one_of_them(machine: Machine) -> None:
-    talks = []
+    checks = []
     for number, port in ((1, 2525), (2, 9002), (3, 9003)):
         machine.commit(SITE, NAMES, MAIL, mail=number)
-        talks.append(machine.connect(25, port))
+        checks.append(machine.connect(25, port))
     flows = machine.plane.inspection.flows
     flows.follow(FlowRules(view=replace(machine.plane.view, failed={"mail": frozenset({1, 2})})))
     await until(machine.plane, lambda: flows.ended == {"member_failed": 2})
-    talks.pop()()
-    for talk in talks:
+    checks.pop()()
+    for check_alive in checks:
         with pytest.raises(ConnectionError):
-            talk()
+            check_alive()
 
 
 @on_a_machine
 async def test_flows_and_counters_of_a_service_that_the_file_lacks_outlive_a_restart(machine: Machine) -> None:
     machine.commit(SITE, NAMES, MAIL)
-    talk = machine.connect(25, 2525)
+    check_alive = machine.connect(25, 2525)
     machine.plane.close()
     await machine.start(MAIL, NAMES, SITE)
-    talk()
+    check_alive()
     assert await machine.flows() == {"web": 1, "dns": 1, "mail": 1}
     assert machine.plane.inspection.verdicts()["opened"] == 3
 
 
 @on_a_machine
-async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine: Machine) -> None:
+async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: Machine) -> None:
     machine.commit(Service("twin", WEB, 81, (PUBLIC,)), SITE, NAMES, MAIL)
     with pytest.raises(DataplaneError, match=f"service twin: service web has {PUBLIC} port 80/tcp here"):
         machine.plane.apply_service_changes()
-    talk = machine.connect(25, 2525)
+    check_alive = machine.connect(25, 2525)
 
     def refuse(_: object) -> None:
         raise DataplaneError("no memory")
@@ -164,5 +164,5 @@ async def test_what_cannot_be_carried_out_is_said_and_stops_nothing_else(machine
     await until(machine.plane, lambda: machine.plane.settled)
     machine.plane.apply_service_changes()
     OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
-    talk()
+    check_alive()
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}

@@ -1,4 +1,4 @@
-"""Load balancers agree on a secret for their flow tables. Flows have the same places everywhere, and open ones stay."""
+"""Test the hash secret that load balancers share: a flow has the same index everywhere, and open flows survive."""
 
 import asyncio
 from contextlib import ExitStack
@@ -23,14 +23,14 @@ from tests.packet.packets import FrameBuilder
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
 
 SECRET = bytes(range(32))
-OWN = replace(SETTINGS, flows=1 << 16)  # so many places that ports seldom meet in one
+OWN = replace(SETTINGS, flows=1 << 16)  # The table is so large that ports seldom collide.
 SHARED = replace(OWN, secret=SECRET)
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
 
 
-def test_a_flow_has_the_same_places_at_every_load_balancer(bpf: None) -> None:
-    found = []
+def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
+    indexes = []
     for settings in (FLOATING, replace(FLOATING, source_address="10.0.0.2", source_address6="2001:db8:1::2")):
         balancer = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, balancer.program.maps)
@@ -39,18 +39,18 @@ def test_a_flow_has_the_same_places_at_every_load_balancer(bpf: None) -> None:
                 packet = FrameBuilder(version, "tcp").from_client("S", client=f"198.51.100.{client}")
                 assert balancer.public(packet).verdict == "opened"
         tables = balancer.flows, balancer.returns
-        found.append([{(flow.client, flow.source_port): flow.index for flow in table.entries()} for table in tables])
-    assert found[0] == found[1]
-    assert len(found[0][1]) == 40
+        indexes.append([{(flow.client, flow.source_port): flow.index for flow in table.entries()} for table in tables])
+    assert indexes[0] == indexes[1]
+    assert len(indexes[0][1]) == 40
 
 
 def ports(dataplane: BpfDataplane) -> set[tuple[bytes, int, int]]:
-    """Client, its port, and the port that its node sees."""
+    """Return the client's address, the client's port and the SNAT port of every flow."""
     entries = (leaf for _, leaf in dataplane._program.maps["returns"].entries() if leaf.word)
     return {(bytes(leaf.client), leaf.client_port, leaf.source_port) for leaf in entries}
 
 
-def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> None:
+def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None:
     with ExitStack() as stack:
         first = started(net, OWN)
         connection_sets = [OpenConnections(net, stack, [PUBLIC, PUBLIC6], udp=not number) for number in range(3)]
@@ -63,7 +63,7 @@ def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> Non
         assert ports(second) == before
         assert_new_connections_work(net)
         assert second.verdicts()["no_flow"] == 0
-        third = restarted(net, second, OWN)  # gale-lb knows the secret only later
+        third = restarted(net, second, OWN)  # At its start, gale-lb does not know the secret yet.
         assert start_of(third).secrets == Secrets.shared(SECRET)
         assert {"flows", "returns"} <= start_of(third).program.adopted
         for connections in connection_sets:
@@ -71,7 +71,7 @@ def test_open_flows_go_on_at_a_start_with_the_shared_secret(net: Network) -> Non
         third.close()
 
 
-def test_the_secret_is_taken_over_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     agreed = [b""]
 
     async def scenario(stack: ExitStack) -> None:
@@ -108,7 +108,7 @@ def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
 
 @pytest.mark.thorough("compiles")
 def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a small table, ports by IPv4 and IPv6 meet in one place. When they have rested, the secret is tried again."""
+    """In a small table, IPv4 and IPv6 flows collide under the new secret. It is tried again once they are gone."""
     monkeypatch.setattr(manager, "SECRET_RETRY_S", 0.0)
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     small = replace(SETTINGS, flows=1 << 6)

@@ -1,4 +1,4 @@
-"""From a flow to its node: the packet path and the oracle agree, and the hash spreads."""
+"""Test the choice of a flow's slot: the packet path agrees with the oracle, and the hash spreads flows evenly."""
 
 from collections import Counter
 
@@ -25,10 +25,10 @@ OF_BOTH_VERSIONS = st.tuples(
 @pytest.mark.parametrize("builder", BUILDERS, ids=str)
 @settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(clients=OF_BOTH_VERSIONS, sport=PORTS)
-def test_the_slot_is_the_oracles(
+def test_the_slot_matches_the_oracle(
     balancer: Balancer, builder: FrameBuilder, clients: tuple[str, str], sport: int
 ) -> None:
-    """One slot has an owner: the one the oracle names."""
+    """Only the slot that the oracle names has an owner."""
     balancer.forget_flows()
     client = clients[builder.version == 6]
     number = slot(client, sport, builder.address(VIP), WEB, SLOTS, PROTOCOLS[builder.protocol])
@@ -36,23 +36,25 @@ def test_the_slot_is_the_oracles(
     assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
 
 
-def test_slots_of_one_service_are_not_anothers(balancer: Balancer) -> None:
+def test_each_service_has_its_own_slots(balancer: Balancer) -> None:
     balancer.set_slots(NODE_B, "tls")
     outcome = balancer.public(FrameBuilder().from_client("S"))
     assert (outcome.verdict, Ether(outcome.packet)[IP].dst) == ("opened", NODE_A)
 
 
 def test_flows_spread_evenly() -> None:
-    """Neighbouring clients and ports, the worst case of a weak hash: a chi-square test with 255 degrees of freedom."""
+    """Adjacent clients and ports are the worst case for a weak hash. This is a chi-square test with 255 degrees of
+    freedom.
+    """
     samples = [(f"198.51.100.{host}", port) for host in range(1, 65) for port in range(40000, 41024)]
     counts = Counter(slot(client, port, VIP, WEB, 256) for client, port in samples)
     expected = len(samples) / 256
     chi_square = sum((counts[index] - expected) ** 2 / expected for index in range(256))
-    assert 170 < chi_square < 360, "outside of this lie less than one in 10,000 hashes by chance"
+    assert 170 < chi_square < 360, "a good hash falls outside less than once in 10,000 times"
 
 
 def test_each_input_bit_flips_half_of_the_slots_bits() -> None:
-    """Of a port, the input with the least bits to work with: on average half of the 14 bits, each bit of each input."""
+    """Flipping any bit of the port, which is the shortest input, flips half of the slot's 14 bits on average."""
     bits = MANY_SLOTS.bit_length() - 1
     for bit in range(16):
         flips = [

@@ -1,4 +1,4 @@
-"""Source ports: no two flows share a node's view of them, and a port comes free only when its flow is over."""
+"""Test SNAT ports: no two flows to a node share one, and a port is reused only after its flow has ended."""
 
 import pytest
 from scapy.layers.inet import TCP, UDP
@@ -19,7 +19,7 @@ from tests.packet.packets import (
     builder_id,
 )
 
-# Packets after which a connection is over, in both orders and from either side.
+# These packet sequences end a connection, in both orders and from either side.
 ENDINGS: dict[str, list[tuple[str, str]]] = {
     "client's FIN, then the node's": [("client", "FA"), ("node", "FA")],
     "node's FIN, then the client's": [("node", "FA"), ("client", "FA")],
@@ -32,13 +32,14 @@ HALF_ENDINGS: dict[str, list[tuple[str, str]]] = {
     "node's FIN": [("node", "FA")],
 }
 
+# These are the timeouts of bpf/flow_timeout.h. The first line has those of TCP: after the end, during the handshake and
+# after it. The second has those of UDP before and after a reply, and how long an established flow is safe from
+# eviction. The third has how long a port is held back after a flow of TCP or UDP.
 LINGER_S, OPENING_S, ESTABLISHED_S = 0.5, 60, 7440
 UNANSWERED_S, ANSWERED_S, ACTIVE_S = 30, 180, 60
-TIME_WAIT_S, UDP_REST_S = 60, 120
-"""Quiet that bpf/flow_timeout.h asks for: of TCP after an end, before the handshake's end and after it; of UDP before
-an answer and after it; of an established flow that makes room."""
+TIME_WAIT_S, UDP_HOLD_S = 60, 120
 FIRST_FLIGHT = 16384
-"""Bytes a node may send before its client's first acknowledgement."""
+"""A node may send this many bytes before its client's first acknowledgement."""
 
 TCP_ONLY = [builder for builder in BUILDERS if builder.tcp]
 UDP_ONLY = [builder for builder in BUILDERS if not builder.tcp]
@@ -54,7 +55,7 @@ def source_port(outcome: Outcome) -> int:
 
 
 def establish(balancer: Balancer, builder: FrameBuilder, client: str = CLIENT, sport: int = SPORT) -> None:
-    """A client's flow with the port it asked for, after its handshake."""
+    """Complete a handshake, and check that the flow keeps the client's port."""
     first = builder.from_client("S", client=client, sport=sport)
     balancer.public(first).must_be("opened", builder.to_node("S", sport=sport))
     balancer.private(builder.from_node("SA", dport=sport))
@@ -63,7 +64,7 @@ def establish(balancer: Balancer, builder: FrameBuilder, client: str = CLIENT, s
 
 
 def established(balancer: Balancer) -> bool:
-    """The only flow there is, by both of its entries."""
+    """Return whether the only flow is established, and check that both of its entries agree."""
     flags = [entry.flags for table in (balancer.flows, balancer.returns) for entry in table.entries()]
     assert len(flags) == 2
     assert ("established" in flags[0]) == ("established" in flags[1])
@@ -80,8 +81,8 @@ def play(balancer: Balancer, builder: FrameBuilder, script: list[tuple[str, str]
         assert outcome.verdict in ("forwarded", "returned")
 
 
-def take(balancer: Balancer, builder: FrameBuilder) -> bool:
-    """Whether the neighbour gets the client's port."""
+def port_is_reused(balancer: Balancer, builder: FrameBuilder) -> bool:
+    """Open a flow from another client with the same port, and return whether it gets that port."""
     outcome = balancer.public(builder.from_client("S", client=NEIGHBOUR))
     assert outcome.verdict == "opened"
     return source_port(outcome) == SPORT
@@ -112,8 +113,8 @@ def test_one_client_and_port_to_two_addresses_are_two_flows(balancer: Balancer, 
     balancer.private(builder.from_node()).must_be("returned", builder.to_client(source=VIP))
 
 
-def test_a_port_is_one_of_its_protocol_and_ip_version(balancer: Balancer) -> None:
-    """A node tells these apart, so each flow keeps its client's port."""
+def test_each_protocol_and_ip_version_has_its_own_ports(balancer: Balancer) -> None:
+    """A node can distinguish these flows, so each keeps its client's port."""
     for builder in BUILDERS:
         establish(balancer, builder)
     for builder in BUILDERS:
@@ -129,7 +130,7 @@ def test_the_same_port_is_free_towards_another_node(balancer: Balancer, builder:
 
 
 def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
-    """Each has a port of its own, from the first packet on; lab has seen 1 to 8 % of them without one."""
+    """Every client gets its own SNAT port with its first packet, and none is refused."""
     builder = BUILDERS[0]
     ports = set()
     for number in range(1000):
@@ -141,7 +142,7 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
 
 @pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Chance differs from port to port, though the client and the moment do not."""
+    """The random choice differs for each port, although the client and the time are the same."""
     for client in (CLIENT, NEIGHBOUR):
         for sport in range(20000, 20500):
             assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
@@ -156,23 +157,23 @@ def test_a_port_is_free_once_its_connection_has_ended(
 ) -> None:
     establish(balancer, builder)
     play(balancer, builder, ending)
-    assert not take(balancer, builder), "the last acknowledgements are still on their way"
+    assert not port_is_reused(balancer, builder), "the last acknowledgements are still on their way"
     balancer.reset()
     establish(balancer, builder)
     play(balancer, builder, ending)
     balancer.idle(TIME_WAIT_S if ending[0] == ("node", "FA") else LINGER_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
     balancer.private(builder.from_node("SA")).must_be("returned", builder.to_client("SA", client=NEIGHBOUR))
     balancer.public(builder.from_client()).must_be("no_flow", builder.from_client())
 
 
 @every_tcp
-def test_a_port_that_a_node_may_hold_in_time_wait_rests(balancer: Balancer, builder: FrameBuilder) -> None:
-    """The node has closed first. Its own client may use it again at once; others while there is no other port."""
+def test_a_port_that_a_node_may_hold_in_time_wait_is_held_back(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The node has closed first. The same client may reuse the port at once, and others only if no other is free."""
     establish(balancer, builder)
     play(balancer, builder, ENDINGS["node's FIN, then the client's"])
     balancer.idle(TIME_WAIT_S - 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
     balancer.reset()
     establish(balancer, builder)
@@ -183,10 +184,10 @@ def test_a_port_that_a_node_may_hold_in_time_wait_rests(balancer: Balancer, buil
 
 
 @every_udp
-def test_a_late_answer_reaches_who_has_asked(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_late_reply_reaches_its_client(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client())
     balancer.idle(UNANSWERED_S + 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
     balancer.private(builder.from_node()).must_be("returned", builder.to_client())
 
 
@@ -198,24 +199,24 @@ def test_a_connection_that_has_not_ended_keeps_its_port(
     establish(balancer, builder)
     play(balancer, builder, ending)
     balancer.idle(ESTABLISHED_S - 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
 
 
 @every_tcp
 def test_a_silent_connection_loses_its_port_in_the_end(balancer: Balancer, builder: FrameBuilder) -> None:
     establish(balancer, builder)
     balancer.idle(ESTABLISHED_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
 
 
 @pytest.mark.parametrize("side", ["client", "node"])
 @every_builder
-def test_whoever_speaks_keeps_the_port(balancer: Balancer, builder: FrameBuilder, side: str) -> None:
+def test_traffic_from_either_side_keeps_the_port(balancer: Balancer, builder: FrameBuilder, side: str) -> None:
     establish(balancer, builder)
     balancer.idle((ESTABLISHED_S if builder.tcp else ANSWERED_S) - 5)
     play(balancer, builder, [(side, "A")])
     balancer.idle(5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
 
 
 @every_tcp
@@ -223,20 +224,20 @@ def test_a_handshake_that_never_ends_loses_its_port_soon(balancer: Balancer, bui
     balancer.public(builder.from_client("S"))
     balancer.private(builder.from_node("SA"))
     balancer.idle(OPENING_S - 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
     balancer.idle(OPENING_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
 
 
 @every_udp
 def test_datagrams_nobody_answers_lose_their_port_soon(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client())
     balancer.idle(UNANSWERED_S - 5)
-    assert not take(balancer, builder)
-    balancer.idle(UDP_REST_S - UNANSWERED_S)
-    assert not take(balancer, builder)
-    balancer.idle(UDP_REST_S)
-    assert take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
+    balancer.idle(UDP_HOLD_S - UNANSWERED_S)
+    assert not port_is_reused(balancer, builder)
+    balancer.idle(UDP_HOLD_S)
+    assert port_is_reused(balancer, builder)
 
 
 @every_udp
@@ -244,14 +245,14 @@ def test_answered_datagrams_keep_their_port_longer(balancer: Balancer, builder: 
     balancer.public(builder.from_client())
     balancer.private(builder.from_node())
     balancer.idle(ANSWERED_S - 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
     balancer.idle(ANSWERED_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
 
 
 @every_udp
 def test_the_next_datagram_of_a_flow_that_is_over_begins_another(balancer: Balancer, builder: FrameBuilder) -> None:
-    """By slot."""
+    """The new flow goes to the slot's current owner."""
     establish(balancer, builder)
     balancer.set_slots(NODE_B)
     balancer.idle(ANSWERED_S)
@@ -260,19 +261,17 @@ def test_the_next_datagram_of_a_flow_that_is_over_begins_another(balancer: Balan
 
 @pytest.mark.parametrize("forged", ["R", "FA"])
 @every_tcp
-def test_a_forged_end_does_no_harm_while_the_node_speaks(
-    balancer: Balancer, builder: FrameBuilder, forged: str
-) -> None:
+def test_a_forged_end_does_no_harm_while_the_node_sends(balancer: Balancer, builder: FrameBuilder, forged: str) -> None:
     establish(balancer, builder)
     balancer.private(builder.from_node("FA"))
     balancer.public(builder.from_client(forged))
     balancer.idle(LINGER_S)
     balancer.private(builder.from_node())
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
 
 
 @every_builder
-def test_a_forged_syn_does_not_move_a_living_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_forged_syn_does_not_move_a_live_flow(balancer: Balancer, builder: FrameBuilder) -> None:
     establish(balancer, builder)
     balancer.set_slots(NODE_B)
     balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S"))
@@ -280,8 +279,8 @@ def test_a_forged_syn_does_not_move_a_living_flow(balancer: Balancer, builder: F
 
 
 @every_builder
-def test_a_new_flow_is_where_its_packets_look_first(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Though flows in its other places ended earlier."""
+def test_a_new_flow_is_stored_where_lookups_start(balancer: Balancer, builder: FrameBuilder) -> None:
+    """It is, although the flows in the set's other entries ended earlier."""
     balancer.public(builder.from_client("S"))
     (first,) = balancer.flows.indexes()
     balancer.forget_flows()
@@ -295,7 +294,7 @@ def test_a_new_flow_is_where_its_packets_look_first(balancer: Balancer, builder:
 
 @every_tcp
 def test_a_client_may_use_its_port_again(balancer: Balancer, builder: FrameBuilder) -> None:
-    """By slot, as any new flow; the answers of the new connection make it a living one."""
+    """The new flow goes to the slot's current owner, and replies reach the client."""
     establish(balancer, builder)
     play(balancer, builder, ENDINGS["client's RST"])
     balancer.idle(LINGER_S)
@@ -305,7 +304,9 @@ def test_a_client_may_use_its_port_again(balancer: Balancer, builder: FrameBuild
 
 
 @every_tcp
-def test_using_a_port_again_at_once_begins_a_new_life(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_reusing_a_port_at_once_starts_a_new_connection_in_the_same_flow(
+    balancer: Balancer, builder: FrameBuilder
+) -> None:
     establish(balancer, builder)
     play(balancer, builder, ENDINGS["client's RST"])
     balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S"))
@@ -313,11 +314,11 @@ def test_using_a_port_again_at_once_begins_a_new_life(balancer: Balancer, builde
     balancer.public(builder.from_client(ack=1001))
     assert established(balancer)
     balancer.idle(ESTABLISHED_S - 5)
-    assert not take(balancer, builder)
+    assert not port_is_reused(balancer, builder)
 
 
 @every_tcp
-def test_an_ack_of_what_the_node_has_chosen_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_an_ack_of_the_nodes_sequence_number_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client("S"))
     assert not established(balancer)
     balancer.private(builder.from_node("SA", seq=4711))
@@ -328,7 +329,7 @@ def test_an_ack_of_what_the_node_has_chosen_establishes(balancer: Balancer, buil
 
 @every_tcp
 def test_a_node_may_have_sent_much_before_that_ack(balancer: Balancer, builder: FrameBuilder) -> None:
-    """With TCP Fast Open. Sequence numbers go round."""
+    """This happens with TCP Fast Open. The sequence numbers also wrap around here."""
     balancer.public(builder.from_client("S"))
     balancer.private(builder.from_node("SA", seq=0xFFFFFFFF))
     balancer.public(builder.from_client(ack=FIRST_FLIGHT - 1))
@@ -338,7 +339,7 @@ def test_a_node_may_have_sent_much_before_that_ack(balancer: Balancer, builder: 
 @pytest.mark.parametrize("ack", [0, 4711, 4712 + FIRST_FLIGHT, 4712 + 2**31, 4712 - FIRST_FLIGHT + 2**32, 0xFFFFFFFF])
 @every_tcp
 def test_a_forged_ack_does_not_establish(balancer: Balancer, builder: FrameBuilder, ack: int) -> None:
-    """Who does not see what the node has sent does not know its sequence number."""
+    """A sender that cannot see the node's packets does not know its sequence number."""
     balancer.public(builder.from_client("S"))
     balancer.public(builder.from_client(ack=ack))
     balancer.private(builder.from_node("SA", seq=4711))
@@ -346,12 +347,12 @@ def test_a_forged_ack_does_not_establish(balancer: Balancer, builder: FrameBuild
         balancer.public(builder.from_client(flags, ack=ack))
     assert not established(balancer)
     balancer.idle(OPENING_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
 
 
 @every_tcp
-def test_an_ack_before_the_answer_does_not_establish(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Nothing has been chosen yet; zero is a number like any other."""
+def test_an_ack_before_the_syn_ack_does_not_establish(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The node has not chosen a sequence number yet, and the entry's zero must not be taken for one."""
     balancer.public(builder.from_client("S"))
     balancer.public(builder.from_client(ack=0))
     balancer.public(builder.from_client(ack=1))
@@ -359,7 +360,7 @@ def test_an_ack_before_the_answer_does_not_establish(balancer: Balancer, builder
 
 
 @every_udp
-def test_going_on_after_an_answer_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_datagram_after_a_reply_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
     for _ in range(2):
         balancer.public(builder.from_client())
         assert not established(balancer)
@@ -370,7 +371,9 @@ def test_going_on_after_an_answer_establishes(balancer: Balancer, builder: Frame
 
 
 @every_builder
-def test_taking_a_port_spares_the_flow_its_client_has_opened_since(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_taking_a_port_keeps_the_flow_that_its_client_has_opened_since(
+    balancer: Balancer, builder: FrameBuilder
+) -> None:
     establish(balancer, builder)
     balancer.set_slots(NODE_B)
     balancer.maps.clear_node(NUMBERS[NODE_A])
@@ -378,7 +381,7 @@ def test_taking_a_port_spares_the_flow_its_client_has_opened_since(balancer: Bal
     balancer.reset_nodes()
     balancer.set_slots(NODE_A)
     balancer.idle(ESTABLISHED_S)
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
     balancer.public(builder.from_client("A" if builder.tcp else "S", client=NEIGHBOUR)).must_be(
         "forwarded", builder.to_node()
     )
@@ -388,10 +391,10 @@ def test_taking_a_port_spares_the_flow_its_client_has_opened_since(balancer: Bal
 
 @every_builder
 def test_a_flow_whose_port_went_to_another_opens_anew(balancer: Balancer, builder: FrameBuilder) -> None:
-    """As when two processors raced for it. It is looked at once a second, and by every SYN."""
+    """Two CPUs that race for a port can cause this. Ownership is checked once a second, and on every SYN."""
     establish(balancer, builder)
     balancer.returns.clear()
-    assert take(balancer, builder)
+    assert port_is_reused(balancer, builder)
     if not builder.tcp:
         balancer.idle(2)
     outcome = balancer.public(builder.from_client("S"))
@@ -401,7 +404,7 @@ def test_a_flow_whose_port_went_to_another_opens_anew(balancer: Balancer, builde
 
 @every_tcp
 def test_a_flow_whose_fins_met_on_two_processors_has_ended(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Each of them saw one FIN alone. Whatever is noted next ends the flow."""
+    """Each CPU saw only one FIN. The next update of the entry ends the flow."""
     establish(balancer, builder)
     for flag in ("client_fin", "node_fin"):
         balancer.returns.set_flag(flag)
@@ -413,8 +416,10 @@ def test_a_flow_whose_fins_met_on_two_processors_has_ended(balancer: Balancer, b
 
 @every_builder
 def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
-    """With every port towards the node held by living flows, a new one is refused; until one of those is over. Another
-    node's places are the same here, and to be had when those flows are quiet."""
+    """If live flows hold every port towards the node, a new flow is refused.
+
+    In this table, another node's ports map to the same entries, which can be evicted once their flows are idle.
+    """
     establish(balancer, builder)
     balancer.hold_every_port()
     refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
@@ -437,6 +442,6 @@ def test_ports_come_free_again(balancer: Balancer, builder: FrameBuilder) -> Non
     balancer.public(refused).must_be("opened", builder.to_node("S", sport=SPORT + 1))
 
 
-def test_as_many_places_as_ports() -> None:
-    """Which those tests rely on."""
+def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
+    """The tests above rely on this."""
     assert 4 * FLOWS == 1 << 16

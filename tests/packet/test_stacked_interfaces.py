@@ -1,5 +1,4 @@
-"""Public interfaces that stand on another one, real sockets through them, and the machine as it was afterwards; and
-those that cannot be public."""
+"""Test public interfaces that are stacked on another one, and interfaces that cannot be public."""
 
 import subprocess
 import sys
@@ -38,7 +37,7 @@ def net() -> Iterator[Network]:
 def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     arp = Path("/proc/sys/net/ipv4/conf/all/arp_ignore")
     with namespace(net.balancer):
-        assert arp.read_text() == "0\n", "the card below a macvlan answers for its address as well"
+        assert arp.read_text() == "0\n", "the NIC below a macvlan answers for its address as well"
     net.ip(net.balancer, "address", "flush", "dev", "public")
     net.ip(net.balancer, *KINDS[kind])
     if kind == "bridge":
@@ -61,7 +60,7 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
         assert arp.read_text() == "0\n"
 
 
-def test_how_interfaces_stand_on_each_other(net: Network) -> None:
+def test_the_stack_of_interfaces_is_read(net: Network) -> None:
     net.ip(net.balancer, *KINDS["macvlan"])
     net.ip(net.balancer, "link", "add", "name", "bridge0", "type", "bridge")
     net.ip(net.balancer, "link", "set", "over", "master", "bridge0")

@@ -1,4 +1,4 @@
-"""Flows from tables of another size: all of them, and what changes between the two times."""
+"""Test migrating flows to tables of another size, including flows that change between the two passes."""
 
 import socket
 import struct
@@ -43,7 +43,7 @@ def state_of(names: str) -> int:
 
 
 class Tables:
-    """Empty at first. Entries are put where the packet path would look for them."""
+    """Tables are a program's two flow tables, emptied. Entries are put where the packet path would look for them."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
@@ -53,7 +53,7 @@ class Tables:
             table.clear()
 
     def put(self, client: int, state: str = "established", stamp: int = 1) -> None:
-        """Flow and return path. `state`: flags."""
+        """Store a flow and its return entry. `state` is a list of flag names, separated by spaces."""
         for table in (self.flows, self.returns):
             self.put_entry(table, client, state, stamp)
 
@@ -74,7 +74,7 @@ class Tables:
         return bytes(leaf)
 
     def index(self, table: BpfMap, client: int) -> int:
-        """Where it is, or else where there is room."""
+        """Return the index of the client's entry, or else a free index for it."""
         entry = self.entry(table, client, "used", 0)
         first = self._first(table, entry)
         indexes = [first ^ way for way in range(WAYS)] if table is self.flows else [first]
@@ -88,24 +88,25 @@ class Tables:
         return self._firsts(table, [entry])[0]
 
     def sets(self, clients: Sequence[int]) -> list[int]:
-        """Of places for flows."""
+        """Return the number of the set in the flow table to which each client hashes."""
         return [
             index // WAYS for index in self._firsts(self.flows, [self.entry(self.flows, c, "used", 0) for c in clients])
         ]
 
     def _firsts(self, table: BpfMap, entries: Sequence[bytes]) -> list[int]:
+        """Return the index at which the lookup of each entry starts."""
         program = self._index_program.fds[f"gale_{table.name.removesuffix('s')}_indexes"]
-        found = list[int]()
+        indexes = list[int]()
         for begin in range(0, len(entries), AT_ONCE):
             frame = FRAME_HEAD + b"".join(entries[begin : begin + AT_ONCE])
-            answer = run_program(program, frame).packet[len(FRAME_HEAD) :]
-            words = range(table.Leaf.word.offset, len(answer), table.value_size)
-            found += [int(struct.unpack_from("=Q", answer, at)[0]) for at in words]
-        return found
+            output = run_program(program, frame).packet[len(FRAME_HEAD) :]
+            words = range(table.Leaf.word.offset, len(output), table.value_size)
+            indexes += [int(struct.unpack_from("=Q", output, at)[0]) for at in words]
+        return indexes
 
     def clients(self, table: BpfMap) -> dict[int, tuple[int, int]]:
-        """Client -> flags and stamp of its entry, which must be where it is looked for."""
-        found = {}
+        """Return the flags and the timestamp of each client's entry, and check that lookups would find it."""
+        by_client = {}
         for key, value in table.items():
             leaf = table.Leaf.from_buffer_copy(value)
             if leaf.word:
@@ -113,21 +114,21 @@ class Tables:
                 index = int.from_bytes(key, "little")
                 ways = WAYS if table is self.flows else 1
                 assert index in {self._first(table, value) ^ way for way in range(ways)}
-                found[client] = (leaf.word >> FLAGS_SHIFT, leaf.word & 0xFFFFFFFF)
-        return found
+                by_client[client] = (leaf.word >> FLAGS_SHIFT, leaf.word & 0xFFFFFFFF)
+        return by_client
 
 
-class Both:
-    """Conversions of both tables, in their order."""
+class Migrations:
+    """Migrations migrate the return table and then the flow table, as a takeover does."""
 
     def __init__(self, old: Tables, new: Tables) -> None:
-        self._each = [
+        self._migrations = [
             TableMigration(getattr(old, name), getattr(new, name), new.program) for name in ("returns", "flows")
         ]
         self.lost: set[FlowKey] = set()
 
     def run(self) -> list[int]:
-        return [migration.run(self.lost) for migration in self._each]
+        return [migration.run(self.lost) for migration in self._migrations]
 
 
 @pytest.fixture(params=["larger", "smaller", "the same"])
@@ -143,20 +144,22 @@ def test_every_flow_is_found_where_it_is_looked_for(tables: tuple[Tables, Tables
     old, new = tables
     for client in range(200):
         old.put(client, stamp=client + 1)
-    both = Both(old, new)
-    assert both.run() == [200, 200]
+    migrations = Migrations(old, new)
+    assert migrations.run() == [200, 200]
     wanted = {client: (state_of("established"), client + 1) for client in range(200)}
     assert new.clients(new.returns) == new.clients(new.flows) == wanted
-    assert not both.lost
+    assert not migrations.lost
 
 
 def test_a_full_table_of_the_first_release_loses_no_flow() -> None:
-    """Its rule for the places of ports stays with its flows: by the present one many of them would meet."""
+    """Its flows keep that release's rule for placing ports, because many of them would collide under the current
+    one."""
     small, large = (Tables(load(settings, secrets=Secrets(1, 2, placement=0))) for settings in (SMALL, LARGE))
     clients = range(small.returns.max_entries)
     first = small.index(small.returns, 0)
     for client in clients:
-        index = (first + client) % small.returns.max_entries  # port after port, as 0.2.0 has them
+        # Version 0.2.0 stores consecutive ports at consecutive indexes.
+        index = (first + client) % small.returns.max_entries
         small.returns.update(index, small.entry(small.returns, client, "established", 1))
     lost: set[FlowKey] = set()
     assert TableMigration(small.returns, large.returns, large.program).run(lost) == len(clients)
@@ -164,20 +167,20 @@ def test_a_full_table_of_the_first_release_loses_no_flow() -> None:
     assert large.clients(large.returns).keys() == set(clients)
 
 
-def test_what_changes_between_the_two_times_is_taken_over_as_well(tables: tuple[Tables, Tables]) -> None:
+def test_changes_between_the_two_passes_are_migrated_too(tables: tuple[Tables, Tables]) -> None:
     old, new = tables
     for client in range(6):
         old.put(client, "used")
-    both = Both(old, new)
-    both.run()
+    migrations = Migrations(old, new)
+    migrations.run()
     old.drop(0)
     old.put(1, "established", 2)
-    old.put(2, "used", 3)  # was seen since: no change
+    old.put(2, "used", 3)  # Only the timestamp differs, which does not count as a change.
     old.put(6, "used")
-    new.put(3, "ended", 9)  # the new programs have seen this one meanwhile
+    new.put(3, "ended", 9)  # The new programs have seen this flow meanwhile.
     new.put(4, "ended", 9)
     old.put(4, "established", 5)
-    both.run()
+    migrations.run()
     assert new.clients(new.flows) == {
         1: (state_of("established"), 2),
         2: (state_of("used"), 1),
@@ -186,11 +189,12 @@ def test_what_changes_between_the_two_times_is_taken_over_as_well(tables: tuple[
         5: (state_of("used"), 1),
         6: (state_of("used"), 1),
     }
-    assert both.run() == [0, 0]
+    assert migrations.run() == [0, 0]
 
 
 def test_a_flow_without_a_return_path_is_left_behind(small: Tables, large: Tables) -> None:
-    """Or two flows would look alike to a node. A port belongs to whom the new programs gave it."""
+    """Otherwise two flows would look the same to a node. The port belongs to the flow that the new programs gave it
+    to."""
     large.put(7)
     clash = large.index(large.returns, 7)
     small.put(7)
@@ -198,37 +202,39 @@ def test_a_flow_without_a_return_path_is_left_behind(small: Tables, large: Table
     other[large.returns.Leaf.client.offset + 15] = 99
     large.returns.update(clash, bytes(other))
     large.flows.clear()
-    both = Both(small, large)
-    both.run()
-    assert len(both.lost) == 1
+    migrations = Migrations(small, large)
+    migrations.run()
+    assert len(migrations.lost) == 1
     assert large.clients(large.flows) == {}
 
 
-def test_entries_that_are_being_written_wait_for_the_second_time(small: Tables, large: Tables) -> None:
+def test_entries_that_are_being_written_wait_for_the_second_pass(small: Tables, large: Tables) -> None:
     small.put(1, "locked")
     small.put(2, "used")
-    both = Both(small, large)
-    assert both.run() == [1, 1]
+    migrations = Migrations(small, large)
+    assert migrations.run() == [1, 1]
     small.put(1, "established")
-    assert both.run() == [1, 1]
+    assert migrations.run() == [1, 1]
     assert set(large.clients(large.flows)) == {1, 2}
 
 
 @pytest.mark.parametrize("others", ["used", "established ended"])
-def test_those_who_are_established_have_room_first(small: Tables, large: Tables, others: str) -> None:
-    """The flows of two full sets meet in one."""
+def test_established_flows_are_migrated_first(small: Tables, large: Tables, others: str) -> None:
+    """The flows of two full sets of the large table compete for one set of the small table."""
 
     by_set: dict[int, dict[int, list[int]]] = {}
     clients = range(1 << 14)
     for client, few, many in zip(clients, small.sets(clients), large.sets(clients), strict=True):
         by_set.setdefault(few, {}).setdefault(many, []).append(client)
-    crowds = ([found[:WAYS] for found in large_sets.values() if len(found) >= WAYS] for large_sets in by_set.values())
-    opening, established = next(two for two in crowds if len(two) >= 2)[:2]
+    crowds = (
+        [members[:WAYS] for members in large_sets.values() if len(members) >= WAYS] for large_sets in by_set.values()
+    )
+    opening, established = next(crowd for crowd in crowds if len(crowd) >= 2)[:2]
     for client in opening:
         large.put(client, others)
     for client in established:
         large.put(client, "established")
-    both = Both(large, small)
-    both.run()
+    migrations = Migrations(large, small)
+    migrations.run()
     assert set(small.clients(small.flows)) == set(established)
-    assert len(both.lost) == len(opening)
+    assert len(migrations.lost) == len(opening)

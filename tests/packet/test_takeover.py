@@ -1,4 +1,4 @@
-"""A start goes on with what forwards: flows live on, over builds and changes, whatever moment a start is killed at."""
+"""Test that a start takes over the running programs' flows: across builds and settings, and if killed at any step."""
 
 import json
 import os
@@ -34,7 +34,7 @@ from tests.packet.restarts import OpenConnections, assert_new_connections_work, 
 
 BOTH_VERSIONS = SETTINGS
 IPV4 = replace(SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address))
-"""Compiled in half the time."""
+"""These settings compile in half the time."""
 
 PUBLIC_PROGRAM, PRIVATE_PROGRAM = "gale_public", "gale_private"
 
@@ -52,7 +52,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def found(net: Network) -> PreviousInstance:
+def find_previous(net: Network) -> PreviousInstance:
     with namespace(net.balancer):
         old = Pins("public").find()
     assert old is not None
@@ -65,7 +65,7 @@ def ids(maps: "PreviousInstance | HotRestart", *names: str) -> list[int]:
 
 
 def killed_at(net: Network, start: HotRestart, steps: int) -> None:
-    """A child takes the first steps of a start, and is killed."""
+    """Perform the first steps of a start in a child process, and kill it."""
     child = os.fork()
     if child == 0:
         try:
@@ -82,8 +82,11 @@ def killed_at(net: Network, start: HotRestart, steps: int) -> None:
 
 
 def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
-    """Flows, numbers of listeners and all; also when nothing is attached any more, as after a driver was loaded anew:
-    then the names in the file system are what is left."""
+    """Flows and listener numbers survive a restart.
+
+    They also survive if no program is attached any more, as after a driver reload. The maps are then found by their
+    pins.
+    """
     first = started(net, BOTH_VERSIONS)
     connections = OpenConnections(net, stack, [PUBLIC, PUBLIC6])
     second = loaded(net, BOTH_VERSIONS)
@@ -97,7 +100,7 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
         assert second.verify() == ()
     assert start_of(second).program.adopted == set(REUSED_MAPS)
     assert start_of(second).maps.directory.entries == start_of(first).maps.directory.entries
-    assert ids(found(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
+    assert ids(find_previous(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
     connections.assert_alive()
     assert_new_connections_work(net)
 
@@ -120,7 +123,7 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
         killed_at(net, start_of(second), steps)
         connections.assert_alive()
         assert_new_connections_work(net)
-        assert ids(found(net), "flows", "returns") == tables, f"after {steps} steps"
+        assert ids(find_previous(net), "flows", "returns") == tables, f"after {steps} steps"
     second.close()
     killed_at(net, start_of(second), 4)
     third = restarted(net, first, IPV4)
@@ -139,12 +142,12 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
     third.close()
 
 
-def with_few_rights(net: Network) -> dict[str, Any]:
-    """What a process with the rights of the unit finds: without CAP_SYS_ADMIN the kernel opens nothing by its id."""
+def find_unprivileged(net: Network) -> dict[str, Any]:
+    """Return what a process with the unit's capabilities finds. Without CAP_SYS_ADMIN, it can open nothing by ID."""
     script = (
         "import json; from tests.packet.attached import xdp_program; from gale.dataplane.programs.pins import Pins;"
         "from gale.linux.bpf.syscall import map_info; old = Pins('public').find();"
-        "maps = {name: map_info(each.fd).id for name, each in old.maps.items()} if old else {};"
+        "maps = {name: map_info(table.fd).id for name, table in old.maps.items()} if old else {};"
         "print(json.dumps({'program': xdp_program('public'), 'maps': maps}))"
     )
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
@@ -152,23 +155,25 @@ def with_few_rights(net: Network) -> dict[str, Any]:
     return dict(json.loads(output))
 
 
-def test_what_forwards_is_found_without_the_right_to_everything(net: Network, stack: ExitStack) -> None:
-    """Whatever moment the start before was killed at, also while the names are those of two starts."""
+def test_the_running_maps_are_found_without_cap_sys_admin(net: Network, stack: ExitStack) -> None:
+    """This holds wherever the previous start was killed, even while the pins belong to two different starts."""
     first = started(net, IPV4)
     second = loaded(net, IPV4)
     steps = len(start_of(second).steps())
     for taken in (0, 1, 4, 7, steps):
         killed_at(net, start_of(second), taken)
-        found_now, forwarding = with_few_rights(net), found(net)
+        found_now, forwarding = find_unprivileged(net), find_previous(net)
         assert found_now["program"] == PUBLIC_PROGRAM
         assert found_now["maps"] == {name: map_info(bpf_map.fd).id for name, bpf_map in forwarding.maps.items()}
     shutil.rmtree(Pins("public").folder.with_name(f"public-{Path('/run/netns', net.balancer).stat().st_ino}"))
-    assert with_few_rights(net) == {"program": "", "maps": {}}
+    assert find_unprivileged(net) == {"program": "", "maps": {}}
     first.close()
 
 
-def names_do_not_count_elsewhere(net: Network) -> None:
-    """The number of a network namespace may be given again, and the folder is called by it."""
+def assert_pins_are_ignored_elsewhere(net: Network) -> None:
+    """Check that pins are ignored in another namespace. Their folder is named after an inode number, which may be
+    reused.
+    """
     with namespace(net.balancer):
         folder = Pins("public").folder
     with namespace(net.node):
@@ -188,7 +193,7 @@ def _pin_again(source: str, target: str) -> None:
 
 
 def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
-    """They are compared with those that the last start has left, whatever numbers their services had."""
+    """The slots are compared with those that the previous start left, whatever numbers their services had."""
     near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")
     first = started(net, replace(IPV4, listeners=(*IPV4.listeners, near)))
     first.perform(SetSlots("near", b"\1\0" * SLOTS))
@@ -201,7 +206,7 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
             dataplane.perform(SetSlots("web", bytes((owner, 0)) * SLOTS))
             assert dataplane.verify() == ()
         assert len(tables["near"].moved) == moved
-        assert not tables["web"].moved, "flows of l4 are known"
+        assert not tables["web"].moved, "l4 has flow tables, so its slots need no flags"
         assert ids(start_of(dataplane), "strays") == ids(start_of(first), "strays")
     assert tables["near"].last_loss_age(1, jiffies.now()) is not None
     dataplane.close()
@@ -212,24 +217,26 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
 
 @contextmanager
 def older_build(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Iterator[None]:
-    """Its tables have some fields in other places."""
+    """Compile from a copy of bpf/ in which some fields of the flow tables are swapped."""
     shutil.copytree(BPF_DIRECTORY, folder / "bpf")
     header = folder / "bpf" / "abi.h"
     text = header.read_text()
-    for struct, one, two in (
+    for struct, field, other_field in (
         ("struct return_path {", "__be16 node_port;", "__be16 source_port;"),
         ("struct flow {", "__u16 node;", "__be16 source_port;"),
     ):
-        first = text.index(one, text.index(struct))
-        second = text.index(two, first)
-        text = text[:first] + two + text[first + len(one) : second] + one + text[second + len(two) :]
+        first = text.index(field, text.index(struct))
+        second = text.index(other_field, first)
+        text = (
+            text[:first] + other_field + text[first + len(field) : second] + field + text[second + len(other_field) :]
+        )
     header.write_text(text)
     with monkeypatch.context() as patch:
         patch.setattr(compiler, "BPF_DIRECTORY", folder / "bpf")
         yield
 
 
-def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_every_step(
+def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_every_step(
     net: Network, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     with older_build(monkeypatch, tmp_path):
@@ -244,14 +251,16 @@ def test_tables_of_another_shape_are_converted_and_a_start_may_be_killed_at_ever
         connections.assert_alive()
         assert_new_connections_work(net)
         forwarding = start if steps > swapped else start_of(first)
-        assert ids(found(net), "flows", "returns") == ids(forwarding, "flows", "returns"), f"after {steps} steps"
+        assert ids(find_previous(net), "flows", "returns") == ids(forwarding, "flows", "returns"), (
+            f"after {steps} steps"
+        )
     assert second.verdicts()["no_flow"] == 0
     assert start.program.maps["takeover"][0].value == 0
     second.close()
     first.close()
 
 
-def test_tables_of_another_size_are_converted(net: Network, stack: ExitStack) -> None:
+def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
     connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
     for flows in (IPV4.flows << 4, IPV4.flows >> 2):
@@ -268,13 +277,14 @@ def test_tables_of_another_size_are_converted(net: Network, stack: ExitStack) ->
 
 
 def changed(**changes: Any) -> DataplaneSettings:
-    """Of the listeners of "web"."""
+    """Return settings with changes to the listener of "web"."""
     web, *others = IPV4.listeners
     return replace(IPV4, listeners=(replace(web, **changes), *others))
 
 
-def test_flows_go_on_as_they_began(net: Network, stack: ExitStack) -> None:
-    """Whatever a service becomes meanwhile: of another port, of another mode, one of more; and then again as it was."""
+def test_flows_continue_as_they_began(net: Network, stack: ExitStack) -> None:
+    """They survive another target port, an additional service, another mode, and the return to the original
+    settings."""
     dataplane = started(net, IPV4)
     connections = OpenConnections(net, stack)
 
@@ -296,7 +306,7 @@ def test_flows_go_on_as_they_began(net: Network, stack: ExitStack) -> None:
     dataplane.close()
 
 
-# Strangers, and the end
+# Foreign programs, and detaching
 
 
 def programs_on(net: Network) -> str:
@@ -307,7 +317,7 @@ def programs_on(net: Network) -> str:
 def test_nothing_is_left(net: Network) -> None:
     before = programs_on(net)
     started(net, IPV4).close()
-    names_do_not_count_elsewhere(net)
+    assert_pins_are_ignored_elsewhere(net)
     with namespace(net.balancer):
         folder = Pins("public").folder
         assert folder.is_dir()
@@ -320,7 +330,7 @@ def test_nothing_is_left(net: Network) -> None:
 
 
 def test_another_public_interface(net: Network) -> None:
-    """The one of before is left, unless another gale-lb runs there; and nothing stays in the end."""
+    """gale detaches from the previous interface, unless another gale-lb runs there. Nothing remains in the end."""
     before = programs_on(net)
     settings = replace(IPV4, public_interface="other")
     net.add_link("other", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
@@ -340,8 +350,8 @@ def test_another_public_interface(net: Network) -> None:
     assert programs_on(net) == before
 
 
-def test_what_strangers_have_there_stays(net: Network) -> None:
-    """An XDP program, and a qdisc for filters."""
+def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
+    """The foreign objects here are an XDP program and a clsact qdisc."""
     source = b"#include <uapi/linux/bpf.h>\nint foreign(struct xdp_md *ctx) { return XDP_PASS; }"
     foreign = load_source(source, [], {"foreign": "xdp"})
     with namespace(net.balancer):
@@ -361,7 +371,7 @@ def test_what_strangers_have_there_stays(net: Network) -> None:
     assert programs_on(net) == before
 
 
-def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) -> None:
+def test_programs_and_pins_that_others_remove_are_restored(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
     connections = OpenConnections(net, stack)
     with namespace(net.balancer):
@@ -369,8 +379,8 @@ def test_what_somebody_takes_away_is_put_back(net: Network, stack: ExitStack) ->
         attach.detach_xdp("public", PUBLIC_PROGRAM)
         detach_filter("private", PRIVATE_PROGRAM)
         shutil.rmtree(Pins("public").folder / "maps")
-        found_lines = dataplane.verify()
-        assert [line.split(": ", 1)[1] for line in found_lines] == [
+        repairs = dataplane.verify()
+        assert [line.split(": ", 1)[1] for line in repairs] == [
             "gale's XDP program was not attached",
             "the filter gale_private was not attached",
             "other maps than those in use were pinned there",
@@ -397,7 +407,7 @@ def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
 
 
 def test_a_bpf_file_system_is_mounted_where_there_is_none_and_goes_again() -> None:
-    """In a mount namespace of its own, where the machine's is not seen."""
+    """The test runs in its own mount namespace, where the machine's BPF file system is unmounted."""
     script = (
         "from pathlib import Path; from gale.dataplane.programs.pins import Pins, BPF_FS;"
         "pins = Pins('lo'); pins.write_record('filter', 'lo'); assert pins.read_record('filter') == 'lo';"

@@ -1,4 +1,4 @@
-"""A RST or FIN ends an established flow only if its numbers fit the connection."""
+"""Test that a RST or FIN ends an established flow only if its sequence numbers fit the connection."""
 
 import socket
 import time
@@ -13,10 +13,12 @@ from tests.packet.oracle.parse import RST
 from tests.packet.packets import FrameBuilder
 from tests.packet.raw_client import RawClient
 
-CLIENT_NEXT, NODE_NEXT = (1 << 32) - 500, 7_000_003  # the client's numbers are about to wrap
+CLIENT_NEXT, NODE_NEXT = (1 << 32) - 500, 7_000_003  # The client's numbers are about to wrap.
 
 
 class Connection:
+    """A Connection is an established flow. `shift` is a segment's distance from the expected sequence number."""
+
     def __init__(self, balancer: Balancer, builder: FrameBuilder) -> None:
         self.balancer, self.builder = balancer, builder
         self.client("S", -1)
@@ -79,7 +81,7 @@ def test_a_nodes_own_reset_ends_the_flow(connection: Connection, flags: str, shi
     assert connection.ended
 
 
-def test_a_stray_fin_does_not_end_a_half_closed_connection(connection: Connection) -> None:
+def test_an_out_of_window_fin_does_not_end_a_half_closed_connection(connection: Connection) -> None:
     connection.node("FA")
     connection.client("FA", 1 << 30)
     assert not connection.ended
@@ -104,8 +106,8 @@ def test_between_real_stacks_only_real_resets_end_flows(net: Network) -> None:
 
         with net.connect(WEB) as client, listening.accept()[0] as server:
             both_ways(client, server, b"hello")
-            with closing(RawClient(net, PUBLIC, WEB, client.getsockname()[1])) as stray:
-                stray.send(RST, 12_345)
+            with closing(RawClient(net, PUBLIC, WEB, client.getsockname()[1])) as spoofer:
+                spoofer.send(RST, 12_345)
             time.sleep(0.1)
             assert ended() == [False]
             assert both_ways(client, server, b"again") == (b"again", b"again")

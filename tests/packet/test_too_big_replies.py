@@ -1,4 +1,4 @@
-"""What a node sends and the public interface cannot carry is answered, so that the node sends less."""
+"""Test that a node gets an ICMP error for replies above the public interface's MTU, and then sends smaller ones."""
 
 import errno
 import os
@@ -14,7 +14,7 @@ from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace
 from tests.patience import WAIT_S
 
 CARRIED = 1400
-"""Bytes, on the public side; the client thinks 1500."""
+"""This is the public interface's MTU. The client assumes 1500."""
 HEADERS = {PUBLIC: 20 + 8, PUBLIC6: 40 + 8}
 BYTES = 1 << 20
 
@@ -30,8 +30,8 @@ def narrow(shared_net: Network, shared: BpfDataplane) -> BpfDataplane:
     return shared
 
 
-def narrowed(net: Network) -> None:
-    """Nobody knows of the narrow way yet."""
+def forget_path_mtu(net: Network) -> None:
+    """Make the node forget the path MTU that it has learned."""
     for version in ("-4", "-6"):
         net.ip(net.node, version, "route", "flush", "cache")
 
@@ -39,7 +39,7 @@ def narrowed(net: Network) -> None:
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
 def test_datagrams(shared_net: Network, narrow: BpfDataplane, service: str) -> None:
     net, before, size = shared_net, narrow.verdicts(), CARRIED - HEADERS[service]
-    narrowed(net)
+    forget_path_mtu(net)
     with (
         net.datagrams(net.node, SIDES[service][0], DNS_ON_NODES) as node,
         net.datagrams(net.client, "::" if ":" in service else "0.0.0.0") as client,
@@ -64,9 +64,11 @@ def test_datagrams(shared_net: Network, narrow: BpfDataplane, service: str) -> N
 @pytest.mark.parametrize("merged", ["on", "off"])
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
 def test_a_connection(shared_net: Network, narrow: BpfDataplane, service: str, merged: str, tx: str) -> None:
-    """Also where the private side merges segments: they would leave as they came."""
+    """This also holds if GRO merges segments on the private interface, because they would leave in their original
+    sizes.
+    """
     net, before = shared_net, narrow.verdicts()
-    narrowed(net)
+    forget_path_mtu(net)
     net.offload(net.node, "tx", tx)
     with namespace(net.balancer):
         net.offload(net.balancer, "gro", merged, interface="private")

@@ -1,4 +1,4 @@
-"""The addresses and the MTU that gale gives its WireGuard interface. A veth stands in for it."""
+"""Test the addresses and the MTU that gale gives its WireGuard interface. A veth stands in for that interface."""
 
 from ipaddress import IPv4Interface
 from pathlib import Path
@@ -24,7 +24,7 @@ def configured(net: Network, mtu: int) -> str:
 @pytest.mark.parametrize(("mtu", "link", "route"), [(1420, 1420, ""), (1200, 1280, " mtu 1200")])
 def test_ipv6_gets_the_mtu_that_it_needs_and_ipv4_no_more_than_fits(mtu: int, link: int, route: str) -> None:
     with network() as net:
-        for _ in range(2):  # a start finds what the last one made
+        for _ in range(2):  # The second round finds what the first has made, as after a restart.
             assert configured(net, mtu) == address6("10.99.0.17")
         assert f" mtu {link} " in net.ip(net.balancer, "link", "show", "private")
         shown = net.ip(net.balancer, "route", "show", "10.99.0.0/24")
@@ -44,7 +44,7 @@ def test_a_machine_without_ipv6_has_a_tunnel_for_ipv4() -> None:
 
 
 @pytest.mark.parametrize("endpoint", [f"{NODE}:51820", f"[{NODE6}]:51820"])
-def test_the_mtu_is_that_of_the_way_to_the_endpoint(endpoint: str) -> None:
+def test_the_mtu_follows_the_route_to_the_endpoint(endpoint: str) -> None:
     with network() as net:
         net.ip(net.balancer, "link", "set", "private", "mtu", "1400")
         with namespace(net.balancer):

@@ -1,4 +1,4 @@
-"""The private interface is a tunnel without Ethernet, as WireGuard: real sockets."""
+"""Test, with real sockets, a private interface that is a tunnel without Ethernet headers, like WireGuard."""
 
 import os
 import socket
@@ -90,7 +90,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
 
 
 def raw_socket(net: Network) -> socket.socket:
-    """Frames that arrive at the node by the cable."""
+    """Return a socket for the frames that reach the node outside the tunnel."""
     with namespace(net.node):
         listening = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0003))
     listening.bind(("eth0", 0x0003))
@@ -99,8 +99,8 @@ def raw_socket(net: Network) -> socket.socket:
 
 
 @pytest.mark.parametrize("outer", [4, 6])
-def test_l3_is_taken_out_of_its_tunnel_at_the_node(net: Network, tun: Tunnel, outer: int) -> None:
-    """By TC: XDP sees no Ethernet header there. Packets inside may be of the other IP version."""
+def test_l3_is_decapsulated_at_the_node(net: Network, tun: Tunnel, outer: int) -> None:
+    """TC does this, because XDP needs an Ethernet header. The inner packet may be of the other IP version."""
     contents = Contents("", (PRIVATE, PRIVATE6), (NODE, NODE6), ((PUBLIC, 0), (PUBLIC6, 0)))
     listeners = tuple(
         replace(listener, mode="l3", target_port=listener.port, tunnel=outer) for listener in SETTINGS.listeners

@@ -1,6 +1,6 @@
-"""The table of packets of mode l4: what each becomes, whole, and under which verdict.
+"""Test mode l4 with a table of packets, which gives the verdict and the exact output for each.
 
-A row is for both IP versions, TCP and UDP, unless its `builders` say less.
+A row applies to both IP versions and to TCP and UDP, unless its `builders` restrict it.
 """
 
 from collections.abc import Callable, Iterable
@@ -55,7 +55,10 @@ IPV6_ONLY = tuple(builder for builder in BUILDERS if builder.version == 6)
 
 @dataclass
 class Row:
-    """`output` None: the packet leaves as it came. `before`: packets of the client that come first."""
+    """A Row is a packet and its expected verdict. If `output` is None, the packet must stay unchanged.
+
+    The client sends the packets in `before` first.
+    """
 
     description: str
     packet: Make
@@ -74,7 +77,7 @@ def cut(frame: Packet, missing: int) -> bytes:
 
 
 def with_ip(packet: Packet, **fields: Any) -> bytes:
-    """The frame with fields of its IP header that scapy would otherwise work out."""
+    """Return the frame with the given values in IP header fields that scapy would otherwise compute."""
     layer = packet_of(packet)
     for name, value in fields.items():
         layer.setfieldval(name, value)
@@ -82,7 +85,7 @@ def with_ip(packet: Packet, **fields: Any) -> bytes:
 
 
 def with_length(packet: Packet, change: int) -> bytes:
-    """The IP header says that the packet is longer, or shorter, than it is."""
+    """Return the frame with an IP length that is wrong by `change` bytes."""
     layer = packet_of(packet)
     if layer.version == 4:
         return with_ip(packet, len=len(bytes(layer)) + change)
@@ -93,8 +96,8 @@ def with_flags(flags: str) -> Make:
     return lambda builder: builder.from_client(flags)
 
 
-def some(builder: FrameBuilder) -> dict[str, Any]:
-    """Something before the ports that travels on."""
+def options_or_extension(builder: FrameBuilder) -> dict[str, Any]:
+    """Return the arguments for IPv4 options or an IPv6 extension header, which must be forwarded unchanged."""
     return {"options": [IPOption_NOP()] * 4} if builder.version == 4 else {"between": IPv6ExtHdrDestOpt()}
 
 
@@ -181,10 +184,10 @@ PUBLIC = [
         lambda builder: builder.to_node("S", ttl=1),
     ),
     Row(
-        "options or an extension header travel on",
-        lambda builder: builder.from_client("S", **some(builder)),
+        "options or an extension header are forwarded",
+        lambda builder: builder.from_client("S", **options_or_extension(builder)),
         "opened",
-        lambda builder: builder.to_node("S", **some(builder)),
+        lambda builder: builder.to_node("S", **options_or_extension(builder)),
     ),
     Row(
         "every kind of extension header",
@@ -201,12 +204,12 @@ PUBLIC = [
         builders=IPV6_ONLY,
     ),
     Row(
-        "padding travels on",
+        "padding is forwarded",
         lambda builder: syn(builder) / Padding(bytes(6)),
         "opened",
         lambda builder: builder.to_node("S") / Padding(bytes(6)),
     ),
-    # passed untouched
+    # These packets are passed to the kernel unchanged.
     Row("another address", lambda builder: builder.from_client("S", to=NOT_A_VIP), "no_service"),
     Row("another port", lambda builder: builder.from_client("S", dport=81), "no_service"),
     Row(
@@ -255,7 +258,7 @@ PUBLIC = [
         "other_protocol",
         builders=IPV6_ONLY,
     ),
-    # dropped
+    # These packets are at the limit of their TTL, or are dropped.
     Row(
         "one hop left",
         lambda builder: builder.from_client("S", ttl=1),
@@ -299,7 +302,7 @@ PUBLIC = [
 
 PRIVATE = [
     Row(
-        "the first answer", lambda builder: builder.from_node("SA"), "returned", lambda builder: builder.to_client("SA")
+        "the first reply", lambda builder: builder.from_node("SA"), "returned", lambda builder: builder.to_client("SA")
     ),
     Row(
         "data",
@@ -331,10 +334,10 @@ PRIVATE = [
         "two hops left", lambda builder: builder.from_node(ttl=2), "returned", lambda builder: builder.to_client(ttl=1)
     ),
     Row(
-        "options or an extension header travel on",
-        lambda builder: builder.from_node(**some(builder)),
+        "options or an extension header are forwarded",
+        lambda builder: builder.from_node(**options_or_extension(builder)),
         "returned",
-        lambda builder: builder.to_client(**some(builder)),
+        lambda builder: builder.to_client(**options_or_extension(builder)),
     ),
     Row(
         "every kind of extension header",
@@ -344,12 +347,12 @@ PRIVATE = [
         builders=IPV6_ONLY,
     ),
     Row(
-        "padding travels on",
+        "padding is forwarded",
         lambda builder: builder.from_node() / Padding(bytes(6)),
         "returned",
         lambda builder: builder.to_client() / Padding(bytes(6)),
     ),
-    # passed untouched
+    # These packets are passed to the kernel unchanged.
     Row("to another address", lambda builder: builder.from_node(to=NODE_B), "not_a_reply"),
     Row("to another port", lambda builder: builder.from_node(dport=SPORT + 1), "not_a_reply"),
     Row("from another port", lambda builder: builder.from_node(sport=WEB), "not_a_reply"),
@@ -370,7 +373,7 @@ PRIVATE = [
         "not_a_reply",
         builders=IPV6_ONLY,
     ),
-    # dropped
+    # This packet is dropped.
     Row("one hop left", lambda builder: builder.from_node(ttl=1), "ttl_expired"),
 ]
 
@@ -392,9 +395,9 @@ OTHERS_BACK = {
 
 
 def cells(rows: Iterable[Row]) -> pytest.MarkDecorator:
-    there = [(row, builder) for row, builder in product(rows, BUILDERS) if builder in row.builders]
-    ids = [f"{row.description}, {builder_id(builder)}" for row, builder in there]
-    return pytest.mark.parametrize(("row", "builder"), there, ids=ids)
+    cases = [(row, builder) for row, builder in product(rows, BUILDERS) if builder in row.builders]
+    ids = [f"{row.description}, {builder_id(builder)}" for row, builder in cases]
+    return pytest.mark.parametrize(("row", "builder"), cases, ids=ids)
 
 
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
@@ -414,18 +417,18 @@ def test_private_side_of_an_open_flow(balancer: Balancer, row: Row, builder: Fra
 
 
 @pytest.mark.parametrize("case", OTHERS)
-def test_what_is_no_packet_of_tcp_or_udp(balancer: Balancer, case: str) -> None:
+def test_frames_that_are_neither_tcp_nor_udp(balancer: Balancer, case: str) -> None:
     frame, verdict = OTHERS[case]
     balancer.public(frame).must_be(verdict, frame)
 
 
 @pytest.mark.parametrize("case", OTHERS_BACK)
-def test_what_is_no_answer(balancer: Balancer, case: str) -> None:
+def test_frames_that_are_no_reply(balancer: Balancer, case: str) -> None:
     balancer.private(OTHERS_BACK[case]).must_be("not_a_reply", OTHERS_BACK[case])
 
 
 @every_builder
-def test_an_answer_without_a_flow_is_the_kernels(balancer: Balancer, builder: FrameBuilder) -> None:
+def test_a_reply_without_a_flow_is_left_to_the_kernel(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.private(builder.from_node("SA")).must_be("not_a_reply", builder.from_node("SA"))
 
 
@@ -459,8 +462,8 @@ def test_the_next_hop_is_lost_while_a_flow_is_open(balancer: Balancer, builder: 
 
 
 @pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
-def test_an_end_that_is_dropped_is_none(balancer: Balancer, builder: FrameBuilder) -> None:
-    """The node has not heard of it."""
+def test_a_dropped_reset_does_not_end_the_flow(balancer: Balancer, builder: FrameBuilder) -> None:
+    """The node has not received the reset, so its connection is still open."""
     balancer.public(syn(builder))
     too_small = "too_big_quiet" if builder.version == 4 else "too_narrow"
     for link, mtu, verdict in ((0, MTU, "no_neighbour"), (PRIVATE_LINK, 39, too_small)):
@@ -483,7 +486,7 @@ def test_the_node_has_no_ipv6_address(balancer: Balancer, builder: FrameBuilder)
 
 
 def opens_again(builder: FrameBuilder) -> Packet:
-    """The kernel answers TCP with a reset; a datagram is as good as a first one."""
+    """Return a packet that opens a new flow. TCP needs a SYN, while any datagram will do for UDP."""
     return builder.from_client("S" if builder.tcp else "A")
 
 
@@ -501,7 +504,7 @@ def test_the_flows_node_is_gone(balancer: Balancer, builder: FrameBuilder) -> No
 
 @every_builder
 def test_the_flows_node_number_belongs_to_another_node(balancer: Balancer, builder: FrameBuilder) -> None:
-    """Its birth tells them apart."""
+    """The generation distinguishes the two nodes."""
     balancer.public(syn(builder))
     balancer.set_node(NUMBERS[NODE_A], NODE_B)
     if builder.tcp:
@@ -524,7 +527,7 @@ def test_a_node_that_comes_back_has_its_flows(balancer: Balancer, builder: Frame
 
 @every_builder
 def test_a_flow_stays_with_its_node_when_the_slots_change(balancer: Balancer, builder: FrameBuilder) -> None:
-    """So it does while that node drains: nobody routes to it any more, and it is still there."""
+    """The same happens while a node drains: it owns no slots, but is still in the map."""
     balancer.public(syn(builder))
     balancer.private(builder.from_node("SA"))
     for owner in (NODE_B, None, NODE_C, NODE_A):
@@ -535,10 +538,10 @@ def test_a_flow_stays_with_its_node_when_the_slots_change(balancer: Balancer, bu
 
 
 @pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
-def test_while_tables_are_converted_a_flow_may_only_seem_to_be_missing(
+def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
     balancer: Balancer, builder: FrameBuilder
 ) -> None:
-    """TCP sends again what is dropped; what is passed is answered with a reset."""
+    """The packet is dropped, so that TCP retransmits it. If it were passed, the kernel would answer with a reset."""
     balancer.public(syn(builder))
     for until, verdict in ((balancer.jiffies(1), "taking_over"), (balancer.jiffies(-1), "no_flow"), (0, "no_flow")):
         balancer.table("takeover").update(0, until)
@@ -551,12 +554,12 @@ def test_while_tables_are_converted_a_flow_may_only_seem_to_be_missing(
 
 @pytest.mark.parametrize("builder", UDP_ONLY, ids=builder_id)
 def test_a_datagram_without_a_checksum_is_left_without_one(balancer: Balancer, builder: FrameBuilder) -> None:
-    """RFC 768; and RFC 6936 in IPv6."""
+    """RFC 768 allows a zero checksum in IPv4, and RFC 6936 in IPv6."""
 
-    def bare(packet: Packet) -> Packet:
+    def without_checksum(packet: Packet) -> Packet:
         packet[UDP].chksum = 0
         return packet
 
-    balancer.public(bare(syn(builder))).must_be("opened", bare(builder.to_node("S")))
-    balancer.public(bare(builder.from_client())).must_be("forwarded", bare(builder.to_node()))
-    balancer.private(bare(builder.from_node())).must_be("returned", bare(builder.to_client()))
+    balancer.public(without_checksum(syn(builder))).must_be("opened", without_checksum(builder.to_node("S")))
+    balancer.public(without_checksum(builder.from_client())).must_be("forwarded", without_checksum(builder.to_node()))
+    balancer.private(without_checksum(builder.from_node())).must_be("returned", without_checksum(builder.to_client()))

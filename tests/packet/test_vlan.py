@@ -1,4 +1,4 @@
-"""VLAN tags: a frame leaves with the tag of the hop it takes, whatever it came with."""
+"""Test that a frame leaves with the VLAN tag of its next hop, whatever tags it arrived with."""
 
 from collections.abc import Callable
 
@@ -44,7 +44,7 @@ every_node = pytest.mark.parametrize("node", [NODE, TAGGED], ids=["to untagged",
 @every_tag
 @every_version
 @every_method
-def test_the_tag_of_the_hop(
+def test_the_tag_of_the_next_hop(
     dsr: DsrBalancer, method: Method, version: int, tags: tuple[Packet, ...], node: Node, transport: Transport
 ) -> None:
     dsr.set_owner(node)
@@ -55,7 +55,7 @@ def test_the_tag_of_the_hop(
 @every_node
 @every_tag
 @every_method
-def test_padding_travels_on(dsr: DsrBalancer, method: Method, tags: tuple[Packet, ...], node: Node) -> None:
+def test_padding_is_forwarded(dsr: DsrBalancer, method: Method, tags: tuple[Packet, ...], node: Node) -> None:
     dsr.set_owner(node)
     packet = ip(4) / tcp(method)
     frame = bytes(from_client(packet, *tags)) + bytes(7)
@@ -63,7 +63,7 @@ def test_padding_travels_on(dsr: DsrBalancer, method: Method, tags: tuple[Packet
 
 
 @every_tag
-def test_what_is_for_no_service_keeps_its_tags(dsr: DsrBalancer, tags: tuple[Packet, ...]) -> None:
+def test_a_frame_for_no_service_keeps_its_tags(dsr: DsrBalancer, tags: tuple[Packet, ...]) -> None:
     frame = from_client(ip(4) / tcp(METHODS[0], dport=9), *tags)
     dsr.public(frame).must_be("no_service", frame)
 
@@ -79,6 +79,6 @@ CUT = {
 
 
 @pytest.mark.parametrize("case", CUT)
-def test_left_alone(dsr: DsrBalancer, case: str) -> None:
+def test_other_frames_stay_unchanged(dsr: DsrBalancer, case: str) -> None:
     frame, verdict = CUT[case]
     dsr.public(frame).must_be(verdict, frame)

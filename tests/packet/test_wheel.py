@@ -1,4 +1,4 @@
-"""A wheel of gale, away from the checkout that it was made from: everything is in it, and the programs compile."""
+"""Test an installed wheel of gale, away from its checkout: it contains every file, and the programs compile."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-ITS_OWN = """
+COMPILE_SCRIPT = """
 from gale.linux.bpf.compiler import compile_text, source
 from gale.node.prepare.programs import CLAMP, DECAP
 import gale
@@ -17,7 +17,8 @@ print(gale.__file__, all(made.linked(name, dict.fromkeys(made.maps, 0), {}) for 
 """
 
 
-def known(*folders: str) -> list[Path]:
+def tracked_files(*folders: str) -> list[Path]:
+    """Return the files that git tracks in these folders."""
     if not (ROOT / ".git").exists():
         pytest.skip("needs a git clone")
     listed = subprocess.run(["git", "ls-files", "-z", *folders], cwd=ROOT, check=True, capture_output=True, text=True)
@@ -25,8 +26,8 @@ def known(*folders: str) -> list[Path]:
 
 
 def install(copy: Path, folder: Path) -> None:
-    """From a copy, because a build leaves things where it is done."""
-    files = "\0".join(map(str, known())).encode()
+    """Install gale into `folder`. It is built in a copy of the checkout, because a build leaves files behind."""
+    files = "\0".join(map(str, tracked_files())).encode()
     into = ["xargs", "-0", "cp", "--archive", "--parents", f"--target-directory={copy}"]
     subprocess.run(into, input=files, cwd=ROOT, check=True)
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check"]
@@ -47,9 +48,9 @@ def test_a_wheel_has_all_that_gale_needs(tmp_path: Path) -> None:
     copy, installed = tmp_path / "copy", tmp_path / "installed"
     copy.mkdir()
     install(copy, installed)
-    files = [path for path in known("bpf", "gale") if path != Path("gale/bpf")]
+    files = [path for path in tracked_files("bpf", "gale") if path != Path("gale/bpf")]
     needed = [path if path.parts[0] == "gale" else "gale" / path for path in files]
     assert not [str(path) for path in needed if not (installed / path).is_file()]
     for program, sample in (("gale-lb", "lb.toml"), ("gale-node", "node.toml")):
         python(installed, str(installed / "bin" / program), "--config", str(ROOT / "cmd" / sample), "--check")
-    assert python(installed, "-c", ITS_OWN).split() == [str(installed / "gale/__init__.py"), "True"]
+    assert python(installed, "-c", COMPILE_SCRIPT).split() == [str(installed / "gale/__init__.py"), "True"]

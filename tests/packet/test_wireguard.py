@@ -1,4 +1,4 @@
-"""The WireGuard interface that gale makes: by the kernel's module where there is one, else by wireguard-go."""
+"""Test gale's WireGuard interface, which uses the kernel's module if there is one, and wireguard-go otherwise."""
 
 import asyncio
 import errno
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETH
 
 @pytest.fixture
 def tunnels(net: Network, tmp_path: Path) -> Iterator[tuple[TunnelInterface, TunnelInterface]]:
-    """Of the load balancer and of the node."""
+    """Provide the WireGuard interfaces of the load balancer and of the node."""
     made = []
     try:
         for host in (net.balancer, net.node):
@@ -56,7 +56,7 @@ def tunnels(net: Network, tmp_path: Path) -> Iterator[tuple[TunnelInterface, Tun
 def test_an_interface_that_another_wireguard_go_has_made_is_used(
     net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As that of the unit gale-wireguard@."""
+    """The unit gale-wireguard@ makes such an interface."""
     if shutil.which("wireguard-go") is None:
         pytest.skip("needs wireguard-go: apt-get install wireguard-go")
     monkeypatch.setattr("gale.linux.netlink.tunnel.SOCKETS", tmp_path)
@@ -71,7 +71,7 @@ def test_an_interface_that_another_wireguard_go_has_made_is_used(
             interface.remove()
 
 
-def test_who_may_not_start_wireguard_go_is_told_the_unit(
+def test_an_unprivileged_process_gets_a_hint_about_the_unit(
     net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(*_: object) -> None:
@@ -85,30 +85,30 @@ def test_who_may_not_start_wireguard_go_is_told_the_unit(
 
 
 def test_a_node_makes_its_interface_again(net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When somebody has removed it."""
+    """It does so after somebody has removed the interface."""
     monkeypatch.setattr("gale.node.wireguard.POLL_S", 0.05)
     member = WireGuardLoadBalancer(HERE, f"{PRIVATE}:{PORT}", public_key(new_private_key()))
     config = NodeWireGuardConfig(
         NAME, IPv4Interface(f"{THERE}/24"), new_private_key(), tmp_path / "web-1.key", (member,)
     )
-    mesh, interface = NodeWireGuard(config), TunnelInterface(NAME, tmp_path / "web-1")
+    wireguard, interface = NodeWireGuard(config), TunnelInterface(NAME, tmp_path / "web-1")
 
     async def removed() -> None:
-        keeping = asyncio.create_task(mesh.keep())
+        keeping = asyncio.create_task(wireguard.keep())
         interface.remove()
         await asyncio.to_thread(eventually, lambda: local_addresses().get(NAME) == (THERE,), WAIT_S)
         keeping.cancel()
 
     with namespace(net.node):
         try:
-            mesh.open()
+            wireguard.open()
         except HostError as error:
             pytest.skip(str(error))
         try:
             asyncio.run(removed())
             assert interface.open().read().peers.keys() == {member.key}
         finally:
-            mesh.close()
+            wireguard.close()
 
 
 def test_keys_and_peers_are_set_read_and_changed(
@@ -164,7 +164,8 @@ def test_the_kernel_receives_in_threads(
         device = tunnels[0].open()
         if isinstance(device, GoDevice):
             pytest.skip("wireguard-go receives: this kernel has no WireGuard")
-        subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)  # that of this namespace
+        # This sysfs shows the interfaces of this namespace.
+        subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)
         try:
             monkeypatch.setattr("gale.linux.netlink.tunnel.SETTINGS", sysfs / "class/net")
             device.change(PeerChanges(written=(WireGuardPeer(public_key(new_private_key())),)))
@@ -180,7 +181,7 @@ def there_port(net: Network, tunnel: TunnelInterface) -> int:
 
 
 def arrives(net: Network, to: str, source: str) -> bool:
-    """A datagram from the node, and its answer."""
+    """Return whether a datagram from the node reaches the load balancer, and its echo returns."""
     with net.datagrams(net.balancer, to) as here, net.datagrams(net.node, source) as there:
         here.settimeout(WAIT_S)
         there.settimeout(WAIT_S)

@@ -1,4 +1,4 @@
-"""gale repairs its own WireGuard interface, and changes no other."""
+"""Test that gale repairs its own WireGuard interface, and changes no other."""
 
 import shutil
 from collections.abc import Iterator
@@ -31,13 +31,13 @@ pytestmark = [
 
 @pytest.fixture
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Short enough for the path of a socket."""
+    """Provide a folder whose path is short enough for a Unix socket."""
     return tmp_path_factory.mktemp("wg")
 
 
 @pytest.fixture
 def interface(net: Network, folder: Path) -> Iterator[TunnelInterface]:
-    """Unused, as gale-wireguard@ makes it. The test runs in its namespace."""
+    """Provide an unconfigured interface, as gale-wireguard@ makes it. The test runs in its namespace."""
     with namespace(net.balancer):
         made = TunnelInterface(NAME, folder / "wireguard")
         made.open()
@@ -60,27 +60,28 @@ def test_interfaces_of_others_are_neither_changed_nor_removed(
     net: Network, interface: TunnelInterface, folder: Path
 ) -> None:
     device = interface.open()
-    device.set_key(make_key(folder / "key"), 4000)  # also if lb.toml names the key and address of the VPN
+    # The interface is foreign even if lb.toml names its key and address.
+    device.set_key(make_key(folder / "key"), 4000)
     device.change(PeerChanges(written=(WireGuardPeer(public_key(OTHER_KEY), frozenset([f"{OTHER}/32"])),)))
     before = device.read()
     for _ in ("without an address", "with one"):
-        for mesh in (load_balancer(folder), node(folder), load_balancer(folder, name="private")):
+        for wireguard in (load_balancer(folder), node(folder), load_balancer(folder, name="private")):
             with pytest.raises(HostError, match="exists and was not made by gale-"):
-                mesh.open()
-            mesh.tunnel.remove()
+                wireguard.open()
+            wireguard.tunnel.remove()
         net.ip(net.balancer, "address", "replace", f"{OWN}/24", "dev", NAME)
     assert device.read() == before
     assert PRIVATE in net.ip(net.balancer, "address")
 
 
 def test_programs_of_gale_do_not_share_an_interface(interface: TunnelInterface, folder: Path) -> None:
-    mesh = load_balancer(folder)
-    mesh.open()
+    wireguard = load_balancer(folder)
+    wireguard.open()
     with pytest.raises(HostError, match="was not made by gale-node"):
         node(folder).open()
-    with mesh.tunnel.locked(), pytest.raises(HostError, match="another program of gale uses gale0"):
+    with wireguard.tunnel.locked(), pytest.raises(HostError, match="another program of gale uses gale0"):
         load_balancer(folder).remove()
-    mesh.remove()
+    wireguard.remove()
     assert not interface.exists()
 
 
@@ -99,18 +100,18 @@ def test_an_interface_of_0_3_0_is_adopted(
 def test_addresses_routes_and_the_mtu_are_repaired(
     net: Network, interface: TunnelInterface, folder: Path, program: str
 ) -> None:
-    mesh = node(folder) if program == "gale-node" else load_balancer(folder)
-    look = mesh._repair if isinstance(mesh, NodeWireGuard) else lambda: mesh._follow({})
-    mesh.open()
+    wireguard = node(folder) if program == "gale-node" else load_balancer(folder)
+    repair = wireguard._repair if isinstance(wireguard, NodeWireGuard) else lambda: wireguard._follow({})
+    wireguard.open()
     net.ip(net.balancer, "route", "replace", "default", "via", NODE)
-    for harm in ("address flush", "-6 address flush", "route flush", "-6 route flush", "link set down"):
-        net.ip(net.balancer, *harm.split(), "dev", NAME)
-        look()
-        assert interface.addresses() == {OWN, address6(OWN)}, harm
+    for damage in ("address flush", "-6 address flush", "route flush", "-6 route flush", "link set down"):
+        net.ip(net.balancer, *damage.split(), "dev", NAME)
+        repair()
+        assert interface.addresses() == {OWN, address6(OWN)}, damage
         for other in (OTHER, address6(OTHER)):
-            assert f"dev {NAME}" in net.ip(net.balancer, "route", "get", other), harm
+            assert f"dev {NAME}" in net.ip(net.balancer, "route", "get", other), damage
     net.ip(net.balancer, "link", "set", "private", "mtu", "1400")
-    look()
+    repair()
     assert " mtu 1320 " in net.ip(net.balancer, "link", "show", NAME)
 
 
@@ -118,9 +119,9 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
     net: Network, interface: TunnelInterface, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, other = public_key(OTHER_KEY), TunnelInterface(NAME, folder / "other")
-    mesh = load_balancer(folder, WireGuardLoadBalancer(OTHER, f"{NODE}:4001", key))
-    mesh.open()
-    own = mesh.config.members[0]
+    wireguard = load_balancer(folder, WireGuardLoadBalancer(OTHER, f"{NODE}:4001", key))
+    wireguard.open()
+    own = wireguard.config.members[0]
     try:
         with namespace(net.node):
             other.open().set_key(OTHER_KEY, 4000)
@@ -132,7 +133,7 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
             other.remove()
 
     def endpoint() -> str:
-        mesh._follow({})
+        wireguard._follow({})
         return interface.open().read().peers[key].peer.endpoint
 
     assert endpoint() == f"{NODE}:4000"

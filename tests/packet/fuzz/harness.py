@@ -241,9 +241,9 @@ class Harness:
             self._numbers.add(number)
             # A new node starts at zero, but the model counts by number.
             if not any(self._totals("node_traffic", number)):
-                earlier_counts = self._traffic.get(f"node {number}", (0,) * 5)
+                previous_counts = self._traffic.get(f"node {number}", (0,) * 5)
                 self._traffic[f"node {number}"] = tuple(
-                    then - lost for then, lost in zip(earlier_counts, counted, strict=True)
+                    then - lost for then, lost in zip(previous_counts, counted, strict=True)
                 )
         else:
             self.maps.clear_node(number)
