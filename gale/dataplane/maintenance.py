@@ -12,10 +12,10 @@ from contextlib import suppress
 from gale.core.steps import Steps
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
+from gale.dataplane.flows.cleanup import PinnedConnectionSweeper, RetiredListeners
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_headers import PendingHeaders
-from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
-from gale.dataplane.flows.retired_listeners import RetiredListeners
+from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries

@@ -120,7 +120,7 @@ class Maps:
             self.write_directory(replace(self.directory, entries={**self.directory.entries, **changed}))
 
     @property
-    def changing(self) -> bool:
+    def has_previous_listeners(self) -> bool:
         """Some service has changed lately, and may have connections that began in l2 or l3 before."""
         return bool(self.directory.changing())
 

@@ -11,7 +11,8 @@ from scapy.packet import Packet
 
 from gale.core.steps import at_once
 from gale.dataplane import listeners
-from gale.dataplane.flows.pinned_connections import PinnedConnections, PinnedConnectionSweeper
+from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
+from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.maps import Maps, read_nodes
 from gale.dataplane.slot_moves import MovedSlots, settled
 from gale.dataplane.slot_tables import read_slot_tables

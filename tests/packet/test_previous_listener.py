@@ -8,7 +8,8 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from gale.dataplane import listeners
-from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections, PinnedConnectionSweeper
+from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
+from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.moving_slots import pass_time
@@ -249,7 +250,7 @@ class TestBetweenL2AndL3:
         assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
         advance_time(dsr, NEEDED_S + 1)
         sweep(dsr)
-        assert not dsr.maps.changing
+        assert not dsr.maps.has_previous_listeners
         assert dsr.maps.directory.modes == {second, "l4"}
         assert sent(dsr, builder, SPORT) == DSR_VERDICTS[second]
 

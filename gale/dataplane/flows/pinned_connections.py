@@ -7,13 +7,12 @@ any more, because each flag costs packets time.
 """
 
 import socket
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from ipaddress import ip_address
 from typing import Any
 
-from gale.core.steps import Steps
 from gale.core.view import NO_NODE
 from gale.dataplane.address import unpacked
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
@@ -37,10 +36,6 @@ SETTLED_S = 5
 
 FORGOTTEN_S = 24 * 3600
 """An entry without a packet for this long is deleted, long before its 32-bit time stamp wraps."""
-
-FLAGGED_MAX = 1 << 30
-"""Jiffies. The time stamp of a slot that is flagged for longer is renewed: only stamps less than 1 << 31 apart can be
-compared."""
 
 _PROTOCOL = "tcp"
 
@@ -109,73 +104,6 @@ class PinnedConnections:
     def forget(self, key: Any) -> None:
         self._table.delete(key)
         self.copies.pop(hash(bytes(key)), None)
-
-
-class PinnedConnectionSweeper:
-    """Clears flags of moved slots and deletes useless entries, a batch at a time. Slots that still learn are left."""
-
-    def __init__(self, pinned: PinnedConnections, maps: Maps) -> None:
-        self._pinned, self._maps = pinned, maps
-        self._may_have_entries = True  # there may be entries, also of an earlier start
-
-    @property
-    def has_work(self) -> bool:
-        """Tell whether a sweep could find anything to clear or to delete."""
-        return self._may_have_entries or self._moved()
-
-    def sweep(self) -> Steps[None]:
-        """One whole sweep. It yields after each part."""
-        self._may_have_entries = self._moved()
-        now, needed = jiffies.now(), defaultdict[str, set[int]](set)
-        tables, learned = dict(self._maps.slots.tables), dict[str, dict[int, int]]()
-        for service, table in tables.items():
-            learned[service] = dict(table.learned(now, self._maps.slots.learning))
-            if table.has_moved:
-                yield
-
-        def stays(service: str) -> bool:
-            """The service had slots when the sweep began, and has as many now."""
-            present = self._maps.slots.tables.get(service)
-            return service in tables and present is not None and present.slots == tables[service].slots
-
-        changing, listeners = self._maps.changing, set[int]()
-        for batch in self._pinned.all_batches():
-            for service, key, connection in batch:
-                quiet_s = idle_seconds(connection.seen, now)
-                if key.zero:
-                    if not changing or not is_needed(connection, quiet_s):
-                        self._pinned.forget(key)
-                    else:
-                        listeners.add(connection.node)
-                    continue
-                if not stays(service):
-                    continue
-                connection.slot %= tables[service].slots
-                if connection.slot not in self._maps.slots.tables[service].moved or quiet_s >= FORGOTTEN_S:
-                    self._pinned.forget(key)
-                elif connection.slot in learned[service] and self._needs_slot(service, connection, quiet_s):
-                    needed[service].add(connection.slot)
-            yield
-        if changing:
-            self._maps.settle_listeners(listeners, now)
-        for service, slots in learned.items():
-            if not slots or not stays(service):
-                continue
-            still = dict(self._maps.slots.tables[service].learned(now, self._maps.slots.learning))
-            done = [slot for slot, began in slots.items() if slot not in needed[service] and still.get(slot) == began]
-            if done:
-                self._maps.slots.settle(service, done)
-            table = self._maps.slots.tables[service]
-            if old := [slot for slot in table.moved if table.flagged_for(slot, now) > FLAGGED_MAX]:
-                self._maps.slots.renew(service, old, now - jiffies.ticks(2 * FORGOTTEN_S))
-            yield
-
-    def _moved(self) -> bool:
-        return self._maps.changing or self._maps.slots.has_moved
-
-    def _needs_slot(self, service: str, connection: Any, quiet_s: float) -> bool:
-        elsewhere = connection.node not in (NO_NODE, self._maps.slots.tables[service].owner(connection.slot))
-        return elsewhere and is_needed(connection, quiet_s)
 
 
 def is_needed(connection: Any, quiet_s: float) -> bool:

@@ -1,0 +1,148 @@
+"""Tests that outlier detection probes the kernel's suspects and ejects them, with a fake data plane and fake probes."""
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator, Iterable
+
+import pytest
+
+from gale.core.checks.data_paths import OwnSources, tcp_check
+from gale.core.checks.outliers import Outliers
+from gale.core.checks.tally import CheckTarget
+from gale.core.state import ClusterState
+from gale.dataplane.ejections import MemberPort
+from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.settings import Listener
+from gale.lb.checks import outlier_detection
+from gale.lb.checks.outlier_detection import POLL_MS, OutlierDetection
+from gale.net.probe import Result
+from tests.fakes import SetClock
+from tests.patience import eventually
+from tests.unit.lb.test_controller import WEB, Box
+
+OWN_ADDRESS = "10.0.0.1"
+LISTENER = 1
+MEMBER = MemberPort(node=1, port=80, generation=0, version=4)
+REFUSED = Result("Connection refused", error_number=errno.ECONNREFUSED)
+
+
+class FakeDataplane:
+    """A FakeDataplane has one l4 listener and one node. It also plays the part of the table of ejections."""
+
+    def __init__(self, state: ClusterState) -> None:
+        self.ejections = self
+        self.view = state.view()
+        self.directory = assign_numbers([Listener("default", "192.0.2.1", 8080, "tcp", 80)], ("default",))
+        self.generation = 0
+        self.suspects: dict[MemberPort, int] = {}
+        self.silent: list[int] = []
+        self.ejected = set[MemberPort]()
+        self.ever_ejected = False
+
+    def node_generation(self, number: int) -> int | None:
+        return self.generation if number in self.view.nodes else None
+
+    def read(self) -> dict[MemberPort, int]:
+        return dict(self.suspects)
+
+    def silent_nodes(self, nodes: Iterable[int]) -> list[int]:
+        return [node for node in nodes if node in self.silent]
+
+    def eject(self, member: MemberPort, listener: int) -> None:
+        self.suspects[member] = listener
+        self.ejected.add(member)
+        self.ever_ejected = True
+
+    def restore(self, member: MemberPort) -> None:
+        self.suspects.pop(member, None)
+        self.ejected.discard(member)
+
+
+class Rig:
+    def __init__(self, state: ClusterState) -> None:
+        self.state = state
+        self.clock = SetClock()
+        self.dataplane = FakeDataplane(state)
+        self.outliers = Outliers()
+        self.result = Result()
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
+        self.probed = set[CheckTarget]()
+        self.feature = OutlierDetection(
+            lambda: self.dataplane, self.outliers, self.clock, lambda: OwnSources(OWN_ADDRESS), self._probe
+        )
+
+    async def _probe(self, target: CheckTarget, timeout_s: float) -> Result:
+        self.probed.add(target)
+        await self.may_answer.wait()
+        return self.result
+
+    def step(self) -> None:
+        self.clock.now_ms += POLL_MS
+        self.feature.step(self.state)
+
+
+@pytest.fixture
+async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+    monkeypatch.setattr(outlier_detection, "ROUND_PAUSE_S", 0.01)
+    monkeypatch.setattr("gale.core.checks.outliers.LATE_S", 3_600.0)  # No answer is late on a busy machine.
+    rig = Rig((await Box().routing(WEB)).consensus.state)
+    yield rig
+    rig.feature.close()
+
+
+async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig: Rig) -> None:
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.result = REFUSED
+    rig.step()
+    await eventually(lambda: rig.dataplane.ejected)
+    assert rig.probed == {CheckTarget(WEB.address, tcp_check(80), OWN_ADDRESS)}
+    assert rig.outliers.reasons() == ((1, f"{WEB.address} port 80: Connection refused"),)
+    rig.result = Result()
+    await eventually(lambda: not rig.dataplane.suspects)
+    assert rig.outliers.reasons() == ()
+
+
+@pytest.mark.parametrize("result", [Result(), Result("no source port", error_number=errno.EADDRINUSE)])
+async def test_a_suspect_is_cleared_if_the_probe_passes_or_fails_on_this_machine(rig: Rig, result: Result) -> None:
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.result = result
+    rig.step()
+    await eventually(lambda: not rig.dataplane.suspects)
+    assert rig.probed
+    assert not rig.dataplane.ever_ejected
+
+
+async def test_the_ports_of_a_silent_node_are_probed_before_any_client_is_refused(rig: Rig) -> None:
+    rig.dataplane.silent = [1]
+    rig.result = Result("no answer", error_number=errno.ETIMEDOUT)
+    rig.step()
+    await eventually(lambda: rig.dataplane.ejected == {MEMBER})
+
+
+async def test_a_late_answer_ejects_the_member_in_advance(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gale.core.checks.outliers.LATE_S", 0.01)
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.may_answer.clear()
+    rig.step()
+    await eventually(lambda: rig.dataplane.ejected)
+    rig.may_answer.set()
+    await eventually(lambda: not rig.dataplane.ejected)
+
+
+async def test_a_suspect_whose_number_belongs_to_another_node_by_now_is_cleared_without_a_probe(rig: Rig) -> None:
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.dataplane.generation = 1
+    rig.result = REFUSED
+    rig.step()
+    await eventually(lambda: not rig.dataplane.suspects)
+    assert not rig.probed
+
+
+async def test_an_ejection_continues_in_the_maps_of_new_programs(rig: Rig) -> None:
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.result = REFUSED
+    rig.step()
+    await eventually(lambda: rig.dataplane.ejected)
+    rig.dataplane = FakeDataplane(rig.state)
+    await eventually(lambda: rig.dataplane.ejected == {MEMBER})
