@@ -53,8 +53,8 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     if config.mesh:
         from gale.lb.wireguard import LoadBalancerWireGuard
 
-        mesh = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
-        yield from filter(None, [mesh.tunnel.refusal()])
+        wireguard = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
+        yield from filter(None, [wireguard.tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if user:
         yield from _state_obstacles(config.state_directory, user)

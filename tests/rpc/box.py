@@ -81,7 +81,7 @@ async def load_balancer(
     listeners: tuple[Listener, ...] = (),
     in_force: EffectiveConfig | None = None,
     flow_source: FlowSource | None = None,
-    mesh: WireGuardControl | None = None,
+    wireguard: WireGuardControl | None = None,
     configures: bool = False,
     directory: Path | None = None,
 ) -> AsyncIterator[Box]:
@@ -102,7 +102,7 @@ async def load_balancer(
         quorum,
         api_port=1,
         effective_config=lambda: in_force or EffectiveConfig(),
-        mesh=mesh,
+        wireguard=wireguard,
         changes=changes,
         backups=directory and StateBackups(controller, directory, Reserved()),
     )

@@ -16,7 +16,7 @@ from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.commands import Announce
 from gale.core.state import Phase
 from gale.errors import RemoteError
-from gale.node.drain import drained
+from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
@@ -80,7 +80,7 @@ async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
         box.dataplane.flows.all = [flow]
         leaving.set()
         messages: list[str] = []
-        waiting = asyncio.create_task(drained([session], hurry, 20, messages.append))
+        waiting = asyncio.create_task(wait_until_drained([session], hurry, 20, messages.append))
         await eventually(lambda: session.flows == 1)
         assert box.phase() is Phase.DRAINING
         (status,) = (await fetch_cluster_status(box.api, 3))["nodes"]
@@ -96,10 +96,10 @@ async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
         box.dataplane.flows.all = [flow]
         await eventually(lambda: session.flows == 1)
         began_s = time.monotonic()
-        await drained([session], hurry, 0.5, messages.append)
+        await wait_until_drained([session], hurry, 0.5, messages.append)
         assert time.monotonic() - began_s > 0.4
         hurry.set()
-        await asyncio.wait_for(drained([session], hurry, 3_600, messages.append), WAIT_S)
+        await asyncio.wait_for(wait_until_drained([session], hurry, 3_600, messages.append), WAIT_S)
     assert box.phase() is Phase.LEFT
 
 

@@ -52,8 +52,8 @@ def peers(handshake_s: int) -> dict[str, PeerState]:
 
 
 async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
-    mesh = FakeWireGuard(peers(int(time.time()) - 100))
-    async with load_balancer(mesh=mesh) as box:
+    wireguard = FakeWireGuard(peers(int(time.time()) - 100))
+    async with load_balancer(wireguard=wireguard) as box:
         await box.operator.order(Admit(0, "web-1", NODE, "10.99.0.4"))
         (part,) = json.loads(await ctl(box.api, "wireguard", "status", "-o", "json"))
         assert [
@@ -69,12 +69,12 @@ async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
 
 @pytest.mark.parametrize(("handshake_s", "shown"), [(0, "none"), (1_000, "s ago")])
 async def test_a_dead_tunnel_gives_exit_code_1(handshake_s: int, shown: str) -> None:
-    async with load_balancer(mesh=FakeWireGuard(peers(handshake_s))) as box:
+    async with load_balancer(wireguard=FakeWireGuard(peers(handshake_s))) as box:
         assert shown in await ctl(box.api, "wireguard", "status", code=1)
 
 
 async def test_an_interface_that_does_not_answer_is_named() -> None:
-    async with load_balancer(mesh=FakeWireGuard(broken="wireguard-go does not answer")) as box:
+    async with load_balancer(wireguard=FakeWireGuard(broken="wireguard-go does not answer")) as box:
         assert "wireguard-go does not answer" in await ctl(box.api, "wireguard", "status", code=1)
 
 

@@ -34,7 +34,7 @@ class ManagementApi(services.ManagementServiceServicer):
         api_port: int,
         credentials: Credentials | None = None,
         effective_config: Callable[[], EffectiveConfig] = EffectiveConfig,
-        mesh: WireGuardControl | None = None,
+        wireguard: WireGuardControl | None = None,
         node_port: int = 0,
         small_only: Callable[[], Collection[str]] = tuple,
         changes: ConfigChanges | None = None,
@@ -44,7 +44,7 @@ class ManagementApi(services.ManagementServiceServicer):
     ) -> None:
         """Create the service.
 
-        `mesh` controls gale's WireGuard network, if there is one, and `node_port` is the port that invited nodes send
+        `wireguard` controls gale's WireGuard network, if there is one. `node_port` is the port that invited nodes send
         their checks to. `small_only` returns the addresses of nodes that only small packets reach. `unheld` returns the
         service addresses that no load balancer has, each with an explanation.
         """
@@ -60,7 +60,7 @@ class ManagementApi(services.ManagementServiceServicer):
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),
-            WireGuardMethods(operator, mesh, node_port, fanout),
+            WireGuardMethods(operator, wireguard, node_port, fanout),
             changes and ConfigurationMethods(operator, changes, effective_config, self.hosts.hosts),
             changes and EditingMethods(operator, changes, self.hosts.hosts),
             backups and BackupMethods(operator, backups),

@@ -46,14 +46,14 @@ class WireGuardMethods:
     async def GetWireGuardPeers(
         self, request: pb.GetWireGuardPeersRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetWireGuardPeersResponse:
-        mesh = await self._require_wireguard(context)
+        wireguard = await self._require_wireguard(context)
 
         async def own(me: str) -> pb.WireGuardPeers:
             try:
-                present = await mesh.read_peers()
+                present = await wireguard.read_peers()
             except HostError as error:
                 raise DataplaneError(str(error)) from error
-            names = {lb.key: lb.ip for lb in mesh.config.members}
+            names = {lb.key: lb.ip for lb in wireguard.config.members}
             for name, member in self._operator.state.mesh.items():
                 names |= {member.key: name, member.next_key: name}
             return pb.WireGuardPeers(address=me, peers=peer_messages(names, present, time.time()))
@@ -65,11 +65,11 @@ class WireGuardMethods:
         self, request: pb.InviteNodeRequest, context: grpc.aio.ServicerContext
     ) -> pb.InviteNodeResponse:
         """Admit a node's public key, assign it an address, and return what it needs to reach the load balancers."""
-        mesh = await self._require_wireguard_for(request.node, context)
+        wireguard = await self._require_wireguard_for(request.node, context)
         if not is_key(request.key):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the key is not a valid WireGuard public key")
-        network = mesh.config.network
-        members = mesh.config.members
+        network = wireguard.config.network
+        members = wireguard.config.members
         address = free_address(self._operator.state, request.node, network, frozenset(lb.ip for lb in members))
         if not address:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{network} has no free address")
@@ -91,14 +91,14 @@ class WireGuardMethods:
 
     async def RenewKey(self, request: pb.RenewKeyRequest, context: grpc.aio.ServicerContext) -> pb.RenewKeyResponse:
         """Ask a node to change its key, and respond once it uses the new one."""
-        mesh = await self._require_wireguard_for(request.node, context)
+        wireguard = await self._require_wireguard_for(request.node, context)
         before = self._operator.state.mesh.get(request.node)
         if before is None or not before.key:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"node {request.node} was not invited")
             raise AssertionError  # not reached: abort raises
         if not self._operator.local_status().consensus.quorum:
             await context.abort(grpc.StatusCode.ABORTED, "there is no quorum, and nodes keep their keys until there is")
-        mesh.renew(request.node)
+        wireguard.renew(request.node)
         end_s = asyncio.get_running_loop().time() + RENEWED_WITHIN_S
         while (now := self._operator.state.mesh[request.node]).key == before.key:
             if asyncio.get_running_loop().time() > end_s:
