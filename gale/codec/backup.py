@@ -43,12 +43,14 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
     Raises ValueError, which says what is wrong with the file.
     """
     if not content.startswith(NAME) or len(content) < HEAD_BYTES:
-        raise ValueError(f"it is {'not a backup of gale' if content else 'empty'}: take a file of gale-ctl backup")
+        raise ValueError(
+            f"it is {'not a backup of gale' if content else 'empty'}: use a file written by gale-ctl backup"
+        )
     if (version := content[len(NAME)]) != FORMAT:
-        remedy = "use the gale that made it, or a newer one"
+        remedy = "use the version that wrote it, or a newer one"
         raise ValueError(f"it has format {version}, and gale {gale.__version__} reads format {FORMAT}: {remedy}")
     if sha256(content[:-CHECKSUM_BYTES]).digest() != content[-CHECKSUM_BYTES:]:
-        raise ValueError("it is damaged or incomplete, because its checksum is wrong: take another copy")
+        raise ValueError("it is damaged or incomplete, because its checksum is wrong: use another copy")
     line, _, snapshot = content[HEAD_BYTES:-CHECKSUM_BYTES].partition(b"\n")
     try:
         keys = json.loads(line)
@@ -58,7 +60,7 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         origin = None
     if origin is None or not 0 <= origin.time_ms < 1 << 42:
-        raise ValueError("it does not say where it comes from: take a file of gale-ctl backup")
+        raise ValueError("its header does not say where and when it was made: use a file written by gale-ctl backup")
     return origin, snapshot
 
 
@@ -83,5 +85,7 @@ def unpack_backup(content: bytes) -> Steps[Backup]:
         if not state.owners:
             raise ValueError("it has no configuration")
     except (ValueError, KeyError, zlib.error) as error:
-        raise ValueError(f"its content is not a state of gale ({error}): take a file of gale-ctl backup") from error
+        raise ValueError(
+            f"its content is not a valid state ({error}): use a file written by gale-ctl backup"
+        ) from error
     return Backup(origin, state)

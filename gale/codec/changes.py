@@ -44,7 +44,7 @@ def parts(change: Change, limited: bool = True) -> Iterator[Change]:
                 entry_label, size = entry, len(entry.encode())
             else:
                 entry_label, size = label(entry), to_message(entry, getattr(pb, type(entry).__name__)).ByteSize()
-            rule = f"comes to {size} bytes in the replicated log, where {PART_BYTES} fit: divide it"
+            rule = f"comes to {size} bytes in the replicated log, where {PART_BYTES} fit: split it into smaller entries"
             require(size <= PART_BYTES or not limited, entry_label, None, rule)
             if size > capacity:
                 yield replace(change, **lists)

@@ -50,7 +50,9 @@ def decode_hello(frame: bytes) -> Hello:
         raise ValueError("the first frame is not a hello")
     hello = message.hello
     if hello.protocol != PROTOCOL:
-        raise ValueError(f"it speaks protocol {hello.protocol}, this load balancer {PROTOCOL}: run one version")
+        raise ValueError(
+            f"it speaks protocol {hello.protocol}, but this load balancer speaks {PROTOCOL}: run the same version"
+        )
     if len(hello.members) > MEMBERS_MAX:
         raise ValueError(f"it lists {len(hello.members)} load balancers; {MEMBERS_MAX} are allowed")
     if len(hello.key) not in (0, KEY_BYTES):
@@ -161,7 +163,7 @@ def decode(frame: bytes) -> Message:
 def _put_append(append: pb.AppendEntries, message: Message) -> None:
     append.term, append.commit_index, append.sequence = message["term"], message["commit_index"], message["sequence"]
     if "transmission" in message:
-        raise ValueError("an entry larger than a batch: commands are capped far below that")
+        raise ValueError("an entry is larger than a batch, although commands are limited to far less")
     if message.get("prevLogIdx") is not None:
         append.previous.index, append.previous.term = message["prevLogIdx"], message["prevLogTerm"]
     for command, index, term in message.get("entries", ()):
@@ -182,7 +184,7 @@ def _get_append(append: pb.AppendEntries) -> Message:
         message["prevLogIdx"], message["prevLogTerm"] = _number(append.previous.index), _number(append.previous.term)
         message["entries"] = _entries(append)
     elif append.entries:
-        raise ValueError("entries that follow no entry")
+        raise ValueError("the entries have no previous entry")
     elif append.HasField("part"):
         message["serialized"] = (append.part.data, append.part.first, append.part.last)
     return message
@@ -198,7 +200,7 @@ def _entries(append: pb.AppendEntries) -> list[tuple[bytes, int, int]]:
         if entry.kind not in KINDS:
             raise ValueError(f"an entry of kind {entry.kind}")
         if entry.index != append.previous.index + offset or entry.term > append.term:
-            raise ValueError("entries that do not follow each other")
+            raise ValueError("the entries are not consecutive")
         entries.append((check_entry(bytes([entry.kind]) + entry.command), entry.index, _number(entry.term)))
     return entries
 
@@ -222,7 +224,7 @@ def _get_forwarded(forwarded: pb.Forwarded) -> Message:
                 "log_idx": _number(forwarded.position.index),
                 "log_term": _number(forwarded.position.term),
             }
-    raise ValueError("an answer without an outcome")
+    raise ValueError("the reply to a forwarded command has no outcome")
 
 
 def _parse(frame: bytes) -> pb.RaftFrame:
@@ -234,5 +236,5 @@ def _parse(frame: bytes) -> pb.RaftFrame:
 
 def _number(value: int) -> int:
     if value >= NUMBER_MAX:
-        raise ValueError(f"{value}: terms and indexes are below 2^48")
+        raise ValueError(f"{value}: terms and indexes must be below 2^48")
     return value

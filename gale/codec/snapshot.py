@@ -128,12 +128,12 @@ class SnapshotReader:
     def _record_end(self, start: int) -> int:
         """Return the offset at which the record at `start` ends, or 0 if it has not arrived completely."""
         if self._ended and len(self._pending) > start:
-            raise ValueError("something follows its end")
+            raise ValueError("it has data after its end marker")
         if len(self._pending) - start < LENGTH.size + CRC.size:
             return 0
         (length,) = LENGTH.unpack_from(self._pending, start)
         if length > RECORD_MAX:
-            raise ValueError(f"a record of {length} bytes: the most is {RECORD_MAX}")
+            raise ValueError(f"a record of {length} bytes exceeds the limit of {RECORD_MAX}")
         end = start + LENGTH.size + CRC.size + int(length)
         return end if end <= len(self._pending) else 0
 
@@ -145,7 +145,7 @@ class SnapshotReader:
         try:
             record = pb.SnapshotRecord.FromString(body)
         except DecodeError as error:
-            raise ValueError("a record out of form") from error
+            raise ValueError("a record is malformed") from error
         if record.WhichOneof("kind") == "end":
             self._ended = True
         else:

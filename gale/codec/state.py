@@ -41,7 +41,7 @@ class StateAssembler:
         """Add the content of one record."""
         kind = record.WhichOneof("kind")
         if (kind == "head") != (self._head is None):
-            raise ValueError("the head of a snapshot comes first, and once")
+            raise ValueError("a snapshot must start with its head, and have only one")
         if record.HasField("restore_part"):
             self._restoring.append(record.restore_part)
         match "configuration" if record.HasField("configuration") else kind:
@@ -182,7 +182,7 @@ def encode_table(service: str, table: SlotTable, failed: frozenset[int]) -> pb.S
 
 def decode_table(message: pb.SlotTable) -> SlotTable:
     if len(message.owners) != len(message.previous):
-        raise ValueError(f"a slot table of service {message.service} out of form")
+        raise ValueError(f"the slot table of service {message.service} is malformed")
     return SlotTable(_little_endian(message.owners), _little_endian(message.previous))
 
 

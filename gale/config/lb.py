@@ -250,7 +250,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         ports["web.port"] = file.web.port
     for key, port in ports.items():
         same_port = [other for other, number in ports.items() if number == port and other != key]
-        refuse_unless(not same_port, path, key, port, f"is {''.join(same_port[:1])} as well; take another")
+        refuse_unless(not same_port, path, key, port, f"is {''.join(same_port[:1])} as well; choose another port")
     refuse_unless(
         flows & (flows - 1) == 0,
         path,
@@ -263,7 +263,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         path,
         "forwarding.learning_time",
         f"{int(file.forwarding.learning_time)}ms",
-        'the most is "10m"',
+        'must be at most "10m"',
     )
     rate = ARP_PER_SECOND if public.arp_per_second is None else public.arp_per_second
     refuse_unless(3 <= rate <= 10_000, path, "public_interface.arp_per_second", rate, "must be from 3 to 10000")
@@ -284,8 +284,16 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         shared = shared_config(tables, reserved)
     if private.wireguard:
         for key, value, rule in (
-            ("private_interface.net_interface_private", private.net_interface_private, "name the interface to make"),
-            ("load_balancer_quorum.addresses", quorum, "WireGuard needs the list of load balancers, also of one"),
+            (
+                "private_interface.net_interface_private",
+                private.net_interface_private,
+                "name the WireGuard interface that gale should create",
+            ),
+            (
+                "load_balancer_quorum.addresses",
+                quorum,
+                "WireGuard needs the list of load balancers, even if there is only one",
+            ),
         ):
             refuse_unless(bool(value), path, key, value, rule)
     distinct = 1 <= len(set(public.names)) == len(public.names) <= 64 and "lo" not in public.names[1:]
@@ -374,7 +382,8 @@ def _warnings(file: LbFile) -> list[str]:
     if others:
         warnings.append(
             f"load_balancer_quorum.addresses name port {', '.join(map(str, others))}"
-            f" and load_balancer_port is {expected}: peers dial the entry's port, so this load balancer listens there"
+            f" and load_balancer_port is {expected}: peers connect to the entry's port,"
+            " so this load balancer listens there"
         )
     if len(file.load_balancer_quorum.addresses) % 2 == 0:
         warnings.append("an even number of load balancers survives no more failures than one fewer: list an odd number")
@@ -383,6 +392,6 @@ def _warnings(file: LbFile) -> list[str]:
     if file.public_interface.announce == "route" and 0 < sources < load_balancers:
         warnings.append(
             f"{sources} [[floating_address]] have a source, and there are {load_balancers} load balancers: one without"
-            " takes no clients of mode l4, so write one for each"
+            " a source cannot serve clients in mode l4, so write one for each"
         )
     return warnings

@@ -156,7 +156,7 @@ def load_node(path: Path) -> NodeConfig:
         path,
         "node.name",
         name,
-        "the host name is no name: write one here",
+        "the host name is not a valid node name: set one here",
     )
     entries = [(entry.ip or entry.hostname or "", entry) for entry in file.load_balancer.addresses]
     mesh = read_node_wireguard(path, file.wireguard, entries, name)
@@ -188,6 +188,6 @@ def _check(health: Health) -> Check | None:
     if not keys:
         return None
     check = from_table(Check, keys)
-    require(not check.ping, "ping", True, "a machine always answers itself: write tcp, tls, http or command")
-    require(not check.needs_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 beside http = "/healthz"')
+    require(not check.ping, "ping", True, "a machine always answers its own pings: use tcp, tls, http or command")
+    require(not check.needs_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 with http = "/healthz"')
     return check

@@ -78,9 +78,7 @@ def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     A zone has a meaning on one machine only, and may be of any length.
     """
     if "%" in text:
-        raise ValueError(
-            f"{text[:64]!r} has a zone, which means nothing on another machine: leave out what is behind %"
-        )
+        raise ValueError(f"{text[:64]!r} has a zone, which means nothing on another machine: remove the part from % on")
     return ipaddress.ip_address(text)
 
 

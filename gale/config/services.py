@@ -91,7 +91,9 @@ def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[S
     keys |= {key: public[name] for key, name in IN_PUBLIC.items() if name in public}
     if keys.get("port") is False:
         for key in keys.keys() - {"port"}:
-            raise InvalidKeyError(f"forwarding.{key}", None, "with clients_port = false there is no service default")
+            raise InvalidKeyError(
+                f"forwarding.{key}", None, "with clients_port = false the service default does not exist"
+            )
         return ()
     named = any(DEFAULT_SERVICE in node.services for node in listed.nodes)
     if not keys and (

@@ -29,7 +29,7 @@ def decode(data: bytes, comments: bytes = b"") -> str:
     """
     encoding = marked_encoding(data) or "utf-8"
     if encoding == "utf-8" and b"\0" in data:
-        raise ValueError("it has zero bytes, as UTF-16 has: save it as UTF-8")
+        raise ValueError("it contains NUL bytes, so it is probably UTF-16: save it as UTF-8")
     if comments and encoding.startswith("utf-8"):
         data = re.sub(rb"[%s][^\r\n]*" % comments, lambda match: match[0].decode(errors="replace").encode(), data)
     try:
@@ -46,7 +46,7 @@ def toml_remedy(error: tomli.TOMLDecodeError) -> str:
     """Return advice for a common mistake, such as text pasted from a web page, or else an empty string."""
     line = next(iter(error.doc.split("\n")[error.lineno - 1 : error.lineno]), "")
     if line.lstrip().startswith(("```", "~~~")):
-        return "this line is Markdown's: leave it out"
+        return "this line is a Markdown code fence: remove it"
     if table := re.fullmatch(r"\s*\[(node|service|floating_address)\]\s*(#.*)?", line):
         return f"lb.toml has [[{table[1]}]], with two brackets, above each one"
     for character in line:

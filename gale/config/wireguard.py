@@ -114,7 +114,7 @@ def read_node_wireguard(
     except ValueError:
         raise ConfigError(f'{path}: wireguard.address = "{table.address}": write e.g. "10.99.0.17/16"') from None
     if not is_key(table.key):
-        raise ConfigError(f"{path}: wireguard.key: not a key of WireGuard: ask for a new file: gale-ctl node invite")
+        raise ConfigError(f"{path}: wireguard.key: not a WireGuard key: get a new file from gale-ctl node invite")
     return NodeWireGuardConfig(
         table.interface, address, table.key, table.key_file or NODE_STATE / f"{name}.key", members
     )
@@ -137,7 +137,7 @@ def read_wireguard_load_balancers(
                 path,
                 where,
                 ip,
-                "has a key or endpoint of WireGuard, and the table for it is missing",
+                "has a WireGuard key or endpoint, but the file has no WireGuard table",
             )
             continue
         refuse_unless(
@@ -175,8 +175,8 @@ def invitation(name: str, address: str, private_key: str, members: Iterable[tupl
         for peer, port in members
     )
     return f"""\
-# Invites one machine: gale-node --config FILE
-# Keep this file secret until the node has joined. Then it is worthless for others.
+# This file invites one machine. Run there: gale-node --config FILE
+# Keep this file secret until the node has joined. After that, its key no longer admits anyone.
 
 [load_balancer]
 addresses = [

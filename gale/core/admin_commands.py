@@ -238,14 +238,14 @@ def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
     address = address or draft.shared.ranged.get(command.address)
     if address is None:
         names = ", ".join(candidate.name for candidate in draft.floating_addresses) or "none"
-        return f"{command.address} is no floating address: there are {names}"
+        return f"{command.address} is not a floating address: there are {names}"
     known = draft.load_balancers.get(command.to)
     if known is None:
         return f"no load balancer is at {command.to}"
     if command.to in draft.drained:
-        return f"load balancer {command.to} is drained: end its draining first"
+        return f"load balancer {command.to} is drained: undrain it first"
     if not any(address.same(configured) for configured in draft.state.in_force(known.shared).floating):
-        return f"load balancer {command.to} has another configuration of {address.name}"
+        return f"load balancer {command.to} has a different configuration of {address.name}"
     floating = draft.floating[address.name]
     if not floating.holder:
         return f"nobody holds address {address.name} yet: the leader gives it to a load balancer first"

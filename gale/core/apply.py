@@ -87,7 +87,7 @@ SLOTS_PER_MEMBER = 50
 
 
 def _no_backups(content: bytes) -> NoReturn:
-    raise ValueError("the caller reads no backup files")
+    raise ValueError("this caller cannot read backup files")
 
 
 def apply(
@@ -221,7 +221,7 @@ def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> st
         else:
             node = draft.admit(info)
         if node is None:
-            return "no room: as many nodes as there can be are known and none of them is gone"
+            return "the node table is full, and none of its nodes has failed or left"
     if node.phase is Phase.BANNED:
         return "the node is banned"
     if node.phase is Phase.LEFT:
@@ -251,8 +251,8 @@ def identity_conflict(known: ClusterState | StateBuilder, info: NodeInfo) -> str
     node = known.nodes.get(info.id)
     if node and node.info.address != info.address and (node.phase is Phase.BANNED or any(node.checks.values())):
         return (
-            f"this name is taken by the node at {node.info.address}, and {info.address} says it too: two machines need"
-            " two names, node.name; one machine that calls from several addresses needs one of them as node.address"
+            f"this name is taken by the node at {node.info.address}, but {info.address} uses it too: give each machine"
+            " its own node.name, or set node.address if one machine connects from several addresses"
         )
     for address in info.addresses:
         for name in known.addresses.get(address, ()):
@@ -274,7 +274,7 @@ def _why_no_known_service(draft: StateBuilder, info: NodeInfo) -> str | None:
         or draft.shared.services_naming(info.id, info.address)
     ):
         return None
-    return f"none of its services {', '.join(info.services)} is here: there are {', '.join(services)}"
+    return f"none of its services {', '.join(info.services)} exists: there are {', '.join(services)}"
 
 
 def _evaluate_node(draft: StateBuilder, node: Node, reason: str = "") -> None:

@@ -132,7 +132,7 @@ def why_not_restorable(state: ClusterState, version: str, force: bool) -> str:
     if not state.config_in_log:
         return NO_CONFIG_YET
     if not force and (used := in_use(state)):
-        return f"the cluster is in use ({used}): add --force to replace all of that by the backup"
+        return f"the cluster is in use ({used}): add --force to replace all of that with the backup"
     return ""
 
 
@@ -140,7 +140,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     """Collect one piece of a backup file. The last piece replaces the state, or is refused and changes nothing."""
     parts = draft.state.restoring if command.part else ()
     if len(parts) != command.part or len(parts) * PART_BYTES > FILE_MIB << 20:
-        return Rejected("another restore began meanwhile: gale-ctl events shows whether it has finished")
+        return Rejected("another restore has started in the meantime: gale-ctl events shows whether it has finished")
     parts += (command.data,) if command.data else ()
     draft.restoring = parts if command.more else ()
     if command.more:

@@ -53,7 +53,11 @@ def history_conflict(later: ClusterState, index: int, event: tuple[int, int]) ->
 
     Events outlive the entries of the log, so this also works after the log was compacted."""
     later_event = last_event(later, index)
-    return f"they have other events up to entry {index}" if later_event[0] and event[0] and later_event != event else ""
+    return (
+        f"they have different events up to entry {index}"
+        if later_event[0] and event[0] and later_event != event
+        else ""
+    )
 
 
 def difference(state: ClusterState, mine: StateReport, theirs: StateReport, other_leader: bool) -> str:

@@ -35,8 +35,8 @@ def refusal(public: LayeredInterface) -> str:
     if public.ethernet:
         return ""
     return (
-        f"public_interface.net_interface_public: {public.name} is no Ethernet interface (a tunnel, such as TUN, PPP or"
-        " WireGuard): gale takes clients' packets from Ethernet frames only: name the interface that they arrive at"
+        f"public_interface.net_interface_public: {public.name} is not an Ethernet interface (a tunnel, such as TUN,"
+        " PPP or WireGuard): gale reads clients' packets only from Ethernet frames: name the interface they arrive at"
     )
 
 
@@ -45,8 +45,8 @@ def why_l2_unsupported(private: LayeredInterface, bridged: Collection[str]) -> s
     if private.ethernet or not bridged:
         return ""
     return (
-        f"mode l2 of {', '.join(bridged)}: {private.name} is a tunnel without MAC addresses, and l2 changes nothing but"
-        " those: take l4 or l3, or name an Ethernet interface in private_interface.net_interface_private"
+        f"mode l2 of {', '.join(bridged)}: {private.name} is a tunnel without MAC addresses, and l2 rewrites only"
+        " those: use l4 or l3, or name an Ethernet interface in private_interface.net_interface_private"
     )
 
 
@@ -56,7 +56,7 @@ def why_floating_source_unsupported(private: LayeredInterface, sources: Collecti
         return ""
     return (
         f"floating_address.source {', '.join(sources)}: {private.name} is a tunnel without MAC addresses, so nodes"
-        " cannot learn which load balancer has it: leave `source` out and take l3, or name an Ethernet interface in"
+        " cannot learn which load balancer has it: remove `source` and use l3, or name an Ethernet interface in"
         " private_interface.net_interface_private"
     )
 
@@ -66,19 +66,19 @@ def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
     lines = []
     if public.master:
         master = known.get(public.master, LayeredInterface(public.master))
-        why = "clients' packets come by its other ports, too" if master.kind == "bond" else "it has the addresses"
+        why = "clients' packets also arrive at its other ports" if master.kind == "bond" else "it has the addresses"
         lines.append(f"{public.name} is a port of {public.master}: name that as the public interface: {why}")
     if public.kind in STACKED and not public.below:
         lines.append(
-            f"{public.name} stands on an interface of another network namespace: gale cannot stop that from merging"
-            " segments, which are then too big and dropped: ethtool -K PARENT gro off there"
+            f"{public.name} is on top of an interface in another network namespace: gale cannot stop it from merging"
+            " segments, which are then too big and dropped: run ethtool -K PARENT gro off there"
         )
     nics = {"": [public], "bond": [known[name] for name in public.below if name in known]}.get(public.kind, [])
     if public.vlans and (stripping := [nic.name for nic in nics if VLAN_STRIPPING_OFFLOAD in nic.features]):
         remedy = " && ".join(f"ethtool -K {name} rxvlan off" for name in stripping)
         lines.append(
-            f"{' and '.join(stripping)} takes VLAN tags out of frames before gale sees them, and"
-            f" {' and '.join(public.vlans)} stands on {public.name}: clients there get no answers: {remedy}"
+            f"{' and '.join(stripping)} strips VLAN tags from frames before gale sees them, and"
+            f" {' and '.join(public.vlans)} is on top of {public.name}: clients there get no replies: {remedy}"
         )
     return tuple(lines)
 

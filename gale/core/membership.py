@@ -36,10 +36,10 @@ def check_members(in_force: Collection[str], configured: Collection[str]) -> str
         return ""
     adds, omits = set(configured) - set(in_force), set(in_force) - set(configured)
     changes = [
-        f"{verb} {', '.join(sorted(addresses))}" for verb, addresses in (("adds", adds), ("lacks", omits)) if addresses
+        f"{verb} {', '.join(sorted(addresses))}" for verb, addresses in (("adds", adds), ("omits", omits)) if addresses
     ]
     return (
-        f"it lists {', '.join(sorted(configured))}; in force are"
+        f"it lists {', '.join(sorted(configured))}, but the list in force is"
         f" {', '.join(sorted(in_force))}: it {' and '.join(changes)}; change one at a time, on every load balancer"
     )
 

@@ -35,8 +35,8 @@ class HealthPolicy:
 
     def validated(self) -> "HealthPolicy":
         for name, ms in (("checks_timeout", self.checks_timeout_ms), ("black_list_expiry", self.black_list_expiry_ms)):
-            require(ms >= 1_000, name, f"{ms}ms", 'the least is "1s"')
-        never = "would ban a node that never failed; write -1 to never ban, or 1 and more"
+            require(ms >= 1_000, name, f"{ms}ms", 'must be at least "1s"')
+        never = "would ban a node that never failed; write -1 to never ban, or 1 or more"
         require(self.black_list_after_fails, "black_list_after_fails", 0, never)
         return self
 

@@ -103,7 +103,9 @@ class NodeInfo:
         if unknown:
             reasons.append(f"no service is called {', '.join(unknown)}: there are {', '.join(known)}")
         if need_ipv6:
-            reasons.append(f"it has no IPv6 address, which {', '.join(need_ipv6)} needs: it gets no flows of that")
+            reasons.append(
+                f"it has no IPv6 address, which {', '.join(need_ipv6)} needs: it gets no flows of that service"
+            )
         if not_listed:
             reasons.append(f"it is not among the `nodes` of {', '.join(not_listed)}")
         return "; ".join(reasons)
@@ -175,7 +177,7 @@ class Node:
         """Return a text for operators if the node drains because it is about to stop, or else an empty string."""
         if not self.info.leaving or self.phase is not Phase.DRAINING:
             return ""
-        return "it is no longer in lb.toml" if self.info.agentless else "its gale-node was told to stop"
+        return "it is no longer in lb.toml" if self.info.agentless else "its gale-node is stopping"
 
     @property
     def wants_drain(self) -> bool:
@@ -327,7 +329,7 @@ class ClusterState:
         """Return the configuration in force."""
         return self.reference.shared if self.reference else SharedConfig()
 
-    def why_unsupported(self, since: Version, what: str = "this order") -> str:
+    def why_unsupported(self, since: Version, what: str = "this command") -> str:
         """Return why a feature of version `since` must not enter the log yet, or an empty string if it may.
 
         `what` names the feature in the message.
@@ -354,7 +356,7 @@ class ClusterState:
                 return ""
         return (
             differences(announced.shared, self.file, ("in its file", "in the cluster"))
-            or "[[node]]: its list is another one"
+            or "[[node]]: its list of nodes differs"
         )
 
     def ignored(self, address: str) -> bool:

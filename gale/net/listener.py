@@ -108,7 +108,7 @@ class LimitedListener:
         except ValueError as violation:
             self._refusals.note(source=source, reason=str(violation))
         except (OSError, ssl.SSLError, TimeoutError) as error:
-            reason = str(error) or "it left in the middle"
+            reason = str(error) or "the client disconnected early"
             self._refusals.note(source=source, reason=f"no TLS: {reason}" if tls_options else reason)
         finally:
             if transport:

@@ -69,13 +69,13 @@ class Sources:
     def enter(self, address: str, now_s: float) -> float:
         """Start a call, and return how many seconds it has to wait. Raises ValueError if too many are open."""
         if self._open >= self._limits.open_total:
-            raise ValueError(f"{self._open} calls are under way, more are not taken")
+            raise ValueError(f"{self._open} calls are open, which is the limit")
         source = self._sources.get(address)
         if source is None:
             self._forget_idle_sources(now_s)
             source = self._sources[address] = Source(self._limits)
         if source.open >= self._limits.open_per_source:
-            raise ValueError(f"{source.open} calls of {address} are under way, more are not taken")
+            raise ValueError(f"{source.open} calls from {address} are open, which is the limit")
         source.open += 1
         self._open += 1
         return source.pace.delay_s(now_s)

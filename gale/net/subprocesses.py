@@ -21,7 +21,7 @@ async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
     except OSError as error:
         raise ValueError(f"{program}: {error.strerror}") from None
     except ValueError:
-        raise ValueError(f"{program} printed a line without an end") from None
+        raise ValueError(f"{program} printed a line that is too long") from None
     if code:
         raise ValueError(f"{program} ended with code {code}")
     return line.decode(errors="replace")

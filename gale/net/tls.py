@@ -70,7 +70,7 @@ class Identity:
             if not _is_ipv4(self.name):
                 raise ValueError(f"{self.name[:64]!r}: a load balancer is named by its private IPv4 address")
         elif not is_name(self.name):
-            raise ValueError(f"{self.name[:64]!r}: 1 to 64 letters, digits, dots, dashes and underscores are a name")
+            raise ValueError(f"{self.name[:64]!r}: a name has 1 to 64 letters, digits, dots, dashes and underscores")
 
     @property
     def uri(self) -> str:
@@ -93,10 +93,10 @@ def _identity(certificate: x509.Certificate) -> Identity:
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(f"{SCHEME}:")]
     if len(uris) != 1:
-        raise ValueError(f"it has {len(uris)} names that begin with {SCHEME}:, and one is right")
+        raise ValueError(f"it has {len(uris)} names that begin with {SCHEME}:, but must have exactly one")
     _, role, name = uris[0].split(":", 2) if uris[0].count(":") >= 2 else ("", "", "")
     if role not in tuple(Role):
-        raise ValueError(f"{uris[0][:80]!r} names no role: {', '.join(Role)} are there")
+        raise ValueError(f"{uris[0][:80]!r} names no role: the roles are {', '.join(Role)}")
     return Identity(Role(role), name)
 
 
@@ -186,7 +186,7 @@ class Credentials:
             new = _load(self._paths)
             if new.who != self.who:
                 raise HostError(
-                    f"{self._paths[1]}: names {new.who}, and this is {self.who}: a restart would change that"
+                    f"{self._paths[1]}: names {new.who}, but this is {self.who}: changing the identity needs a restart"
                 )
         except Exception as error:  # No content of the files may stop the program.
             log.error("the new certificate is not used, the last good one is", reason=str(error))
@@ -264,7 +264,7 @@ def _load(paths: tuple[Path, Path, Path]) -> _Loaded:
             context.load_cert_chain(cert, key, password=b"")
         _test_handshake(pem[0], cert, key, as_server=who.role is Role.LOAD_BALANCER)
     except ssl.SSLCertVerificationError as error:
-        raise HostError(f"{cert}: others who trust {ca} would refuse it: {error.verify_message}") from error
+        raise HostError(f"{cert}: peers that trust {ca} would refuse it: {error.verify_message}") from error
     except (
         OSError,
         *CERTIFICATE_ERRORS,
@@ -294,7 +294,7 @@ def _end_of_chain(
         ends.append((last.not_valid_after_utc, remaining[last]))
         remaining = {candidate: path for candidate, path in remaining.items() if candidate not in issuers}
     if len(ends) == 1:
-        raise HostError(f"{cert}: was not issued by {ca}: take the pair that was made together")
+        raise HostError(f"{cert}: was not issued by {ca}: use files that were issued together")
     return min(ends, key=lambda end: end[0])
 
 
@@ -324,7 +324,9 @@ def read_pem(path: Path) -> bytes:
     except OSError as error:
         raise HostError(f"{path}: cannot be read: {error.strerror}") from error
     if marked_encoding(data) not in (None, "utf-8-sig") or b"\0" in data[:2]:
-        raise HostError(f"{path}: not in PEM form: it begins with a byte-order mark: save it as ASCII, or copy it anew")
+        raise HostError(
+            f"{path}: not in PEM form: it begins with a byte-order mark: save it as ASCII, or copy it again"
+        )
     if data.startswith(_DER_SEQUENCES):
         raise HostError(
             f"{path}: not in PEM form but in DER: openssl x509 or openssl pkey, with -inform der, converts it"
@@ -358,12 +360,12 @@ def _require_matching_key(cert: Path, certificate: x509.Certificate, key: Path, 
     try:
         private = load_pem_private_key(pem, None)
     except TypeError as error:
-        raise HostError(f"{key}: has a passphrase: nobody could type it, take one without") from error
+        raise HostError(f"{key}: has a passphrase, which gale cannot ask for: use a key without one") from error
     except CERTIFICATE_ERRORS as error:
         raise HostError(f"{key}: not a private key in PEM form") from error
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     if private.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
-        raise HostError(f"{key}: is not the key of {cert}: take the pair that was made together")
+        raise HostError(f"{key}: is not the key of {cert}: use files that were issued together")
 
 
 def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:

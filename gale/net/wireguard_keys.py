@@ -31,7 +31,7 @@ def read_key(path: Path) -> str:
         why = getattr(error, "strerror", None) or "not text"
         raise ConfigError(f"{path}: {why}: gale-ctl wireguard key --file {path} makes the key") from error
     if not is_key(text):
-        raise ConfigError(f"{path}: not a private key of WireGuard: gale-ctl wireguard key makes one")
+        raise ConfigError(f"{path}: not a WireGuard private key: gale-ctl wireguard key makes one")
     return text
 
 

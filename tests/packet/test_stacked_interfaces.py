@@ -86,4 +86,4 @@ def test_a_tunnel_is_refused_in_one_line(net: Network, tmp_path: Path) -> None:
             done = subprocess.run([*command, *option], check=False, capture_output=True, text=True, timeout=60)
         assert done.returncode == 2
         (line,) = done.stderr.splitlines()
-        assert "public_interface.net_interface_public: tun0 is no Ethernet interface" in line
+        assert "public_interface.net_interface_public: tun0 is not an Ethernet interface" in line

@@ -87,7 +87,7 @@ async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
         assert (status["phase"], status["drained"], status["reason"]) == (
             "draining",
             False,
-            "its gale-node was told to stop",
+            "its gale-node is stopping",
         )
         assert not waiting.done()
         await eventually(lambda: messages[-1:] == ["draining: 1 flows go on"])
@@ -157,7 +157,7 @@ async def test_following_events_survives_a_failing_load_balancer(
 async def test_a_command_is_refused_while_an_older_load_balancer_does_not_know_it(box: Box) -> None:
     older = Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.1.9", SHARED, enforces=False, leads=False)
     await box.consensus.propose(older)
-    with pytest.raises(RemoteError, match=r"127.0.0.1:9091 runs gale 0.1.9, which does not know this order"):
+    with pytest.raises(RemoteError, match=r"127.0.0.1:9091 runs gale 0.1.9, which does not know this command"):
         await ask(box.api, "SetWeight", pb.SetWeightRequest(node="web", weight=5), 3)
     assert (await set_drain(box.api, "web", True, 3)).drained
 

@@ -74,7 +74,7 @@ async def test_a_file_of_bans_is_accepted_up_to_the_limit(box, tmp_path, monkeyp
     monkeypatch.setattr(bans, "NETWORKS_MAX", len(MANY))
     (file := tmp_path / "drop").write_text("# März\r\n" + " ; a remark\r\n".join(MANY), "utf-16")
     await ctl(box, "client ban 192.0.2.1")
-    assert "701 bans, and 700 are the most" in await ctl(box, f"client ban --file {file}", 1)
+    assert "701 bans, and the limit is 700" in await ctl(box, f"client ban --file {file}", 1)
     assert len(box.consensus.state.bans) == 1
     await ctl(box, "client unban 192.0.2.1")
     await ctl(box, f"client ban --file {file}")
@@ -139,7 +139,7 @@ async def test_an_expired_truncated_or_damaged_list_is_reported(box, tmp_path):
     assert "only 2 of 9 bans" in output
     assert [(banned, ban.why) for banned, ban in box.consensus.state.bans.items()] == [("192.0.2.2", "spam")]
     for text, words in (
-        (f"192.0.2.1  {since}  2020-01-0…  root", "line 1: '2020-01-0…' is no time"),
+        (f"192.0.2.1  {since}  2020-01-0…  root", "line 1: '2020-01-0…' is not a time"),
         ('{"bans": [{"network": "192.0', "not the complete JSON"),
         ('{"bans": [{"network": 7}]}', "ban 1: every value"),
     ):

@@ -51,8 +51,8 @@ async def test_a_node_may_choose_the_address_that_it_calls_from() -> None:
             async with node(box.nodes) as other:  # the same name from another address
                 await eventually(lambda: other.counted.refusals > 0)
                 (reason,) = box.controller.health.refusals.reasons.values()
-                assert "this name is taken by the node at 127.0.0.77, and 127.0.0.1 says it too" in reason
-                assert "needs one of them as node.address" in reason
+                assert "this name is taken by the node at 127.0.0.77, but 127.0.0.1 uses it too" in reason
+                assert "set node.address if one machine connects" in reason
             assert box.phase() is Phase.ROUTING
         assert box.phase() is Phase.LEFT
 

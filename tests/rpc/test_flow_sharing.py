@@ -164,7 +164,7 @@ async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), receiver(address) as other:
         leases = other.consensus.leases
-        await eventually(lambda: leases.unfit == f"it has not heard all flows of {ADDRESS} yet")
+        await eventually(lambda: leases.unfit == f"it has not received all flows from {ADDRESS} yet")
         await eventually(lambda: not leases.unfit)
         assert other.dataplane.sharing.adopted == holder.dataplane.sharing.own
 

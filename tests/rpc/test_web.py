@@ -273,7 +273,7 @@ async def test_tls_accepts_clients_without_a_certificate_and_loopback_stays_plai
             _, writer = await asyncio.open_connection(OTHER, site.port)
             writer.close()
             await eventually(lambda: site.refusals.count == 3)
-        assert [line["reason"] for line in lines] == ["no TLS: it left in the middle"]
+        assert [line["reason"] for line in lines] == ["no TLS: the client disconnected early"]
         assert "gale_certificate_expiry_timestamp_seconds 1." in (await site.get("/metrics"))[2]
 
 

@@ -44,13 +44,13 @@ def time_ms(text: str) -> int:
             return int(time.timestamp() * 1_000)
     except (ValueError, OverflowError):
         pass
-    raise ValueError(f"{text[:64]!r} is no time such as 2030-01-31T12:00:00+00:00: save the list with -o json")
+    raise ValueError(f"{text[:64]!r} is not a time such as 2030-01-31T12:00:00+00:00: save the list with -o json")
 
 
 def too_many(count: int) -> str:
     """Return an error if this many bans exceed the limit, or else an empty string."""
     remedy = "lift some, or ban whole networks"
-    return f"that makes {count} bans, and {NETWORKS_MAX} are the most: {remedy}" if count > NETWORKS_MAX else ""
+    return f"that makes {count} bans, and the limit is {NETWORKS_MAX}: {remedy}" if count > NETWORKS_MAX else ""
 
 
 def split_networks(networks: Iterable[str]) -> Iterator[tuple[str, ...]]:

@@ -36,7 +36,7 @@ def network(value: object) -> str:
 
 def _explain_error(text: str) -> str:
     try:
-        return f'has bits behind its prefix: write "{ip_network(text, strict=False)}", or the address alone'
+        return f'has host bits set: write "{ip_network(text, strict=False)}", or the address alone'
     except ValueError:
         return 'not an address or a network; write e.g. "203.0.113.7", "10.0.0.0/8" or "2001:db8::/32"'
 
@@ -49,9 +49,7 @@ def networks(value: object) -> tuple[str, ...]:
 def allowed_networks(value: object) -> tuple[str, ...]:
     """Read the key `allow`. An empty list is refused, because it would admit everybody but may mean nobody."""
     allowed = networks(value)
-    require(
-        allowed, "", [], 'name a network, or leave the key out for all clients; deny = ["0.0.0.0/0", "::/0"] is none'
-    )
+    require(allowed, "", [], 'name a network, or remove the key to admit all; deny = ["0.0.0.0/0", "::/0"] admits none')
     return allowed
 
 

@@ -60,7 +60,7 @@ def release(draft: StateBuilder, command: Release) -> Outcome:
     if floating is None or (floating.holder, floating.index) != (command.load_balancer, command.was):
         return Rejected(f"{command.load_balancer} no longer holds address {command.address}")
     if not floating.to:
-        return Rejected(f"address {command.address} is not to move")
+        return Rejected(f"no move of address {command.address} is planned")
     draft.assign_floating(command.address, floating.to, floating.cause, ordered=floating.ordered)
     return Applied(draft.new_events())
 
@@ -70,7 +70,7 @@ def share_secret(draft: StateBuilder, command: ShareSecret) -> Outcome:
     if draft.secret:
         return Rejected("the load balancers already share a secret")
     if len(command.secret) != SECRET_BYTES:
-        return Rejected(f"a secret of {len(command.secret)} bytes: it has {SECRET_BYTES}")
+        return Rejected(f"a secret of {len(command.secret)} bytes: it must have {SECRET_BYTES}")
     draft.secret = command.secret
     return Applied()
 

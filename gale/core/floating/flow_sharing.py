@@ -43,7 +43,7 @@ def why_flows_incomplete(holders: Collection[str], progress: Mapping[str, SyncPr
     ):
         return ""
     sending = sorted({holder for holder in holders if progress[holder] is SyncProgress.IN_PROGRESS})
-    return f"it has not heard all flows of {', '.join(sending)} yet" if sending else ""
+    return f"it has not received all flows from {', '.join(sending)} yet" if sending else ""
 
 
 def poll_pause_s(busy_s: float) -> float:

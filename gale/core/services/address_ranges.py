@@ -25,7 +25,7 @@ def address_range(value: object) -> str:
         return "-".join(ends)
     written = ip_interface(text)
     if written.ip != first:
-        raise ValueError(f'does not begin its network: write "{written.network}" or "{written.ip}-{last}"')
+        raise ValueError(f'is not the first address of its network: write "{written.network}" or "{written.ip}-{last}"')
     return str(written.network)
 
 

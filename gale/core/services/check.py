@@ -74,7 +74,7 @@ def _headers(value: object) -> tuple[str, ...]:
     for name, text in value.items():
         require(re.fullmatch(_TOKEN, name), name, None, "not the name of a header")
         require(isinstance(text, str) and text.isprintable(), name, None, "must be one line of text, in quotes")
-        require(name.lower() != "host", name, None, "write it as host, beside headers")
+        require(name.lower() != "host", name, None, "set it with the key host, outside headers")
         framing = name.lower() == "transfer-encoding" or (name.lower() == "content-length" and text != "0")
         require(not framing, name, None, "a check sends no body: leave it out")
     return tuple(sorted(f"{name}: {text.strip()}" for name, text in value.items()))
@@ -100,7 +100,7 @@ def has_status(statuses: str, code: int) -> bool:
 def check_time(value: object) -> int:
     """Read a check's timeout or interval, in milliseconds."""
     if (ms := duration(value)) < 100:
-        raise ValueError('the least is "100ms"')
+        raise ValueError('must be at least "100ms"')
     return ms
 
 
@@ -134,11 +134,11 @@ class Check:
         written = to_table(self.hidden())
         kinds = [kind for kind in KINDS if kind in written]
         if self.has_path and self.tls:
-            require(self.tls == OWN_PORT, "tls", self.tls, "beside http write tls = true, and the number as port")
+            require(self.tls == OWN_PORT, "tls", self.tls, "with http, write tls = true and put the number in port")
             kinds.remove("tls")
         require(len(kinds) == 1, "", written, f"write one of {', '.join(KINDS)}")
         for name, owners in _BELONGS_TO.items():
-            rule = f"belongs to a check by {' or '.join(owners)}"
+            rule = f"applies only to a check by {' or '.join(owners)}"
             require(name not in written or kinds[0] in owners, name, written.get(name), rule)
         require(self.has_path or not self.port, "port", self.port, f"write it into the URL {redact_url(self.http)}")
         return self

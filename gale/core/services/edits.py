@@ -263,7 +263,7 @@ def _table_with(table: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
         from_table(Service, {outer: None})  # This raises the usual error for an unknown key.
     if not dot:
         return table, name
-    require(outer == "check", name, None, f"{outer} is no table: set it whole")
+    require(outer == "check", name, None, f"{outer} is not a table: set it as a whole")
     if key not in keys_of(Check):
         from_table(Service, {outer: {key: None}})
     return table.setdefault(outer, {}), key

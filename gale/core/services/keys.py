@@ -195,7 +195,7 @@ def list_of(read: Callable[[Any], T], maximum: int = 1 << 15) -> Callable[[Any],
     def read_list(value: object) -> tuple[T, ...]:
         if not isinstance(value, list | tuple):
             raise ValueError("must be a list, in [ and ]")
-        require(len(value) <= maximum, "", None, f"there are {len(value)}: {maximum} are the most")
+        require(len(value) <= maximum, "", None, f"there are {len(value)}, and the limit is {maximum}")
         return tuple(read_key(f"[{index}]", read, item) for index, item in enumerate(value))
 
     return read_list
@@ -279,7 +279,7 @@ def service_address(value: object) -> str:
     if address is None:
         raise ValueError('not an IP address; write e.g. "203.0.113.10" or "2001:db8::10"')
     if address.version == 6 and (address.ipv4_mapped or address.scope_id):
-        raise ValueError("an IPv6 address without a zone, that is no IPv4 address in disguise, is needed")
+        raise ValueError("write an IPv6 address without a zone, and an IPv4 address without ::ffff:")
     if address.is_unspecified or address.is_multicast or address.is_loopback or address.is_link_local:
         raise ValueError("clients cannot connect to such an address through a load balancer")
     return str(address)

@@ -39,10 +39,10 @@ def own_address6(value: object) -> str:
     except ValueError:
         raise ValueError('not an IPv6 address; write e.g. "2001:db8::11"') from None
     if address.scope_id:
-        raise ValueError("an address without a zone is needed: leave out what is behind %")
+        raise ValueError("must be an address without a zone: remove the part from % on")
     local = address.is_link_local or address.is_loopback or address.is_unspecified or address.ipv4_mapped
     if local or address.is_multicast:
-        raise ValueError("an address that the load balancers can reach this machine at is needed")
+        raise ValueError("must be an address at which the load balancers can reach this machine")
     return str(address)
 
 
@@ -76,7 +76,7 @@ class ListedNode:
         if not self.address:
             rule = "write the node's address; only a node with gale-node needs none, and has a name and a check"
             require(self.name and self.check, "address", None, f"missing: {rule}")
-            rule = "a node with gale-node says it in its node.toml: leave it out, or write the address of one without"
+            rule = "a node with gale-node sets this in its node.toml: remove it, or add the address if it has none"
             for name, value in to_table(self).items():
                 require(name in ("name", "check"), name, value, rule)
         return replace(self, name=self.name or self.address)

@@ -58,13 +58,13 @@ def why_change_refused(state: ClusterState, change: Change) -> str:
     if not state.config_in_log:
         return NO_CONFIG_YET
     if change.owner == FILE and state.enforced:
-        return "with enforce_single_configuration, commands change nothing of lb.toml: edit the files"
+        return "with enforce_single_configuration, commands cannot change entries of lb.toml: edit the files"
     return _outdated(state, change)
 
 
 def _outdated(state: ClusterState, change: Change) -> str:
     if change.base not in (0, state.revision):
-        return f"the configuration is at revision {state.revision}, no longer at {change.base}: look again"
+        return f"the configuration is at revision {state.revision}, no longer at {change.base}: review it and retry"
     return ""
 
 
@@ -154,7 +154,7 @@ def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -
         seen.add(name)
         if name in others:  # An exported file repeats the entries of other owners.
             repeats = change.owner == FILE and entry == state.shared.entries.get(name)
-            require(repeats, name, None, f"belongs to {others[name]}: change it there, or take another name")
+            require(repeats, name, None, f"belongs to {others[name]}: change it there, or choose another name")
         elif entry == before.entries.get(name):
             entries[name] = before.entries[name]
         else:
@@ -255,7 +255,7 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
     parts = (*(state.staged.get(proposer, ()) if command.part else ()), command.change)
     draft.staged = {other: staged for other, staged in state.staged.items() if other != proposer}
     if len(parts) != command.part + 1 or len(parts) > PARTS_MAX:
-        return Rejected(f"a change comes in order, and in at most {PARTS_MAX} parts")
+        return Rejected(f"the parts of a change must arrive in order, and there may be at most {PARTS_MAX}")
     if command.more:
         draft.staged = {**draft.staged, proposer: parts}
         return Applied()
@@ -268,7 +268,7 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
     if reason:
         return Rejected(reason)
     if not state.config_in_log and not (change.whole and change.owner == FILE and state.reference):
-        return Rejected("the leader's file comes first")
+        return Rejected("the first change must be the leader's whole lb.toml")
     if not command.file or command.edited or not state.config_in_log:
         try:
             # Older replicas must record the same texts. `redact_record` removes the secrets when those are shown.
@@ -314,14 +314,12 @@ def undo(state: ClusterState, number: int = 0) -> Change:
     """Return the change that undoes a revision, or with 0 the last one. Raises ValueError if that is impossible."""
     number = number or state.revision
     if number <= 1:
-        raise ValueError("the first configuration cannot be taken back: there was none before it")
+        raise ValueError("the first configuration cannot be undone: there was none before it")
     revision = next((candidate for candidate in state.history if candidate.number == number), None)
     if revision is None:
         raise ValueError(f"the history has no revision {number}: gale-ctl config history lists those that it has")
     if not revision.undo.owner:
-        raise ValueError(
-            f"revision {number} is a restore: to take it back, restore the file that gale-ctl restore named"
-        )
+        raise ValueError(f"revision {number} is a restore: to undo it, restore the file that gale-ctl restore named")
     touched = _touched(revision.undo)
     for later in state.history:
         if later.number > number and (both := touched & _touched(later.undo)):
@@ -330,7 +328,7 @@ def undo(state: ClusterState, number: int = 0) -> Change:
             restored = {**later.undo.shared.entries, HEALTH: later.undo.health}
             for name in sorted(both):
                 if restored.get(name) != (now.health if name == HEALTH else now.entries.get(name)):
-                    raise ValueError(f"revision {later.number} has changed {name} since: take that back first")
+                    raise ValueError(f"revision {later.number} has changed {name} since: undo that first")
             touched -= both
     return replace(revision.undo, base=state.revision)
 

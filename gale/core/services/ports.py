@@ -13,7 +13,7 @@ def span(text: str) -> range:
         raise ValueError('not a port or a range of ports; write e.g. 443 or "10000-10100"')
     ports = range(int(match[1]), int(match[2] or match[1]) + 1)
     if not ports or ports[0] < 1 or ports[-1] > PORT_MAX:
-        raise ValueError(f"a range goes upwards, from 1 to {PORT_MAX}")
+        raise ValueError(f"a range must be ascending, and lie between 1 and {PORT_MAX}")
     return ports
 
 

@@ -176,9 +176,9 @@ class Service:
         require(known, "protocols", protocols, 'must be ["tcp"], ["udp"] or both')
         for name, values in (("protocols", protocols), ("addresses", self.addresses)):
             require(len(set(values)) == len(values), name, values, "lists one twice")
-        kept = f"{self.mode} leaves ports as they are: nodes listen on the same ones, or take mode l4"
+        kept = f"{self.mode} does not change ports: let nodes listen on the same ones, or use mode l4"
         require(not self.target_port or self.mode == "l4", "target_port", self.target_port, kept)
-        at_once = 'write "1s" to "1h", or "0s": nodes get their whole share at once'
+        at_once = 'write "1s" to "1h", or "0s" to give nodes their whole share at once'
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
         self._require_l4()
         port, ports = self._ports()
@@ -195,11 +195,11 @@ class Service:
     def _require_l4(self) -> None:
         """Refuse the keys that work only in mode l4, or only without certain other keys."""
         if self.balance != "hash":
-            require(self.mode == "l4", "balance", self.balance, f"{self.mode} counts no connections: take mode l4")
+            require(self.mode == "l4", "balance", self.balance, f"{self.mode} does not count connections: use mode l4")
             rule = 'affinity = "client" picks the node by itself: leave one of them out'
             require(self.affinity == "none", "balance", self.balance, rule)
         if self.proxy_protocol:
-            rule = f"in {self.mode} nodes see the client's address already: leave it out, or take mode l4"
+            rule = f"in {self.mode} nodes see the client's address already: leave it out, or use mode l4"
             require(self.mode == "l4", "proxy_protocol", True, rule)
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
 
@@ -211,7 +211,7 @@ class Service:
         count = sum(len(span(text)) for text in self.ports)
         listed = {port for text in self.ports for port in span(text)} if count <= PORT_MAX else set()
         require(len(listed) == count, "ports", self.ports, "lists a port twice")
-        alone = "is that of `port`, and there is none; nodes serve on `ports`"
+        alone = "applies only to `port`, which is not set; `ports` are forwarded unchanged"
         require(self.port or not self.target_port, "target_port", self.target_port, alone)
         port = self.port or min(listed)
         twice = f"lists {port} too, which nodes serve on {self.target_port}: leave it out here"
@@ -349,7 +349,7 @@ class Service:
 def read_service(written: dict[str, object]) -> Service:
     """Read and validate a service's table. Raises InvalidKeyError."""
     service = from_table(Service, written)
-    rule = f"{service.mode} has no tunnel: leave it out, or take mode l3"
+    rule = f"{service.mode} has no tunnel: leave it out, or use mode l3"
     require("tunnel" not in written or service.mode == "l3", "tunnel", service.tunnel, rule)
     return service
 
@@ -368,7 +368,9 @@ class FloatingAddress:
     ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
 
     def validated(self) -> "FloatingAddress":
-        rule = "one IPv4 and one IPv6 address are the most: write another [[floating_address]] for each further one"
+        rule = (
+            "at most one IPv4 and one IPv6 address are allowed: write another [[floating_address]] for each further one"
+        )
         for name, addresses in (("public", self.public), ("source", self.source)):
             require(len(set(map(ip_version, addresses))) == len(addresses), name, addresses, rule)
         public, source = (tuple(sorted(addresses, key=ip_version)) for addresses in (self.public, self.source))

@@ -57,9 +57,9 @@ def validate_config(
         ("floating_address", len(shared.floating), FLOATING_MAX),
         ("node", len(shared.listed), MAX_NODES),
     ):
-        require(count <= maximum, kind, count, f"there are {count}: {maximum} are the most")
+        require(count <= maximum, kind, count, f"there are {count}, and the limit is {maximum}")
     count = sum(service.network_count for service in shared.services)
-    rule = f"all services together list {count} networks: {NETWORKS_MAX} are the most"
+    rule = f"all services together list {count} networks, and the limit is {NETWORKS_MAX}"
     require(count <= NETWORKS_MAX, "allow and deny", None, rule)
     _require_floating(shared, reserved, describe)
     names: set[str] = set()
@@ -93,7 +93,7 @@ def validate_config(
                     )
             numbers += _validate_node(shared, node)
         yield
-    rule = f"there are {numbers} nodes and ports of members' own: {MAX_NODES} are the most"
+    rule = f"there are {numbers} nodes and members with their own port, and the limit is {MAX_NODES}"
     require(numbers <= MAX_NODES, "node", None, rule)
 
 
@@ -108,7 +108,7 @@ def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
     requirements = shared.requirements(node.name, node.address)
     if not requirements.machine and not requirements.checks and any(shared.members_on(node.name, node.address)):
         subject = f"the services of {node.name}" if node.named_only else "its services"
-        rule = f"{subject} use UDP alone, which tells nothing: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
+        rule = f"{subject} use only UDP, which has no default check: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
         raise InvalidKeyError("check", None, rule)
     return len(requirements.ports)
 
@@ -123,7 +123,7 @@ def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callab
     ranged: dict[FloatingAddress, list[str]] = {}
     for address, floating in shared.ranged.items():
         ranged.setdefault(floating, []).append(address)
-    rule = f"services have {len(shared.ranged)} addresses inside ranges: {RANGED_MAX} are the most"
+    rule = f"services have {len(shared.ranged)} addresses inside ranges, and the limit is {RANGED_MAX}"
     require(len(shared.ranged) <= RANGED_MAX, "floating_address", None, rule)
     taken = [*{*uses, *(reserved.load_balancers or ())}]
     for position, floating in enumerate(shared.floating):
@@ -136,7 +136,7 @@ def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callab
                 if both := overlap(taken):
                     rule = "leave out other ranges, public addresses, sources and load balancers"
                     raise InvalidKeyError("ranges", floating.ranges, f"{both[0]} overlaps {both[1]}: {rule}")
-            alike = "all floating addresses are announced alike: remove it before public_interface.announce changes"
+            alike = "is announced differently from the others: remove it before public_interface.announce changes"
             require(floating.routed == bool(routed), "public", floating.public, alike)
             if not floating.routed:
                 served = floating.public
@@ -153,7 +153,7 @@ def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancer
     for key, addresses in (("public", floating.public), ("source", floating.source)):
         for address in addresses:
             require(uses[address] == 1, key, address, "is used twice: each floating address has its own")
-            own = "is a load balancer's own address: take one that no machine has"
+            own = "is a load balancer's own address: choose one that no machine has"
             require(address not in (load_balancers or ()), key, address, own)
     if load_balancers is not None:
         known = f"must be one of load_balancer_quorum.addresses: {', '.join(load_balancers)}"
@@ -165,7 +165,7 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
     for address, service in translated.items():
         rule = (
             f"service {service} is l4 and served at {address}: add an unused IPv{ip_version(address)} address of the"
-            " private network, to which nodes answer"
+            " private network, to which nodes reply"
         )
         require(ip_version(address) in map(ip_version, floating.source), "source", floating.source, rule)
 
@@ -176,7 +176,7 @@ def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Res
     ports = [port for port, _ in service.all_ports()]
     count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
     maximum, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
-    rule = f"with it there are {count} addresses, ports and protocols: {maximum} are the most{when}"
+    rule = f"with it there are {count} addresses, ports and protocols, and the limit is {maximum}{when}"
     require(
         count <= maximum, "ports" if service.ports else "name", ranges(ports) if service.ports else service.name, rule
     )
@@ -184,12 +184,12 @@ def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Res
     for endpoint in endpoints:
         if endpoint in taken or endpoint in reserved.endpoints:
             shown = " ".join(map(str, endpoint))
-            rule = f"load balancers themselves listen there ({shown}): take another"
+            rule = f"load balancers themselves listen there ({shown}): choose another"
             if endpoint in taken:
                 rule = f"another service has this port and address ({shown}): {taken[endpoint]}"
             key = "port" if endpoint[1] == service.port else "ports"
             raise InvalidKeyError(key, service.port if key == "port" else ranges(ports), rule)
     for address, _, _ in sorted(reserved.endpoints) if service.mode != "l4" else ():
-        rule = f"{address} is a load balancer's private address, and in {service.mode} nodes take it too"
+        rule = f"{address} is a load balancer's private address, and in {service.mode} nodes would need it too"
         require(address not in addresses, "addresses", service.addresses, rule)
     return endpoints

@@ -115,9 +115,9 @@ def _lost_endpoints(old: Service, new: Service) -> Iterator[str]:
         )
         yield f"service {old.name} moves to other addresses: from {was} to {now}"
     if (old.port, old.ports) != (new.port, new.ports) and (ports := _ports(old) - _ports(new)):
-        yield f"service {old.name} no longer takes clients at port {join_some(list(ranges(ports)))}"
+        yield f"service {old.name} no longer accepts clients at port {join_some(list(ranges(ports)))}"
     if protocols := set(old.protocols) - set(new.protocols):
-        yield f"service {old.name} no longer takes clients over {min(protocols)}"
+        yield f"service {old.name} no longer accepts clients over {min(protocols)}"
 
 
 def _lost_keys(old: Service, new: Service) -> Iterator[str]:

@@ -77,9 +77,9 @@ def _expel(draft: StateBuilder, command: Expel) -> None:
 
 def _why_key_unusable(draft: StateBuilder, node: str, key: str) -> str:
     if not is_key(key):
-        return "that is no key of WireGuard"
+        return "that is not a WireGuard key"
     taken = next((name for name, other in draft.mesh.items() if key in (other.key, other.next_key)), node)
-    return "" if taken == node else f"the key is that of node {taken}"
+    return "" if taken == node else f"the key belongs to node {taken}"
 
 
 # These functions only read the state.
@@ -95,12 +95,12 @@ def why_not_admitted(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
     if own and not own.key:
         return "an operator has expelled it: gale-ctl node invite lets it join again"
     if own and own.address != address:
-        return f"node {name} was invited as {own.address}, and {address} says that it is that node"
+        return f"node {name} was invited as {own.address}, but {address} claims to be that node"
     if own and info.address6 not in ("", address6(address)):
         return f"node {name} has the IPv6 address {address6(address)} in this network, and not {info.address6}"
     for other, member in members.items():
         if member.address == address and other != name:
-            return f"{address} was given to node {other}, and says that it is node {name}"
+            return f"{address} was given to node {other}, but claims to be node {name}"
     return ""
 
 

@@ -84,7 +84,7 @@ def test_renew_within_keeps_a_usable_certificate_until_it_nears_expiry(directory
     ("words", "code", "complaint"),
     [
         (["lb", "lb-1"], 2, "NAME 'lb-1': a load balancer is named by its private IPv4 address"),
-        (["node", "a b"], 2, "NAME 'a b': 1 to 64 letters"),
+        (["node", "a b"], 2, "NAME 'a b': a name has 1 to 64 letters"),
         (["node", "web-1", "--hostname", "x"], 2, "--hostname x: only certificates of load balancers have host names"),
         (["operator", "ca"], 2, "NAME ca: it would replace the files of the authority"),
         (["operator", "taken"], 1, "taken.crt: belongs to node taken: move it away"),

@@ -178,14 +178,14 @@ def test_whichever_byte_is_changed_it_is_noticed() -> None:
         for mask in (0x01, 0x80, 0xFF):
             damaged = bytearray(whole)
             damaged[position] ^= mask
-            with pytest.raises(ValueError, match=r"it is|checksum|the most is"):
+            with pytest.raises(ValueError, match=r"it is|checksum|exceeds the limit"):
                 read([bytes(damaged)])
 
 
 def test_records_that_are_left_out_moved_or_added_are_noticed() -> None:
     whole, other = stream(small()), stream(crowd(3))
     for forged in (whole + b"\0", whole + whole, whole[: len(MAGIC)] + other[60:], whole[:-8] + other[-8:]):
-        with pytest.raises(ValueError, match=r"follows its end|checksum|the most is"):
+        with pytest.raises(ValueError, match=r"data after its end|checksum|exceeds the limit"):
             read([forged])
 
 
@@ -196,7 +196,7 @@ def test_another_version_is_named() -> None:
 
 def test_a_size_is_not_believed() -> None:
     reader = SnapshotReader()
-    with pytest.raises(ValueError, match="the most is"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         reader.feed(MAGIC + (RECORD_MAX + 1).to_bytes(4, "little") + bytes(4))
 
 

@@ -175,10 +175,10 @@ def test_routers_lead_clients_to_every_load_balancer(tmp_path: Path) -> None:
     assert [address.name for address in config.shared.floating] == ["192.168.1.110", "192.168.1.111"]
     assert config.shared.routed == ("203.0.113.10",)
     assert config.shared.services[0].addresses == ("203.0.113.10",)
-    assert "one without takes no clients of mode l4" in config.warnings[0]
+    assert "one without a source cannot serve clients in mode l4" in config.warnings[0]
     with pytest.raises(ConfigError, match="needs a \\[\\[floating_address"):
         load_lb(written(tmp_path, text))
-    with pytest.raises(ConfigError, match='255 are the most with announce = "route"'):
+    with pytest.raises(ConfigError, match='the limit is 255 with announce = "route"'):
         load_lb(written(tmp_path, text + ROUTED + "[forwarding]\nports = ['1-255']"))
     with pytest.raises(ConfigError, match='announce = "bgp": must be "arp" or "route"'):
         load_lb(written(tmp_path, text.replace('"route"', '"bgp"')))
@@ -207,8 +207,16 @@ def test_the_hash_covers_floating_addresses(tmp_path: Path) -> None:
             'floating_address[0].source = ["192.168.1.110"]: service default is l4 and served at 2001:',
         ),
         ('source = ["192.168.1.111"]', "", "floating_address[1].source = []: service default is l4 and served at 203."),
-        ('"2001:DB8::10"', '"203.0.113.9"', 'floating_address[0].public = ["203.0.113.9","203.0.113.10"]: one IPv4'),
-        ('"fd00::110"', '"192.168.1.112"', 'floating_address[0].source = ["192.168.1.110","192.168.1.112"]: one IPv4'),
+        (
+            '"2001:DB8::10"',
+            '"203.0.113.9"',
+            'floating_address[0].public = ["203.0.113.9","203.0.113.10"]: at most one IPv4',
+        ),
+        (
+            '"fd00::110"',
+            '"192.168.1.112"',
+            'floating_address[0].source = ["192.168.1.110","192.168.1.112"]: at most one IPv4',
+        ),
         (
             '"192.168.1.2"\n[[',
             '"192.168.1.9"\n[[',
@@ -309,7 +317,7 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
     ("change", "words"),
     [
         ("[node_health]\nchecks_timeout = '5x'", 'node_health.checks_timeout = "5x": not a duration; write e.g. "5s"'),
-        ("[node_health]\nchecks_timeout = '999ms'", 'node_health.checks_timeout = "999ms": the least is "1s"'),
+        ("[node_health]\nchecks_timeout = '999ms'", 'node_health.checks_timeout = "999ms": must be at least "1s"'),
         ("[node_health]\nchecks_timeout = 5", "node_health.checks_timeout = 5: not a duration"),
         ("[node_health]\nchecks_before_routing = 0", "node_health.checks_before_routing = 0: must be a whole number"),
         ("[node_health]\nblack_list_after_fails = 0", "node_health.black_list_after_fails = 0: would ban"),
@@ -319,13 +327,13 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[forwarding]\nprotocols = []", 'forwarding.protocols = []: must be ["tcp"], ["udp"] or both'),
         ("[forwarding]\nprotocols = ['sctp']", 'forwarding.protocols = ["sctp"]: must be ["tcp"]'),
         ("[forwarding]\nprotocols = ['udp', 'udp']", 'forwarding.protocols = ["udp","udp"]: lists one twice'),
-        ("[forwarding]\nmode = 'l2'\ntarget_port = 80", "forwarding.target_port = 80: l2 leaves ports as they are"),
-        ("[forwarding]\nmode = 'l3'\ntarget_port = 8080", "target_port = 8080: l3 leaves ports as they are"),
+        ("[forwarding]\nmode = 'l2'\ntarget_port = 80", "forwarding.target_port = 80: l2 does not change ports"),
+        ("[forwarding]\nmode = 'l3'\ntarget_port = 8080", "target_port = 8080: l3 does not change ports"),
         ("[forwarding]\ntunnel = 'ipv4'", 'forwarding.tunnel = "ipv4": l4 has no tunnel: leave it out'),
         ("[forwarding]\nmode = 'l3'\ntunnel = 'gre'", 'forwarding.tunnel = "gre": must be "ipv4" or "ipv6"'),
         ("[forwarding]\naffinity = 'cookie'", 'forwarding.affinity = "cookie": must be "none" or "client"'),
         ("[forwarding]\nflows = 1000000", "forwarding.flows = 1000000: must be a power of two"),
-        ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": the most is "10m"'),
+        ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": must be at most "10m"'),
         ("[forwarding]\nflows = 512", "forwarding.flows = 512: must be a whole number from 1024 to 16777216"),
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
         ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
@@ -343,7 +351,7 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[[service]]\nport = 1", "service[0].name: missing"),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = ['x']", 'service[0].addresses[0] = "x": not an IP address'),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = [7]", "service[0].addresses[0] = 7: not an IP address"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['::ffff:1.2.3.4']", "no IPv4 address in disguise"),
+        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['::ffff:1.2.3.4']", "an IPv4 address without ::ffff:"),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = ['fe80::1%eth0']", "without a zone"),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = ['fe80::1']", "clients cannot connect to such an address"),
         ("[[service]]\nname = 'a'\nport = 1\naddresses = ['0.0.0.0']", "clients cannot connect to such an address"),
@@ -363,13 +371,17 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ),
         (
             "[[service]]\nname = 'a'\nports = ['10000-42766']",
-            'service[0].ports = ["10000-42766"]: with it there are 32768 addresses, ports and protocols: 32767 are the',
+            'service[0].ports = ["10000-42766"]: with it there are 32768 addresses, ports and protocols, and the limit'
+            " is 32767",
         ),
         ("[[service]]\nname = 'a'", "service[0].port: missing"),
         ("[forwarding]\nslow_start = '500ms'", 'forwarding.slow_start = "500ms": write "1s" to "1h", or "0s"'),
         ("[[service]]\nname = 'a'\nport = 1\nslow_start = '2h'", 'service[0].slow_start = "7200000ms": write "1s"'),
-        ("[forwarding]\nports = ['90-80']", 'forwarding.ports[0] = "90-80": a range goes upwards, from 1 to 65535'),
-        ("[forwarding]\nports = [0]", "forwarding.ports[0] = 0: a range goes upwards, from 1 to 65535"),
+        (
+            "[forwarding]\nports = ['90-80']",
+            'forwarding.ports[0] = "90-80": a range must be ascending, and lie between 1',
+        ),
+        ("[forwarding]\nports = [0]", "forwarding.ports[0] = 0: a range must be ascending, and lie between 1"),
         (
             "[forwarding]\nports = ['ftp']",
             'forwarding.ports[0] = "ftp": not a port or a range of ports; write e.g. 443',
@@ -384,7 +396,10 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
             "[[service]]\nname = 'a'\nports = ['7000-7100']\naddresses = ['192.168.1.3']",
             'service[0].ports = ["7000-7100"]: load balancers themselves listen there (192.168.1.3 7070 tcp)',
         ),
-        ("[[service]]\nname = 'a'\nports = [80]\ntarget_port = 81", "service[0].target_port = 81: is that of `port`"),
+        (
+            "[[service]]\nname = 'a'\nports = [80]\ntarget_port = 81",
+            "service[0].target_port = 81: applies only to `port`",
+        ),
         (
             "[[service]]\nname = 'a'\nports = ['8000-9000']",
             'service[0].ports = ["8000-9000"]: another service has this',
@@ -428,7 +443,7 @@ def test_a_wrong_file_is_refused_with_file_key_value_and_rule(tmp_path: Path, ch
         (
             'net_interface_public = "eth1"\n',
             'net_interface_public = "eth1"\nvirtual_addresses = ["192.168.1.4"]\n[forwarding]\nmode = "l3"\n',
-            "192.168.1.4 is a load balancer's private address, and in l3 nodes take it too",
+            "192.168.1.4 is a load balancer's private address, and in l3 nodes would need it too",
         ),
         ("192.168.1.3", "lb2.example.org", "load_balancer_quorum.addresses[1].ip = "),
         (
@@ -546,7 +561,7 @@ def test_how_a_node_probes_its_service(tmp_path: Path, table: str, probe: Check 
         ('http = "http://[::1/x"', "health.http = "),
         ('http = "http://127.0.0.1:port/"', "health.http = "),
         ('http = "http://a b/"', "health.http = "),
-        ('timeout = "5ms"', 'health.timeout = "5ms": the least is "100ms"'),
+        ('timeout = "5ms"', 'health.timeout = "5ms": must be at least "100ms"'),
     ],
 )
 def test_a_probe_that_cannot_be_is_refused(tmp_path: Path, table: str, words: str) -> None:

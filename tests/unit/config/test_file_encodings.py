@@ -47,11 +47,11 @@ def test_what_a_file_marks_is_read(tmp_path: Path, ends: str, mark: bytes, encod
     ("data", "words"),
     [
         (LB.encode("cp1252"), "not text: it is not UTF-8 (byte 0xe9 in line 1): save it as UTF-8"),
-        (LB.encode("utf-16-le"), "it has zero bytes, as UTF-16 has: save it as UTF-8"),
+        (LB.encode("utf-16-le"), "it contains NUL bytes, so it is probably UTF-16: save it as UTF-8"),
         (codecs.BOM_UTF8 + LB.encode("cp1252"), "it is not UTF-8"),
         (codecs.BOM_UTF16_LE + LB.encode("utf-16-le")[:-1], "it is not UTF-16"),
-        (f"```toml\n{LB}```\n".encode(), "(at line 1, column 1): this line is Markdown's: leave it out"),
-        (f"{LB}```\n".encode(), "(at line 8, column 1): this line is Markdown's: leave it out"),
+        (f"```toml\n{LB}```\n".encode(), "(at line 1, column 1): this line is a Markdown code fence: remove it"),
+        (f"{LB}```\n".encode(), "(at line 8, column 1): this line is a Markdown code fence: remove it"),
         (
             LB.replace("net_interface_private ", "net_interface_private\u00a0").encode(),
             "(at line 3, column 22): the line has U+00A0, no-break space: type the plain character",

@@ -36,7 +36,7 @@ def test_the_network_of_load_balancers(tmp_path: Path) -> None:
     ("entries", "table", "why"),
     [
         ('{ ip = "10.99.0.1" }', NETWORK, "needs the load balancer's endpoint and key"),
-        (ENTRY, "", "the table for it is missing"),
+        (ENTRY, "", "the file has no WireGuard table"),
         (ENTRY.replace("198.51.100.2:", "lb.example:"), NETWORK, 'write e.g. "198.51.100.2:51820"'),
         (ENTRY.replace(KEY, "AAAA"), NETWORK, "not a public key"),
         (ENTRY.replace("10.99", "10.98"), NETWORK, "is not in private_interface.wireguard.network"),
@@ -65,7 +65,7 @@ def test_an_invitation_is_a_whole_configuration(tmp_path: Path) -> None:
     assert (config.mesh.members, config.mesh.invitation) == ((member,), private_key)
     assert private_key not in repr(config)
     file.write_text(file.read_text().replace(private_key, "secret"))
-    with pytest.raises(ConfigError, match=r"wireguard\.key: not a key") as refused:
+    with pytest.raises(ConfigError, match=r"wireguard\.key: not a WireGuard key") as refused:
         load_node(file)
     assert "secret" not in str(refused.value)
 
@@ -78,5 +78,5 @@ def test_a_key_is_made_once_and_only_its_owner_reads_it(tmp_path: Path) -> None:
     assert make_key(file) == read_key(file) == key
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_text("no key\n")
-    with pytest.raises(ConfigError, match="not a private key"):
+    with pytest.raises(ConfigError, match="not a WireGuard private key"):
         make_key(file)

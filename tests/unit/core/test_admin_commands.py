@@ -154,7 +154,7 @@ def test_orders_that_came_later_wait_for_every_load_balancer_to_know_them() -> N
         )
 
     mixed = versions("0.2.0", "0.2.0", "0.1.7")
-    assert "runs gale 0.1.7, which does not know this order" in why_command_unsupported(mixed, Ban(0, "web"))
+    assert "runs gale 0.1.7, which does not know this command" in why_command_unsupported(mixed, Ban(0, "web"))
     assert not why_command_unsupported(mixed, Drain(0, "web", True))
     assert not why_command_unsupported(versions("0.2.0", "1.0", "0.10.3"), SetWeight(0, "web", 1))
     assert why_command_unsupported(versions("0.2.0", "dev", "0.2.0"), HandOver(0))

@@ -165,7 +165,7 @@ def test_who_votes_anew_judges_anew() -> None:
 def test_a_node_whose_services_are_nowhere_is_told_so() -> None:
     _, outcome = put(cluster(), seen(A, Passed(replace(WEB, services=("postoffice",)), 1)))
     assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "none of its services postoffice is here: there are default"
+    assert outcome.refusals[0].reason == "none of its services postoffice exists: there are default"
 
 
 def test_reports_before_an_announcement_are_rejected() -> None:
@@ -196,7 +196,7 @@ def test_when_all_numbers_are_taken_the_node_gone_longest_makes_room() -> None:
     assert node(state).number == 1
     _, outcome = put(replace(full, nodes=crowd(1, Phase.BANNED)), seen(A, Passed(WEB, 1)))
     assert isinstance(outcome, Applied)
-    assert "no room" in outcome.refusals[0].reason
+    assert "the node table is full" in outcome.refusals[0].reason
 
 
 def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one() -> None:
@@ -218,7 +218,8 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
         "tunnelled": both,
     }
     assert six.why_not_in_all_services(services) == ""
-    assert WEB.why_not_in_all_services(services) == "it has no IPv6 address, which both needs: it gets no flows of that"
+    no_ipv6 = "it has no IPv6 address, which both needs: it gets no flows of that service"
+    assert WEB.why_not_in_all_services(services) == no_ipv6
     assert replace(WEB, services=("default",)).why_not_in_all_services(services) == ""
     misspelt = replace(six, services=("default", "vidoe", "bth")).why_not_in_all_services(services)
     assert misspelt == f"no service is called vidoe, bth: there are {', '.join(each.name for each in services)}"

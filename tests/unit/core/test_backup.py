@@ -200,7 +200,7 @@ def sealed(content: bytes) -> bytes:
         (lambda _: b'[[service]]\nname = "web"\n', "not a backup of gale"),
         (lambda content: sealed(b"galebak\2" + content[8:-32]), "it has format 2"),
         (lambda _: packed(used(), "9.1.0"), "gale 9.1.0 made it"),
-        (lambda _: sealed(b"galebak\1[]\n"), "where it comes from"),
+        (lambda _: sealed(b"galebak\1[]\n"), "where and when it was made"),
         (lambda content: sealed(content[:-99]), "cut off"),
         (lambda content: sealed(content[: content.index(b"\n") + 1] + zlib.compress(bytes(1 << 20))), "not a snapshot"),
     ],

@@ -67,7 +67,7 @@ def test_a_peer_that_is_only_behind_does_not_differ() -> None:
     assert not difference(later, mine, theirs, other_leader=False)
     assert not difference(later, mine, replace(theirs, leads=True), other_leader=True), "a former leader"
     assert "log ends" in difference(later, mine, replace(theirs, leads=True), other_leader=False)
-    assert "other events" in difference(later, mine, replace(theirs, applied=index + 1), other_leader=False)
+    assert "different events" in difference(later, mine, replace(theirs, applied=index + 1), other_leader=False)
 
 
 AGREED = StateReport(9, 9, digests=(StateDigest(9, {"nodes": b"a"}),))

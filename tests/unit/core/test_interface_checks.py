@@ -33,7 +33,7 @@ KNOWN = {
 
 def test_a_tunnel_is_refused() -> None:
     said = refusal(KNOWN["wg0"])
-    assert said.startswith("public_interface.net_interface_public: wg0 is no Ethernet interface")
+    assert said.startswith("public_interface.net_interface_public: wg0 is not an Ethernet interface")
     assert "\n" not in said
     assert not any(refusal(each) for each in KNOWN.values() if each.ethernet)
 
@@ -59,15 +59,15 @@ def test_nodes_cannot_follow_floating_addresses_through_a_tunnel() -> None:
     [
         (
             "eth0",
-            ["eth0 takes VLAN tags out of frames before gale sees them, and eth0.7 stands on eth0: clients there"],
+            ["eth0 strips VLAN tags from frames before gale sees them, and eth0.7 is on top of eth0: clients there"],
         ),
-        ("bond0", ["eth2 takes VLAN tags out of frames before gale sees them, and bond0.9 stands on bond0: clients"]),
+        ("bond0", ["eth2 strips VLAN tags from frames before gale sees them, and bond0.9 is on top of bond0: clients"]),
         ("eth0.7", []),
-        ("eth1", ["eth1 is a port of bond0: name that as the public interface: clients' packets come by its other"]),
+        ("eth1", ["eth1 is a port of bond0: name that as the public interface: clients' packets also arrive at its"]),
         ("bond0.9", ["bond0.9 is a port of br0: name that as the public interface: it has the addresses"]),
         ("br0", []),
         ("veth0", []),
-        ("macvlan0", ["macvlan0 stands on an interface of another network namespace: gale cannot stop that"]),
+        ("macvlan0", ["macvlan0 is on top of an interface in another network namespace: gale cannot stop it"]),
     ],
 )
 def test_what_an_operator_is_warned_of(public: str, said: list[str]) -> None:

@@ -53,8 +53,8 @@ def test_a_node_is_invited_changes_its_key_and_is_expelled() -> None:
 
 def test_what_does_not_fit_is_refused() -> None:
     assert "the address of node web" in reason(after(INVITED, Admit(0, "mail", B, HOME))[1])
-    assert "the key is that of node web" in reason(after(INVITED, Admit(0, "mail", A, OTHER))[1])
-    assert "no key of WireGuard" in reason(after(INVITED, Admit(0, "mail", "AAAA", OTHER))[1])
+    assert "the key belongs to node web" in reason(after(INVITED, Admit(0, "mail", A, OTHER))[1])
+    assert "not a WireGuard key" in reason(after(INVITED, Admit(0, "mail", "AAAA", OTHER))[1])
     assert "has no key" in reason(after(INVITED, Rekey(0, "mail", B))[1])
     assert "has no key" in reason(after(INVITED, Expel(0, "web"), Rekey(0, "web", B))[1])
     assert "another key since" in reason(after(INVITED, Rekey(0, "web", B), Rekey(0, "web", C, done=True))[1])

@@ -40,7 +40,7 @@ IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE,
 def test_a_load_balancer_waits_for_flows_only_while_every_address_has_a_holder_that_answers(
     holders: tuple[str, ...], heard: dict[str, SyncProgress], missing: str
 ) -> None:
-    expected = f"it has not heard all flows of {missing} yet" if missing else ""
+    expected = f"it has not received all flows from {missing} yet" if missing else ""
     assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS - 1) == expected
     assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS) == ""
 

@@ -189,7 +189,7 @@ async def test_the_status_line_decides_and_stays_text(answer: bytes, result: Res
         ({"http": "/", "headers": {"Content-Length": "5"}}, "sends no body"),
         ({"http": "/", "method": "GET /"}, "not a method"),
         ({"http": "/", "status": "399-200"}, "write one status or a range"),
-        ({"tcp": 80, "host": "a"}, "belongs to a check by http or tls"),
+        ({"tcp": 80, "host": "a"}, "applies only to a check by http or tls"),
         ({"ping": False}, "write one of"),
     ],
 )

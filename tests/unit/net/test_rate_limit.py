@@ -40,10 +40,10 @@ def test_one_address_cannot_take_the_room_of_another() -> None:
     sources = Sources(LIMITS)
     for _ in range(3):
         assert sources.enter("10.0.0.1", 0.0) == 0
-    with pytest.raises(ValueError, match=r"3 calls of 10\.0\.0\.1 are under way"):
+    with pytest.raises(ValueError, match=r"3 calls from 10\.0\.0\.1 are open"):
         sources.enter("10.0.0.1", 0.0)
     assert sources.enter("10.0.0.2", 0.0) == 0
-    with pytest.raises(ValueError, match="4 calls are under way"):
+    with pytest.raises(ValueError, match="4 calls are open"):
         sources.enter("10.0.0.3", 0.0)
     sources.leave("10.0.0.1")
     assert sources.enter("10.0.0.3", 0.0) == 0

@@ -69,7 +69,7 @@ async def test_changes_are_told_unless_they_are_small(tmp_path: Path, monkeypatc
         (("sh", "-c", "echo 3; exit 7"), "sh ended with code 7"),
         (("sleep", "60"), "sleep has not ended within 0.5 s"),
         (("echo", "much"), "it printed no number: a weight is 1 to 1000"),
-        (("head", "-c", "100000", "/dev/zero"), "head printed a line without an end"),
+        (("head", "-c", "100000", "/dev/zero"), "head printed a line that is too long"),
     ],
 )
 async def test_a_command_that_fails_changes_nothing(

@@ -109,7 +109,7 @@ def test_a_planned_move_waits_for_the_holder() -> None:
 
 def test_who_is_not_asked_releases_nothing() -> None:
     log = held()
-    assert log.put(Release(0, A, ONE.name, 5)) == Rejected(f"address {ONE.name} is not to move")
+    assert log.put(Release(0, A, ONE.name, 5)) == Rejected(f"no move of address {ONE.name} is planned")
 
 
 def test_a_move_back_gives_the_holder_a_new_index() -> None:
@@ -126,7 +126,7 @@ def test_a_move_back_gives_the_holder_a_new_index() -> None:
     [
         (
             MoveAddress(0, "203.0.113.99", B),
-            "203.0.113.99 is no floating address: there are 203.0.113.10, 203.0.113.11",
+            "203.0.113.99 is not a floating address: there are 203.0.113.10, 203.0.113.11",
         ),
         (MoveAddress(0, ONE.name, "10.0.0.9:9090"), "no load balancer is at 10.0.0.9:9090"),
         (MoveAddress(0, ONE.name, C), f"load balancer {C} is drained"),

@@ -62,7 +62,7 @@ def test_wrong_ranges(written: str, words: str) -> None:
         ({}, [{"ranges": ["198.18.255.255-198.19.0.9"]}], "198.18.0.0/16 overlaps 198.18.255.255-198.19.0.9"),
         ({}, [{"public": ["198.18.3.4"]}], "overlaps 198.18.3.4"),
         ({"addresses": ["2001:db8::1"]}, [], "add an unused IPv6 address"),
-        ({"addresses": many(RANGED_MAX + 1)}, [], "4096 are the most"),
+        ({"addresses": many(RANGED_MAX + 1)}, [], "the limit is 4096"),
     ],
 )
 def test_refusals(log: Log, keys: dict[str, Any], other: list[object], words: str) -> None:

@@ -72,17 +72,17 @@ def test_kinds_of_checks(tmp_path: Path, check: str, probe: Check) -> None:
     ("text", "words"),
     [
         ('name = "db"', "node[0].address: missing"),
-        ('name = "db"\nweight = 2\ncheck = { tcp = 80 }', "a node with gale-node says it in its node.toml"),
+        ('name = "db"\nweight = 2\ncheck = { tcp = 80 }', "a node with gale-node sets this in its node.toml"),
         ('address = "127.0.0.1"', 'node[0].address = "127.0.0.1": load balancers reach nodes over the network'),
         ('address = "10.0.0.5"\n[[node]]\naddress = "10.0.0.5"', "node[0] has it too"),
         ('address = "10.0.0.5"\nservices = ["mail"]', "no service is called mail: there are default, dns"),
-        ('address = "10.0.0.5"\nservices = ["dns"]', "its services use UDP alone"),
+        ('address = "10.0.0.5"\nservices = ["dns"]', "its services use only UDP"),
         ('address = "10.0.0.5"\ncheck = { tcp = 1, tls = 2 }', "write one of tcp, tls, http, command"),
-        ('address = "10.0.0.5"\ncheck = { tcp = 1, port = 2 }', "belongs to a check by http"),
+        ('address = "10.0.0.5"\ncheck = { tcp = 1, port = 2 }', "applies only to a check by http"),
         ('address = "10.0.0.5"\ncheck = { http = "/", status = "all" }', 'write one status or a range, e.g. "200-399"'),
         ('address = "10.0.0.5"\ncheck = { http = "/a b" }', 'write e.g. "/healthz"'),
         ('address = "10.0.0.5"\ncheck = { command = [] }', "write the program and its arguments"),
-        ('address = "10.0.0.5"\naddress6 = "fe80::1"', "an address that the load balancers can reach"),
+        ('address = "10.0.0.5"\naddress6 = "fe80::1"', "an address at which the load balancers can reach"),
     ],
 )
 def test_what_cannot_work_is_refused_in_one_line(tmp_path: Path, text: str, words: str) -> None:

@@ -22,7 +22,7 @@ def test_ranges_say_which_ports_they_came_from(ports: set[int]) -> None:
     "text", ["", "-", "1-", "-1", "0", "65536", "2-1", "1-65536", "1-2-3", " 1", "\uff11", "1_0", "0x1"]
 )
 def test_what_is_no_range(text: str) -> None:
-    with pytest.raises(ValueError, match=r"not a port|a range goes upwards"):
+    with pytest.raises(ValueError, match=r"not a port|a range must be ascending"):
         span(text)
 
 

@@ -110,7 +110,7 @@ def test_an_owner_replaces_its_own_services_and_no_others(log: Log) -> None:
         (MAIL, "service mail: is there twice"),
         ({"check": {"command": ["true"]}}, "service a: check: a check by command runs on the load balancers"),
         ({"nodes": [{"node": "one", "check": {"command": ["true"]}}]}, "service a: check: a check by command"),
-        ({"protocols": ["udp"], "nodes": ["10.1.0.9"]}, "service a: check: the services of 10.1.0.9 use UDP alone"),
+        ({"protocols": ["udp"], "nodes": ["10.1.0.9"]}, "service a: check: the services of 10.1.0.9 use only UDP"),
     ],
 )
 def test_a_wrong_change_is_refused_whole(log: Log, wrong: dict[str, Any], words: str) -> None:
