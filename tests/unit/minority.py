@@ -1,4 +1,4 @@
-"""The cluster of tests in which a load balancer loses the others."""
+"""Builds the cluster for tests in which one load balancer loses contact with the others."""
 
 from gale.core.commands import Announce, Passed, Report
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
@@ -12,7 +12,7 @@ NODES = tuple(NodeInfo(name, f"10.1.0.{number}", reports_to=3) for number, name 
 
 
 def routing() -> ClusterState:
-    """Four nodes that route by the word of three load balancers."""
+    """Return a state with four nodes that are healthy according to three load balancers."""
     state = ClusterState()
     for address in (ME, OTHER, THIRD):
         state, _ = put(state, Announce(0, address, "10.0.0.1:5555", "0.1.0", SHARED, False, address == ME))

@@ -33,7 +33,8 @@ SENTENCES = ("cause", "summary")  # These fields are for people, and a release m
 def replayed(sample: Path, folder: Path) -> Iterator[ClusterState]:
     """Yield the state of the sample's snapshot, and the state after each later command."""
     with tarfile.open(sample) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has none, and 13 asks for one
+        # Debian 12 has no such filter, and Debian 13 asks for one.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     state, applied = ClusterState(), 0
     if (snapshot := folder / "lb-1/snapshot").exists():
@@ -64,13 +65,13 @@ def fingerprints(sample: Path, folder: Path) -> dict[str, str]:
 
     def content(value: object) -> object:
         if is_dataclass(value):
-            return sorted((name, hashed(each)) for name, each in set_fields(value).items())
+            return sorted((name, hashed(item)) for name, item in set_fields(value).items())
         if isinstance(value, Mapping):
-            return sorted((key, hashed(each)) for key, each in value.items())
+            return sorted((key, hashed(item)) for key, item in value.items())
         if isinstance(value, tuple) and len(value) == 1 and type(value[0]).__name__ == "ClientBan":
             return content(value[0])  # 0.4.0 keeps one ban for a network, and later versions one for each owner
         if isinstance(value, tuple):
-            return [hashed(each) for each in value]
+            return [hashed(item) for item in value]
         return sorted(value) if isinstance(value, frozenset) else value
 
     for state in replayed(sample, folder):

@@ -1,4 +1,4 @@
-"""Replicated states, built by applying commands."""
+"""Builds replicated states for tests, by applying commands."""
 
 from gale.core.commands import Announce, Command, Observation, Passed, Report
 from gale.core.outcome import Applied

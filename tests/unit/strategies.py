@@ -1,4 +1,4 @@
-"""What hypothesis draws from: small worlds of nodes and load balancers, so that commands meet each other often."""
+"""Defines hypothesis strategies for commands. They use few nodes and load balancers, so commands often interact."""
 
 from hypothesis import strategies as st
 

@@ -1,4 +1,4 @@
-"""What fits into an entry of the log, by one rule for whoever writes, receives or configures it."""
+"""Tests the size limit of log entries, which must be the same for the leader, the followers and the files."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -54,18 +54,18 @@ SHARED = st.builds(
 
 
 @given(SHARED, TEXT, TEXT, TEXT, st.lists(TEXT, max_size=7))
-def test_the_size_of_an_announcement_is_what_it_has_in_the_log(
+def test_the_computed_size_of_an_announcement_equals_its_encoded_size(
     shared: SharedConfig, load_balancer: str, api: str, version: str, members: list[str]
 ) -> None:
-    said = Announce(TIME_MAX, load_balancer, api, version, shared, True, True, tuple(members))
-    entry = b"\0" + encode(Proposal(ProposalId(load_balancer, EPOCH_MAX, SEQUENCE_MAX), said))
+    announcement = Announce(TIME_MAX, load_balancer, api, version, shared, True, True, tuple(members))
+    entry = b"\0" + encode(Proposal(ProposalId(load_balancer, EPOCH_MAX, SEQUENCE_MAX), announcement))
     empty = sum(not text for text in (load_balancer, load_balancer, api, version))
     empty += sum(not service.name for service in shared.services)
     assert 0 <= announcement_bytes(load_balancer, api, version, shared, members) - len(entry) <= 2 * empty + 4
 
 
 def lb_toml(folder: Path, services: int, name: int) -> Path:
-    """With so many services, whose names have so many letters."""
+    """Write an lb.toml with this many services, whose names have this many letters."""
     head, _, _ = (Path(__file__).parents[3] / "cmd/lb.toml").read_text().partition("[[service]]")
     entries = [
         f'[[service]]\nname = "{number:0{name}}"\nport = 80\n'
@@ -80,9 +80,9 @@ def lb_toml(folder: Path, services: int, name: int) -> Path:
 def test_a_service_that_is_too_large_for_an_entry_is_refused_in_one_line(tmp_path: Path) -> None:
     file = lb_toml(tmp_path, 1, 3)
     file.write_text(file.read_text() + f"nodes = {[f'{number:060}' for number in range(300)]}\n")
-    told = CliRunner().invoke(main, ["--config", str(file), "--check"])
-    assert told.exit_code == 2
-    assert told.stderr.startswith(f"gale-lb: {file}: service 001: comes to 19")
+    result = CliRunner().invoke(main, ["--config", str(file), "--check"])
+    assert result.exit_code == 2
+    assert result.stderr.startswith(f"gale-lb: {file}: service 001: comes to 19")
 
 
 def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Path) -> None:
@@ -91,8 +91,10 @@ def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Pat
     for count in range(160, 180):
         file = replace(config.shared, services=config.shared.services[:count])
         shared = announced(file, config.quorum)
-        said = Announce(TIME_MAX, origin.proposer, origin.proposer, gale.__version__, shared, True, True, config.quorum)
-        check_entry(b"\0" + encode(Proposal(origin, said)))
+        announcement = Announce(
+            TIME_MAX, origin.proposer, origin.proposer, gale.__version__, shared, True, True, config.quorum
+        )
+        check_entry(b"\0" + encode(Proposal(origin, announcement)))
         assert shared.hash == file.hash
     assert shared.abridged
     change, given = Change.to(FILE, config.shared), AuditInfo("\N{ROCKET}" * 120, "\N{ROCKET}" * 200)
@@ -105,7 +107,7 @@ LONG = "\N{SNOWMAN}" * 20_000
 
 
 @pytest.mark.parametrize("order", [Noted(0, LONG, LONG, LONG, LONG, AuditInfo(LONG, LONG))])
-def test_the_longest_texts_of_an_order_fit(order: AdminCommand) -> None:
+def test_an_admin_command_with_the_longest_texts_fits(order: AdminCommand) -> None:
     entry = encode(
         Proposal(ProposalId("10.0.0.1:9090", EPOCH_MAX, SEQUENCE_MAX), replace(truncate_texts(order), time_ms=TIME_MAX))
     )
@@ -113,13 +115,13 @@ def test_the_longest_texts_of_an_order_fit(order: AdminCommand) -> None:
 
 
 @given(orders)
-def test_an_order_that_was_cut_off_says_the_same(order: AdminCommand) -> None:
+def test_a_truncated_command_records_the_same_event(order: AdminCommand) -> None:
     state, _ = put(ClusterState(), Report(0, "a", (Passed(NodeInfo("a", "10.1.0.1"), 1),)))
     assert put(state, order) == put(state, truncate_texts(order))
 
 
 @pytest.mark.parametrize("entry", [b"", b"\2x", bytes(ENTRY_MAX + 1)])
-def test_what_no_load_balancer_takes(entry: bytes) -> None:
+def test_entries_that_no_load_balancer_accepts_are_refused(entry: bytes) -> None:
     with pytest.raises(ValueError, match=r"unknown kind|comes to 16385 bytes .* 16384 fit"):
         check_entry(entry)
     assert check_entry(bytes(ENTRY_MAX)) == bytes(ENTRY_MAX)

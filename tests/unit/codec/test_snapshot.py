@@ -1,4 +1,4 @@
-"""A snapshot as a stream: cut anywhere it is not whole, changed anywhere it is damaged, and nothing waits for it."""
+"""Tests the snapshot stream: truncation and damage are detected, and large snapshots are encoded in pieces."""
 
 import base64
 from collections.abc import Iterable
@@ -23,7 +23,7 @@ SHARED = SharedConfig(HealthPolicy(1), (Service("default", 8080, 80),))
 BEFORE_LAST, LAST = (b"\x01", 7, 2), (b"\x00command", 8, 3)
 
 
-# What gale 0.1 before IPv6, tunnels and modes wrote of small(), and its log up to there.
+# This is the snapshot of small() and its log, as gale 0.1 wrote them before it had IPv6, tunnels and modes.
 OLD = """
 Z2FsZXNucAJvAAAAgtso0gptCgcKAQEQBxgCEg4KCABjb21tYW5kEAgYAxgJIAIqKAokCAEQiCcYASDg1AMqFwoHZGVmYXVsdBCQPxhQKgN0Y3AyAmw0
 EAEyDTEwLjAuMC4xOjkwOTA6EwoNMTAuMC4wLjI6OTA5MBACGAFAKV4AAADGngXoElwKDTEwLjAuMC4xOjkwOTASDTEwLjAuMC4xOjU1NTUaBTAuMS4w
@@ -41,7 +41,7 @@ OLD_LOG = (
     "2e31180128011001",
 )
 
-# What 0.2.0 (dfab0e4) wrote of small().
+# This is the snapshot of small() as 0.2.0 (dfab0e4) wrote it.
 RELEASED = """
 Z2FsZXNucAKFAAAA9QZ0YgqCAQoHCgEBEAcYAhIOCggAY29tbWFuZBAIGAMYCSACKi4KKggBEIgnGAEg4NQDKh0KB2RlZmF1bHQQkD8YUCoDdGNwMgJsND
 oEaXB2NBABMg0xMC4wLjAuMTo5MDkwOhMKDTEwLjAuMC4yOjkwOTAQAhgBQClKDTEwLjAuMC4xOjkwOTBkAAAAHYIIYxJiCg0xMC4wLjAuMTo5MDkwEg0x
@@ -57,7 +57,7 @@ RpbmcyIDEgY2hlY2tzIHBhc3NlZCBhdCAxMC4wLjAuMTo5MDkwOg0xMC4wLjAuMjo5MDkwAgAAABf5zF
 
 
 def small() -> ClusterState:
-    """With something of everything, and a slot table that is short."""
+    """Return a state with something in every field, and a short slot table."""
     state, _ = put(ClusterState(), Announce(0, A, "10.0.0.1:5555", "0.1.0", SHARED, True, True, (A,)))
     state, _ = put(state, Report(9, A, (Passed(NodeInfo("web", "10.1.0.1"), 1),)))
     table = SlotTable(state.tables["default"].owners[:8], bytes(8))
@@ -65,9 +65,11 @@ def small() -> ClusterState:
 
 
 def as_then(state: ClusterState) -> ClusterState:
-    """Without what the older gale did not note: who leads, and of its transitions who was behind them, and where."""
-    noted = (each for each in state.transitions if each.subject != "leader")
-    transitions = tuple(replace(each, sequence=n, who="", index=0) for n, each in enumerate(noted, 1))
+    """Remove what the older version did not record: the leader, and each event's author and log index."""
+    recorded = (event for event in state.transitions if event.subject != "leader")
+    transitions = tuple(
+        replace(event, sequence=sequence, who="", index=0) for sequence, event in enumerate(recorded, 1)
+    )
     return replace(state, leader="", transitions=transitions)
 
 
@@ -90,7 +92,7 @@ def crowd(count: int) -> ClusterState:
     return ClusterState(nodes=nodes, addresses={info.address: (info.id,) for info in infos})
 
 
-def test_it_may_be_cut_into_any_pieces() -> None:
+def test_a_snapshot_can_be_read_in_pieces_of_any_size() -> None:
     state, whole = small(), stream(small())
     for size in (1, 3, 7, 100, len(whole)):
         assert read(whole[start : start + size] for start in range(0, len(whole), size)) == state
@@ -131,7 +133,7 @@ def floating() -> ClusterState:
     return state
 
 
-def test_floating_addresses_are_in_it_where_the_release_reads_the_rest() -> None:
+def test_floating_addresses_are_stored_in_fields_that_version_0_2_skips() -> None:
     state = floating()
     assert state.floating["203.0.113.10"] == Floating(A, 0, 9, A, "it is drained")
     assert read([stream(state)]) == state
@@ -145,7 +147,7 @@ def test_floating_addresses_are_in_it_where_the_release_reads_the_rest() -> None
         start = end
 
 
-def test_everything_of_services_and_nodes_is_in_it() -> None:
+def test_all_fields_of_services_and_nodes_survive_a_snapshot() -> None:
     services = (
         Service("web", 443, 8443, ("10.0.0.1", "2001:db8::1"), ("tcp", "udp")),
         Service("far", 53, 53, ("2001:db8::2",), ("udp",), "l3", "ipv6"),
@@ -165,14 +167,14 @@ def test_everything_of_services_and_nodes_is_in_it() -> None:
     assert again.shared.hash == state.shared.hash
 
 
-def test_whatever_is_missing_at_its_end_is_missed() -> None:
+def test_a_truncated_snapshot_is_refused() -> None:
     whole = stream(small())
     for size in range(len(whole)):
         with pytest.raises(ValueError, match="cut off"):
             read([whole[:size]])
 
 
-def test_whichever_byte_is_changed_it_is_noticed() -> None:
+def test_a_change_of_any_byte_is_detected() -> None:
     whole = stream(small())
     for position in range(len(whole)):
         for mask in (0x01, 0x80, 0xFF):
@@ -194,13 +196,13 @@ def test_another_version_is_named() -> None:
         read([MAGIC[:-1] + bytes([VERSION + 1])])
 
 
-def test_a_size_is_not_believed() -> None:
+def test_an_excessive_record_size_is_refused() -> None:
     reader = SnapshotReader()
     with pytest.raises(ValueError, match="exceeds the limit"):
         reader.feed(MAGIC + (RECORD_MAX + 1).to_bytes(4, "little") + bytes(4))
 
 
-def test_a_reader_that_has_found_damage_does_not_get_over_it() -> None:
+def test_a_reader_keeps_failing_after_it_has_found_damage() -> None:
     whole = bytearray(stream(small()))
     whole[40] ^= 1
     reader = SnapshotReader()
@@ -211,7 +213,7 @@ def test_a_reader_that_has_found_damage_does_not_get_over_it() -> None:
         reader.finish()
 
 
-def test_a_large_one_comes_in_small_pieces_that_are_made_when_asked_for() -> None:
+def test_a_large_snapshot_is_encoded_lazily_in_small_pieces() -> None:
     state = crowd(4_000)
     pieces = list(encode_snapshot(state, BEFORE_LAST, LAST))
     assert len(pieces) > 4
@@ -220,6 +222,8 @@ def test_a_large_one_comes_in_small_pieces_that_are_made_when_asked_for() -> Non
     packed: list[str] = []
 
     class Nodes(dict[str, Node]):
+        """This mapping observes which nodes the encoder has read."""
+
         def __getitem__(self, name: str) -> Node:
             packed.append(name)
             return super().__getitem__(name)

@@ -1,4 +1,4 @@
-"""Configuration: what loads, and what is refused with which words."""
+"""Tests which lb.toml and node.toml files load, and the message with which each invalid one is refused."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -37,7 +37,7 @@ def written(path: Path, text: str) -> Path:
     return file
 
 
-def test_the_samples_the_project_started_from_load_as_they_stand() -> None:
+def test_the_original_sample_files_load_unchanged() -> None:
     lb = load_lb(SAMPLES / "lb.toml")
     assert lb.quorum == ("192.168.1.2:8081", "192.168.1.3:8081", "192.168.1.4:8081")
     assert (lb.shared.health.black_list_after_fails, lb.shared.health.black_list_expiry_ms) == (5, 300_000)
@@ -64,8 +64,8 @@ def test_defaults(tmp_path: Path) -> None:
     assert (service.port, service.target_port, service.mode, service.protocols) == (8080, 8080, "l4", ("tcp",))
 
 
-def test_what_is_shown_of_a_file_names_no_key_file(tmp_path: Path) -> None:
-    """A new key of lb.toml is in this list once somebody has thought about whether it may be shown."""
+def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
+    """Add a new key of lb.toml to this list only after deciding that it is safe to show."""
     tls = '[tls]\nca = "/ca.crt"\ncert = "/lb.crt"\nkey = "/lb.key"\n'
     lb = load_lb(written(tmp_path, LB + tls))
     assert dict(lb.own) == {
@@ -92,7 +92,7 @@ def test_what_is_shown_of_a_file_names_no_key_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["off", "loopback", "private", "10.9.0.2"])
-def test_where_it_is_shown(tmp_path: Path, address: str) -> None:
+def test_the_web_address_is_read(tmp_path: Path, address: str) -> None:
     lb = load_lb(written(tmp_path, f'{LB}[web]\naddress = "{address}"\nport = 9100\n'))
     assert (lb.web_address, lb.web_port) == (address, 9_100)
     assert (load_lb(written(tmp_path, LB)).web_address, load_lb(written(tmp_path, LB)).web_port) == ("loopback", 5_556)
@@ -250,7 +250,7 @@ def test_one_interface_may_be_both_sides(tmp_path: Path) -> None:
 
 
 def test_ports_and_ranges(tmp_path: Path) -> None:
-    """Without a port that has a target port, the lowest stands for the service."""
+    """Without the key `port`, the lowest of `ports` becomes the service's main port."""
     text = """
 [forwarding]
 ports = [443, "10000-10100", 10101, 8080]
@@ -269,8 +269,10 @@ ports = ["20000-20100", 21]
 
 
 def test_a_hash_outlives_an_upgrade(tmp_path: Path) -> None:
-    """What a gale before modes and tunnels hashed still has its hash: an upgrade begins with one load balancer, and
-    with enforcement the others would ignore it."""
+    """A configuration from before modes and tunnels keeps its hash.
+
+    An upgrade starts with one load balancer, and with enforcement the others would otherwise ignore it.
+    """
     assert load_lb(written(tmp_path, LB)).shared.hash == "2360eaf2fd8cc108"
 
 
@@ -504,9 +506,9 @@ def test_check_reads_the_certificates_too(tmp_path: Path, who: str, certificate:
         write(tmp_path, "own", issue(ca, Identity(Role(role), name), datetime.now(UTC)))
     tls = f'[tls]\nca = "{tmp_path}/ca.crt"\ncert = "{tmp_path}/own.crt"\nkey = "{tmp_path}/own.key"\n'
     file = written(tmp_path, (LB if who == "lb" else NODE + '[node]\nname = "web-1"\n') + tls)
-    told = CliRunner().invoke(gale_lb if who == "lb" else gale_node, ["--config", str(file), "--check"])
-    assert words in told.output
-    assert (told.exit_code == 0) is ("valid" in words)
+    result = CliRunner().invoke(gale_lb if who == "lb" else gale_node, ["--config", str(file), "--check"])
+    assert words in result.output
+    assert (result.exit_code == 0) is ("valid" in words)
 
 
 def test_a_node_needs_an_address_for_each_load_balancer(tmp_path: Path) -> None:
@@ -516,7 +518,7 @@ def test_a_node_needs_an_address_for_each_load_balancer(tmp_path: Path) -> None:
             load_node(written(tmp_path, f"[load_balancer]\naddresses = [{wrong}]\n"))
 
 
-def test_a_node_shows_itself_only_where_it_is_told_to(tmp_path: Path) -> None:
+def test_a_node_serves_http_only_where_it_is_configured_to(tmp_path: Path) -> None:
     node = load_node(written(tmp_path, NODE))
     assert (node.web_address, node.web_port) == ("off", 5557)
     assert load_node(written(tmp_path, NODE + '[web]\naddress = "private"\n')).web_address == "private"
@@ -533,11 +535,11 @@ def test_a_nodes_ipv6_address(tmp_path: Path) -> None:
             load_node(written(tmp_path, NODE + table.format(wrong)))
 
 
-def test_undoing_needs_no_configuration_and_all_else_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_undoing_works_without_a_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gale.cli.node.DEFAULT_CONFIG", tmp_path / "node.toml")
-    told = CliRunner().invoke(gale_node, [])
-    assert told.exit_code == 2
-    assert f"{tmp_path}/node.toml: cannot be read" in told.output
+    result = CliRunner().invoke(gale_node, [])
+    assert result.exit_code == 2
+    assert f"{tmp_path}/node.toml: cannot be read" in result.output
 
 
 @pytest.mark.parametrize(
@@ -564,13 +566,13 @@ def test_how_a_node_probes_its_service(tmp_path: Path, table: str, probe: Check 
         ('timeout = "5ms"', 'health.timeout = "5ms": must be at least "100ms"'),
     ],
 )
-def test_a_probe_that_cannot_be_is_refused(tmp_path: Path, table: str, words: str) -> None:
+def test_an_invalid_probe_is_refused(tmp_path: Path, table: str, words: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         load_node(written(tmp_path, f"{NODE}[health]\n{table}\n"))
     assert words in str(refusal.value)
 
 
-def test_a_file_that_is_not_there_is_one_line(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported_in_one_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         load_lb(tmp_path / "none.toml")
 

@@ -1,4 +1,4 @@
-"""Users' files as Windows, word processors and web pages leave them: read, or refused with the cause."""
+"""Tests that files saved by Windows, word processors or web pages are either read, or refused with the cause."""
 
 import base64
 import codecs
@@ -35,7 +35,7 @@ NODE = '# café\nload_balancer.addresses = [{ ip = "192.168.1.2" }]\nnode.name =
         (codecs.BOM_UTF32_LE, "utf-32-le"),
     ],
 )
-def test_what_a_file_marks_is_read(tmp_path: Path, ends: str, mark: bytes, encoding: str) -> None:
+def test_an_encoding_with_a_byte_order_mark_is_read(tmp_path: Path, ends: str, mark: bytes, encoding: str) -> None:
     lb, node = tmp_path / "lb.toml", tmp_path / "node.toml"
     lb.write_bytes(mark + LB.replace("\n", ends).encode(encoding))
     node.write_bytes(mark + NODE.replace("\n", ends).encode(encoding))
@@ -75,7 +75,7 @@ def test_what_a_file_marks_is_read(tmp_path: Path, ends: str, mark: bytes, encod
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_rest_is_refused_with_its_cause(tmp_path: Path, data: bytes, words: str) -> None:
+def test_other_encodings_are_refused_with_their_cause(tmp_path: Path, data: bytes, words: str) -> None:
     file = tmp_path / "lb.toml"
     file.write_bytes(data)
     with pytest.raises(ConfigError) as refusal:

@@ -1,4 +1,4 @@
-"""Mistakes in configuration files get a message that says what was probably meant."""
+"""Tests that a mistake in a configuration file gets a message that says what was probably meant."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -92,4 +92,4 @@ def test_no_message_has_the_words_of_the_library(root: Any) -> None:
         except ConfigError as error:
             messages.append(str(error))
     assert len(messages) > 100
-    assert not [each for each in messages if "`" in each or "xpected" in each or "None" in each]
+    assert not [message for message in messages if "`" in message or "xpected" in message or "None" in message]

@@ -1,4 +1,4 @@
-"""WireGuard in lb.toml and node.toml."""
+"""Tests the WireGuard settings of lb.toml and node.toml, and the key files."""
 
 from pathlib import Path
 
@@ -45,7 +45,7 @@ def test_the_network_of_load_balancers(tmp_path: Path) -> None:
         (ENTRY, NETWORK.replace("/16", "/31"), 'write e.g. "10.99.0.0/16"'),
     ],
 )
-def test_what_does_not_fit_is_refused_in_one_line(tmp_path: Path, entries: str, table: str, why: str) -> None:
+def test_invalid_settings_are_refused_in_one_line(tmp_path: Path, entries: str, table: str, why: str) -> None:
     with pytest.raises(ConfigError) as refused:
         load_lb(lb_toml(tmp_path, entries, table))
     assert why in str(refused.value)

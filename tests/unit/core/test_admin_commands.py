@@ -1,4 +1,4 @@
-"""What operators order, story by story, and what events say of it."""
+"""Tests operators' commands, and the events that they record."""
 
 from dataclasses import replace
 
@@ -40,7 +40,7 @@ def test_a_ban_takes_a_node_out_and_lasts_until_it_is_lifted() -> None:
     assert node(rise(state)).phase is Phase.ROUTING
 
 
-def test_a_ban_for_a_while_ends_by_itself() -> None:
+def test_a_temporary_ban_expires() -> None:
     state = told(routing(WEB), Ban(1_000, "web", 5_000))
     assert node(state).banned_until_ms == 6_000
     assert node(told(state, LiftBans(6_000))).phase is Phase.JOINING
@@ -53,7 +53,7 @@ def test_a_ban_may_be_made_longer_or_shorter() -> None:
     assert node(told(state, Ban(2_000, "web", 5_000))).banned_until_ms == 7_000
 
 
-def test_a_weight_outlives_what_the_node_says_and_its_failures() -> None:
+def test_a_weight_override_survives_the_nodes_reports_and_failures() -> None:
     state = told(routing(replace(WEB, weight=3), DB), SetWeight(0, "web", 9))
     held = state.tables["default"].owners
     shares = {info.id: memoryview(held).cast("H").tolist().count(node(state, info).number) for info in (WEB, DB)}
@@ -64,7 +64,7 @@ def test_a_weight_outlives_what_the_node_says_and_its_failures() -> None:
 
 
 @pytest.mark.parametrize("order", [Drain(0, "web", True), Ban(0, "web"), Unban(0, "web"), SetWeight(0, "web", 5)])
-def test_an_order_that_is_given_again_changes_nothing(order: Command) -> None:
+def test_a_repeated_command_changes_nothing(order: Command) -> None:
     state = told(routing(WEB, DB), order)
     again, outcome = put(state, order)
     assert outcome == Applied()
@@ -81,7 +81,7 @@ def test_an_order_that_is_given_again_changes_nothing(order: Command) -> None:
         (HandOver(0, "10.9.9.9:9090"), "no load balancer is at 10.9.9.9:9090"),
     ],
 )
-def test_an_order_that_makes_no_sense_is_refused_and_changes_nothing(order: Command, words: str) -> None:
+def test_an_invalid_command_is_refused_and_changes_nothing(order: Command, words: str) -> None:
     before = routing(WEB)
     state, outcome = put(before, order)
     assert isinstance(outcome, Rejected)
@@ -89,7 +89,7 @@ def test_an_order_that_makes_no_sense_is_refused_and_changes_nothing(order: Comm
     assert (state.nodes, state.transitions) == (before.nodes, before.transitions)
 
 
-def test_a_node_that_is_about_to_stop_is_drained_until_it_goes_or_goes_on() -> None:
+def test_a_stopping_node_drains_until_it_leaves_or_resumes() -> None:
     leaving = replace(WEB, leaving=True)
     state = told(routing(WEB, DB), seen(A, Passed(leaving, 3)))
     assert (node(state).phase, node(state).drained) == (Phase.DRAINING, False)
@@ -104,15 +104,15 @@ def test_a_node_that_is_about_to_stop_is_drained_until_it_goes_or_goes_on() -> N
     assert node(ordered).phase is Phase.DRAINING
 
 
-def test_events_name_the_operator_the_cause_and_the_place_in_the_log() -> None:
+def test_events_name_the_operator_the_cause_and_the_log_index() -> None:
     state, _ = apply(routing(WEB), proposed(Drain(0, "web", True, ANNA), 1, "someone"), 41)
     event = state.transitions[-1]
     assert (event.subject, event.before, event.after) == ("node web", "routing", "draining")
     assert (event.cause, event.who, event.index) == ("an operator drains it: new disks", "operator anna", 41)
-    assert state.transitions[-2].who == B  # whose report made the node rise
+    assert state.transitions[-2].who == B  # B's report made the node healthy.
 
 
-def test_an_order_that_changes_no_phase_is_an_event_too() -> None:
+def test_a_command_that_changes_no_phase_records_an_event() -> None:
     state = told(cluster(), seen(A, Passed(WEB, 1)), Drain(0, "web", True), SetWeight(0, "web", 4))
     changes = [(event.before, event.after) for event in state.transitions[-2:]]
     assert changes == [("joining", "joining, to be drained"), ("weight 1", "weight 4")]
@@ -120,7 +120,7 @@ def test_an_order_that_changes_no_phase_is_an_event_too() -> None:
     assert (state.transitions[-1].subject, state.transitions[-1].after) == ("leader", f"to be {B}")
 
 
-def test_what_changes_nothing_of_the_state_is_an_event_too() -> None:
+def test_a_command_that_changes_no_state_records_an_event() -> None:
     before = routing(WEB)
     state = told(before, Noted(0, "flows", "12 of node web", "killed", "y" * 999, ANNA))
     event = state.transitions[-1]
@@ -130,7 +130,7 @@ def test_what_changes_nothing_of_the_state_is_an_event_too() -> None:
     assert replace(state, transitions=before.transitions, proposers=before.proposers) == before
 
 
-def test_a_leader_is_an_event_and_only_a_new_one() -> None:
+def test_only_a_new_leader_records_an_event() -> None:
     state = cluster()
     leads = [event.after for event in state.transitions if event.subject == "leader"]
     assert (leads, state.leader) == ([A], A)
@@ -146,7 +146,7 @@ def test_events_are_bounded_in_number_and_in_length() -> None:
     assert len(state.transitions[-1].cause) < 400
 
 
-def test_orders_that_came_later_wait_for_every_load_balancer_to_know_them() -> None:
+def test_newer_commands_wait_until_every_load_balancer_knows_them() -> None:
     def versions(*versions: str) -> ClusterState:
         known = cluster().load_balancers.items()
         return ClusterState(

@@ -1,4 +1,4 @@
-"""The replicated state, story by story."""
+"""Tests how reports and announcements change the replicated state, one scenario at a time."""
 
 from dataclasses import replace
 
@@ -34,13 +34,13 @@ def test_a_node_routes_once_a_majority_has_three_checks_in_a_row() -> None:
     assert owners(state) == {node(state).number}
 
 
-def test_a_node_that_reports_to_one_load_balancer_routes_by_its_word() -> None:
+def test_a_node_that_reports_to_one_load_balancer_needs_only_its_vote() -> None:
     alone = replace(WEB, reports_to=1)
     state = told(cluster(), *(seen(A, Passed(alone, count)) for count in (1, 2, 3)))
     assert node(state).phase is Phase.ROUTING
 
 
-def test_one_load_balancer_with_a_broken_cable_removes_nothing_and_two_do() -> None:
+def test_one_load_balancer_with_a_broken_link_removes_nothing_and_two_do() -> None:
     state = told(routing(WEB), seen(C, Missed("web")))
     assert node(state).phase is Phase.ROUTING
     state = told(state, seen(B, Missed("web")))
@@ -49,14 +49,14 @@ def test_one_load_balancer_with_a_broken_cable_removes_nothing_and_two_do() -> N
     assert owners(state) == set()
 
 
-def test_a_load_balancer_that_counts_anew_does_not_remove_a_node() -> None:
+def test_a_restarted_load_balancer_does_not_remove_a_node() -> None:
     state = told(routing(WEB), seen(C, Missed("web")), seen(C, Passed(WEB, 1)))
     assert node(state).phase is Phase.ROUTING
 
 
-def test_a_dead_load_balancer_has_no_say() -> None:
+def test_a_dead_load_balancer_has_no_vote() -> None:
     state = told(routing(WEB), seen(C, Missed("web")), SetAlive(0, C, False), seen(B, Missed("web")))
-    assert node(state).phase is Phase.FAILED  # one of the two that live
+    assert node(state).phase is Phase.FAILED  # One of the two live load balancers has missed it.
     state = told(routing(WEB), SetAlive(0, C, False), seen(C, Missed("web")))
     assert node(state).phase is Phase.ROUTING
 
@@ -136,7 +136,7 @@ def test_the_generation_counts_views_and_nothing_else() -> None:
     assert fall(state).generation == state.generation + 1
 
 
-def test_with_enforcement_a_load_balancer_that_differs_is_ignored_and_told_why() -> None:
+def test_with_enforcement_a_load_balancer_that_differs_is_ignored_with_a_reason() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
     state = told(ClusterState(), announce(A, leads=True, enforces=True), announce(B), announce(C, other))
     assert state.voters() == {A, B}
@@ -152,7 +152,7 @@ def test_without_enforcement_a_difference_is_only_shown() -> None:
     assert "black_list_after_fails" in state.differs(B)
 
 
-def test_who_votes_anew_judges_anew() -> None:
+def test_nodes_are_evaluated_again_when_the_voters_change() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
     state = told(ClusterState(), announce(A, leads=True), announce(B, other), announce(C, other))
     state = told(state, *(seen(A, Passed(WEB, count)) for count in (1, 2, 3)))
@@ -162,7 +162,7 @@ def test_who_votes_anew_judges_anew() -> None:
     assert node(state).phase is Phase.ROUTING
 
 
-def test_a_node_whose_services_are_nowhere_is_told_so() -> None:
+def test_a_node_whose_services_do_not_exist_is_refused_with_a_reason() -> None:
     _, outcome = put(cluster(), seen(A, Passed(replace(WEB, services=("postoffice",)), 1)))
     assert isinstance(outcome, Applied)
     assert outcome.refusals[0].reason == "none of its services postoffice exists: there are default"
@@ -173,7 +173,7 @@ def test_reports_before_an_announcement_are_rejected() -> None:
     assert isinstance(outcome, Rejected)
 
 
-def test_screening_keeps_what_would_be_refused_out_of_the_log() -> None:
+def test_screening_keeps_refused_observations_out_of_the_log() -> None:
     state = routing(WEB)
     identity_conflict = Passed(replace(WEB, address="10.1.0.9"), 1)
     report, refusals = screen_report(state, seen(A, identity_conflict, Missed("web")))
@@ -181,7 +181,7 @@ def test_screening_keeps_what_would_be_refused_out_of_the_log() -> None:
     assert [refusal.node for refusal in refusals] == ["web"]
 
 
-def test_when_all_numbers_are_taken_the_node_gone_longest_makes_room() -> None:
+def test_when_all_numbers_are_taken_the_node_gone_longest_is_forgotten() -> None:
     def crowd(first: int, phase: Phase) -> dict[str, Node]:
         infos = (NodeInfo(f"n{i}", f"10.{i // 65536}.{i // 256 % 256}.{i % 256}") for i in range(first, MAX_NODES + 1))
         return {info.id: Node(info, number, phase, since_ms=number) for number, info in enumerate(infos, first)}
@@ -222,9 +222,9 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
     assert WEB.why_not_in_all_services(services) == no_ipv6
     assert replace(WEB, services=("default",)).why_not_in_all_services(services) == ""
     misspelt = replace(six, services=("default", "vidoe", "bth")).why_not_in_all_services(services)
-    assert misspelt == f"no service is called vidoe, bth: there are {', '.join(each.name for each in services)}"
+    assert misspelt == f"no service is called vidoe, bth: there are {', '.join(service.name for service in services)}"
     assert replace(WEB, services=("both", "vidoe")).why_not_in_all_services(services).count("; ") == 1
-    assert replace(WEB, services=("vidoe",)).why_not_in_all_services(()) == ""  # nobody has said yet which there are
+    assert replace(WEB, services=("vidoe",)).why_not_in_all_services(()) == ""  # No services are known yet.
     moved = told(state, seen(A, Passed(replace(WEB, address6="fd00::1"), 3)))
     assert moved.view().owners("both") == both
     assert moved.view().nodes[node(state).number] == ("10.1.0.1", "fd00::1", 0)

@@ -1,4 +1,4 @@
-"""What a backup carries, which files are refused, and how a restore changes the state."""
+"""Tests what a backup contains, which files are refused, and how a restore changes the state."""
 
 import zlib
 from dataclasses import fields, replace
@@ -51,12 +51,12 @@ def announce(address: str, version: str = gale.__version__) -> c.Announce:
 
 
 def installed() -> ClusterState:
-    """A new cluster that has only loaded its lb.toml."""
+    """Return a new cluster that has only loaded its lb.toml."""
     return after(ClusterState(), *map(announce, LOAD_BALANCERS), c.Configure(NOW_MS, LB_TOML, file="new file"))
 
 
 def used() -> ClusterState:
-    """A cluster with something in every field that a backup carries."""
+    """Return a cluster with something in every field that a backup contains."""
     shop = {
         "service": [{"name": "shop", "port": 81, "check": {"http": "/up"}, "drained_nodes": ["plain"]}],
         "floating_address": [{"public": ["203.0.113.10"], "source": ["10.0.0.110"]}],
@@ -221,7 +221,11 @@ def test_the_sample_of_format_1_is_restored() -> None:
         "team": ["service shop", "floating_address 203.0.113.10"],
     }
     assert state.shared.by_name["shop"].drained_nodes == ("plain",)
-    assert [(each.number, each.owner) for each in state.history] == [(1, FILE), (2, "team"), (3, "operator")]
+    assert [(revision.number, revision.owner) for revision in state.history] == [
+        (1, FILE),
+        (2, "team"),
+        (3, "operator"),
+    ]
     assert undo(state).remove == ("service mail",)
     assert [ban.owner for ban in state.bans.get("192.0.2.7")] == ["", "sshd"]
     nodes = state.nodes

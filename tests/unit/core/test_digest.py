@@ -1,4 +1,4 @@
-"""Digests of the state are equal exactly when replicas agree, and only a majority that agrees outvotes a replica."""
+"""Tests that digests are equal exactly when states are, and that only a united majority outvotes a replica."""
 
 from dataclasses import fields, replace
 from itertools import islice

@@ -1,4 +1,4 @@
-"""Which flows the cluster's state ends, and for which reason."""
+"""Tests which flows the cluster's state ends, and for which reason."""
 
 from dataclasses import replace
 from typing import Any
@@ -32,7 +32,7 @@ def rules(log: Log, **removed_here: str) -> FlowRules:
 
 def reasons(log: Log, node: str = "one") -> tuple[Reason | None, ...]:
     """Return why the node's TCP flows and its UDP flows of DNS end."""
-    endings = (rules(log).for_member("dns", log.state.nodes[node].number, each) for each in ("tcp", "udp"))
+    endings = (rules(log).for_member("dns", log.state.nodes[node].number, protocol) for protocol in ("tcp", "udp"))
     return tuple(ending and ending.reason for ending in endings)
 
 
@@ -93,7 +93,7 @@ def test_udp_leaves_a_node_that_was_taken_out_of_the_file() -> None:
     assert reasons(log) == (None, Reason.NODE_REMOVED)
 
 
-def test_why_a_node_has_left_the_view() -> None:
+def test_the_reason_says_why_a_node_has_left_the_view() -> None:
     log, agent = serving(), NodeInfo("agent", "10.1.0.9")
     assert rules(log, one="it is silent").for_departure("one", ONE, "") == (Reason.NO_QUORUM, "it is silent")
     assert rules(log).for_departure("one", "10.1.0.7", "") == (Reason.NODE_CHANGED, f"it is now at {ONE}")

@@ -1,4 +1,4 @@
-"""What is said of the interfaces that gale was given."""
+"""Tests the errors and warnings about the configured network interfaces."""
 
 import pytest
 
@@ -15,8 +15,8 @@ from gale.core.interface_checks import (
 
 FEATURES = frozenset({"rx-gro", "rx-checksum", VLAN_STRIPPING_OFFLOAD})
 KNOWN = {
-    each.name: each
-    for each in (
+    interface.name: interface
+    for interface in (
         LayeredInterface("eth0", vlans=("eth0.7",), features=FEATURES),
         LayeredInterface("eth0.7", kind="vlan", below=("eth0",)),
         LayeredInterface("eth1", master="bond0", features=frozenset({"rx-gro", "rx-lro", "rx-gro-hw"})),
@@ -32,30 +32,30 @@ KNOWN = {
 
 
 def test_a_tunnel_is_refused() -> None:
-    said = refusal(KNOWN["wg0"])
-    assert said.startswith("public_interface.net_interface_public: wg0 is not an Ethernet interface")
-    assert "\n" not in said
-    assert not any(refusal(each) for each in KNOWN.values() if each.ethernet)
+    message = refusal(KNOWN["wg0"])
+    assert message.startswith("public_interface.net_interface_public: wg0 is not an Ethernet interface")
+    assert "\n" not in message
+    assert not any(refusal(interface) for interface in KNOWN.values() if interface.ethernet)
 
 
-def test_a_tunnel_to_nodes_is_refused_for_l2_alone() -> None:
-    said = why_l2_unsupported(KNOWN["wg0"], ["video"])
-    assert said.startswith("mode l2 of video: wg0 is a tunnel without MAC addresses")
-    assert "\n" not in said
+def test_a_tunnel_to_nodes_is_refused_only_for_l2() -> None:
+    message = why_l2_unsupported(KNOWN["wg0"], ["video"])
+    assert message.startswith("mode l2 of video: wg0 is a tunnel without MAC addresses")
+    assert "\n" not in message
     assert not why_l2_unsupported(KNOWN["wg0"], [])
     assert not why_l2_unsupported(KNOWN["br0"], ["video"])
 
 
 def test_nodes_cannot_follow_floating_addresses_through_a_tunnel() -> None:
-    said = why_floating_source_unsupported(KNOWN["wg0"], ["10.0.0.9"])
-    assert said.startswith("floating_address.source 10.0.0.9: wg0 is a tunnel without MAC addresses")
-    assert "\n" not in said
+    message = why_floating_source_unsupported(KNOWN["wg0"], ["10.0.0.9"])
+    assert message.startswith("floating_address.source 10.0.0.9: wg0 is a tunnel without MAC addresses")
+    assert "\n" not in message
     assert not why_floating_source_unsupported(KNOWN["wg0"], [])
     assert not why_floating_source_unsupported(KNOWN["br0"], ["10.0.0.9"])
 
 
 @pytest.mark.parametrize(
-    ("public", "said"),
+    ("public", "message"),
     [
         (
             "eth0",
@@ -70,13 +70,18 @@ def test_nodes_cannot_follow_floating_addresses_through_a_tunnel() -> None:
         ("macvlan0", ["macvlan0 is on top of an interface in another network namespace: gale cannot stop it"]),
     ],
 )
-def test_what_an_operator_is_warned_of(public: str, said: list[str]) -> None:
+def test_unsuitable_settings_get_a_warning(public: str, message: list[str]) -> None:
     found = warnings(KNOWN[public], KNOWN)
-    assert len(found) == len(said)
-    assert all(line.startswith(begin) for line, begin in zip(found, said, strict=True))
+    assert len(found) == len(message)
+    assert all(line.startswith(begin) for line, begin in zip(found, message, strict=True))
 
 
-def test_what_merges_segments_below() -> None:
-    assert [each.name for each in interfaces_below(KNOWN["br0"], KNOWN)] == ["bond0.9", "bond0", "eth1", "eth2"]
+def test_lower_interfaces_that_merge_segments_are_found() -> None:
+    assert [interface.name for interface in interfaces_below(KNOWN["br0"], KNOWN)] == [
+        "bond0.9",
+        "bond0",
+        "eth1",
+        "eth2",
+    ]
     assert merging_below(KNOWN["br0"], KNOWN) == {"bond0": ("rx-gro",), "eth1": ("rx-gro", "rx-gro-hw", "rx-lro")}
     assert merging_below(KNOWN["eth0"], KNOWN) == {}

@@ -1,4 +1,4 @@
-"""The promises that concern the state, after every one of many random commands."""
+"""Tests the invariants of the state, after each command in long random logs."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ slow = settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 
 
 def started() -> ClusterState:
-    """Three load balancers that agree, so that most drawn reports count."""
+    """Return a state with three load balancers that agree, so that most generated reports count."""
     state = ClusterState()
     for position, address in enumerate(LOAD_BALANCERS):
         state, _ = put(state, Announce(0, address, "10.0.0.1:5555", "0.1.0", PLAIN, False, position == 0))
@@ -32,7 +32,7 @@ def started() -> ClusterState:
 
 
 def restored(state: ClusterState) -> ClusterState:
-    """From its snapshot."""
+    """Write the state to a snapshot, and read it again."""
     entries, reader = ((b"\x01", 7, 2), (b"\x00command", 8, 3)), SnapshotReader()
     for piece in encode_snapshot(state, *entries):
         reader.feed(piece)
@@ -78,7 +78,7 @@ def test_every_routing_node_of_a_service_has_its_share(log: list[Command]) -> No
 
 @slow
 @given(logs)
-def test_equal_logs_give_equal_states_also_over_the_wire(log: list[Command]) -> None:
+def test_equal_logs_give_equal_states_also_through_the_codec(log: list[Command]) -> None:
     assert run(log)[-1] == run([decode(encode(proposed(command, 1))).command for command in log])[-1]
 
 
@@ -91,7 +91,7 @@ def test_a_state_survives_its_snapshot(log: list[Command]) -> None:
 
 @slow
 @given(logs, logs)
-def test_a_state_goes_on_after_its_snapshot_as_it_would_have_without(log: list[Command], rest: list[Command]) -> None:
+def test_a_state_read_from_its_snapshot_evolves_like_the_original(log: list[Command], rest: list[Command]) -> None:
     state = run(log)[-1]
     other = restored(state)
     for command in rest:
@@ -112,7 +112,7 @@ def test_numbers_and_forwarding_addresses_are_unique(log: list[Command]) -> None
 
 @slow
 @given(logs)
-def test_the_index_of_addresses_is_that_of_the_nodes_and_none_has_two_in_use(log: list[Command]) -> None:
+def test_the_address_index_matches_the_nodes_and_no_address_is_used_twice(log: list[Command]) -> None:
     for state in run(log):
         index: dict[str, tuple[str, ...]] = {}
         for name, node in sorted(state.nodes.items()):
@@ -125,7 +125,7 @@ def test_the_index_of_addresses_is_that_of_the_nodes_and_none_has_two_in_use(log
 
 @slow
 @given(logs)
-def test_phases_agree_with_the_judgement_of_the_load_balancers(log: list[Command]) -> None:
+def test_phases_agree_with_the_votes_of_the_load_balancers(log: list[Command]) -> None:
     for state in run(log)[1:]:
         for node in state.nodes.values():
             verdict = health_change(
@@ -133,7 +133,7 @@ def test_phases_agree_with_the_judgement_of_the_load_balancers(log: list[Command
             )
             if node.phase.forwards and node.info.reports_to == 3 and state.transitions:
                 assert verdict is not HealthChange.FALLS or node.phase is Phase.DRAINING
-            assert node.banned_until_ms is None or node.phase is Phase.BANNED  # a ban may be without an end
+            assert node.banned_until_ms is None or node.phase is Phase.BANNED  # A ban may have no end.
             assert node.phase is not Phase.LEFT or not node.checks
 
 
@@ -164,7 +164,7 @@ def test_every_change_of_phase_is_recorded_in_order(log: list[Command]) -> None:
 
 @slow
 @given(logs)
-def test_a_screened_report_is_taken_whole(log: list[Command]) -> None:
+def test_a_screened_report_is_accepted_completely(log: list[Command]) -> None:
     state = started()
     for command in log:
         if isinstance(command, Report):
@@ -184,16 +184,16 @@ def test_a_plan_cut_off_after_any_write_leaves_no_slot_without_its_node(
     old, new = data.draw(st.sampled_from(views)), views[-1]
     view = old
     for write in plan(old, new):
-        view = after(view, write)  # raises when a slot would name a missing node
+        view = after(view, write)  # This raises if a slot would refer to a missing node.
         assert all(view.owners(service) <= view.nodes.keys() for service in view.slots)
         rest = view
-        for again in plan(view, new):  # whoever takes over from here arrives at the same place
+        for again in plan(view, new):  # A new process that takes over from here reaches the same view.
             rest = after(rest, again)
         assert (rest.nodes, rest.slots) == (new.nodes, new.slots)
     assert (view.nodes, view.slots) == (new.nodes, new.slots)
 
 
 @given(announcements)
-def test_announcements_survive_the_wire(command: Command) -> None:
+def test_announcements_survive_the_codec(command: Command) -> None:
     proposal = proposed(command, 7, epoch=1_753_000_000_000)
     assert decode(encode(proposal)) == proposal

@@ -1,4 +1,4 @@
-"""How the list of load balancers changes: one member at a time, and never two majorities."""
+"""Tests that the list of load balancers changes by one member at a time, and never allows two majorities."""
 
 from itertools import combinations
 
@@ -24,13 +24,13 @@ def announced(state: ClusterState, members: str, *announcers: str) -> ClusterSta
 
 
 def neighbours(members: tuple[str, ...]) -> list[tuple[str, ...]]:
-    """Every list that may be used while this one is in force."""
+    """Return every list that may be used while this one is in force."""
     changed = [tuple(sorted(set(members) ^ {name})) for name in NAMES]
     return [members, *(other for other in changed if other)]
 
 
 def meet(one: tuple[str, ...], other: tuple[str, ...], in_force: tuple[str, ...] = ()) -> bool:
-    """No set of load balancers decides with one list while the rest decide with the other."""
+    """Return whether no set of load balancers can decide with one list while the rest decide with the other."""
     everybody = set(one) | set(other) | set(in_force)
     return not any(
         agreed(set(yes), in_force, one) and agreed(everybody - set(yes), in_force, other)
@@ -49,8 +49,8 @@ def test_one_change_is_allowed_and_two_are_not(members: tuple[str, ...]) -> None
 @given(lists, st.data())
 def test_any_two_lists_in_use_at_the_same_time_have_one_majority(members: tuple[str, ...], data: st.DataObject) -> None:
     one, other = (data.draw(st.sampled_from(neighbours(members))) for _ in range(2))
-    assert meet(members, one)  # who has the old list, and who has the new one, also when each counts its own only
-    assert meet(one, other, in_force=members)  # two changes that were begun at once
+    assert meet(members, one)  # The old list and the new one overlap, even if each side counts only its own.
+    assert meet(one, other, in_force=members)  # Two changes were started at once.
 
 
 def test_from_an_even_list_two_changes_at_once_need_the_majority_of_the_list_in_force() -> None:
@@ -60,14 +60,14 @@ def test_from_an_even_list_two_changes_at_once_need_the_majority_of_the_list_in_
 
 
 @given(lists, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)), st.integers(1, 9))
-def test_an_entry_is_held_by_most_when_a_majority_holds_it(
+def test_the_majority_index_is_the_last_entry_that_a_majority_holds(
     members: tuple[str, ...], held: dict[str, int], index: int
 ) -> None:
     holders = {name for name, last in held.items() if last >= index}
     assert (index <= majority_index(held, members)) == agreed(holders, (), members)
 
 
-def test_who_is_alone_on_its_list_decides_alone() -> None:
+def test_a_load_balancer_alone_on_its_list_decides_alone() -> None:
     assert decides({"a"}, ("a", "b"), ("a",))
     assert not decides({"a", "c"}, ("a", "b", "c", "d"), ("a", "c", "d"))
     assert decides({"a", "c", "d"}, ("a", "b", "c", "d"), ("a", "c", "d"))
@@ -75,7 +75,7 @@ def test_who_is_alone_on_its_list_decides_alone() -> None:
 
 @pytest.mark.parametrize("configured", ["ab", "abc", "bcd"])
 def test_from_one_to_several_the_lists_in_force_follow_each_other_by_one(configured: str) -> None:
-    """Each announces what its state asks for, in any order, until nobody has anything to say."""
+    """Each load balancer announces its next list, in any order, until no announcement is left."""
     first, goal = configured[1], tuple(configured)
     state, seen = announced(ClusterState(), first), [(first,)]
     assert not check_start(state.members, goal)
@@ -117,10 +117,10 @@ def test_a_list_is_in_force_once_all_on_it_have_announced_it() -> None:
     grown = announced(state, "abcd", "d", "a", "b")
     assert grown.members == ("a", "b", "c")
     assert announced(grown, "abcd", "c").members == ("a", "b", "c", "d")
-    assert announced(grown, "abc", "a", "b").members == ("a", "b", "c")  # the change is called off
+    assert announced(grown, "abc", "a", "b").members == ("a", "b", "c")  # The change is cancelled.
 
 
-def test_a_load_balancer_that_is_no_member_any_more_is_forgotten_with_what_it_saw() -> None:
+def test_a_removed_load_balancer_is_forgotten_with_its_votes() -> None:
     state = announced(ClusterState(), "abc")
     seen = tuple(
         Passed(NodeInfo(name, f"10.1.0.{number}", 1, (), reports), 1)
@@ -133,7 +133,8 @@ def test_a_load_balancer_that_is_no_member_any_more_is_forgotten_with_what_it_sa
     assert set(state.load_balancers) == {"a", "b"}
     assert state.nodes["web"].checks == {"a": 1, "b": 1}
     assert state.nodes["web"].phase is Phase.ROUTING
-    assert (state.nodes["alone"].phase, state.nodes["alone"].fails) == (Phase.FAILED, 0)  # nobody hears it
+    # No remaining load balancer gets its heartbeats.
+    assert (state.nodes["alone"].phase, state.nodes["alone"].fails) == (Phase.FAILED, 0)
     state, _ = put(state, Report(0, "a", (Missed("web"),)))
     assert state.nodes["web"].phase is Phase.FAILED
 

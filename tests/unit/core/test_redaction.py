@@ -1,4 +1,4 @@
-"""Tests that messages about wrong files, old records and events keep secrets and clients to themselves.
+"""Tests that messages about wrong files, old records and events reveal neither secrets nor clients.
 
 e2e/test_secrets.py searches the outputs of a running cluster.
 """
@@ -103,7 +103,7 @@ def test_records_of_earlier_releases_are_shown_without_secrets(recorded: str, sh
         ("flows", "3 of client 192.0.2.7", "an operator ends them"),
     ],
 )
-def test_events_name_clients_only_to_those_who_may_know_them(subject: str, before: str, cause: str) -> None:
+def test_events_name_clients_only_to_authorised_readers(subject: str, before: str, cause: str) -> None:
     event = Transition(sequence=7, time_ms=0, subject=subject, before=before, after="changed", cause=cause)
     assert redact_event(event, with_clients=True) == event
     hidden = redact_event(event, with_clients=False)

@@ -1,4 +1,4 @@
-"""Hashes, bytes and states as the releases make them. Load balancers of several versions share one log."""
+"""Tests that hashes, bytes and states equal those of the releases, because several versions share one log."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Each proposal has one turn, however often and however late it arrives."""
+"""Tests that each proposal takes effect once, however often and however late it arrives."""
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -29,7 +29,7 @@ def started() -> ClusterState:
 
 @st.composite
 def logs(draw: st.DrawFn) -> tuple[list[Proposal], list[Proposal]]:
-    """A log in which each proposer numbers its proposals, and the same one with repeats and late comers strewn in."""
+    """Generate a log of numbered proposals, and the same log with duplicates and late arrivals mixed in."""
     clean: list[Proposal] = []
     strewn: list[Proposal] = []
     last = dict.fromkeys(LOAD_BALANCERS, (1, 1))
@@ -50,7 +50,7 @@ def logs(draw: st.DrawFn) -> tuple[list[Proposal], list[Proposal]]:
 
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
 @given(logs())
-def test_repeats_and_late_comers_change_nothing(pair: tuple[list[Proposal], list[Proposal]]) -> None:
+def test_duplicates_and_late_arrivals_change_nothing(pair: tuple[list[Proposal], list[Proposal]]) -> None:
     clean, strewn = pair
     assert run(strewn, started()) == run(clean, started())
 
@@ -63,7 +63,7 @@ def test_a_repeat_changes_nothing_not_even_the_clock() -> None:
     assert (older, outcome) == (state, Repeated())
 
 
-def test_what_is_rejected_has_had_its_turn() -> None:
+def test_a_rejected_proposal_is_not_run_again() -> None:
     state, outcome = apply(started(), proposed(Drain(0, "nobody", True), 2))
     assert isinstance(outcome, Rejected)
     assert apply(state, proposed(Drain(0, "nobody", True), 2)) == (state, Repeated())
@@ -83,7 +83,7 @@ def test_the_next_epoch_is_the_clock_unless_that_was_set_back() -> None:
     assert next_epoch(ClusterState(), A, wall_ms=0) == 1
 
 
-def test_a_forgotten_proposer_is_not_heard_again_with_what_it_had_proposed() -> None:
+def test_old_proposals_of_a_forgotten_proposer_are_superseded() -> None:
     state = started()
     last: Command = Drain(0, "web", True)
     state, _ = apply(state, proposed(last, 2, C, epoch=40))

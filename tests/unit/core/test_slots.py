@@ -1,4 +1,4 @@
-"""Slot tables: balance, least movement and homecoming, as properties over random histories of node sets."""
+"""Tests over random histories that slot tables are balanced, move few slots, and return slots to their owners."""
 
 from collections import Counter
 from itertools import combinations

@@ -1,4 +1,4 @@
-"""Nodes of gale's WireGuard network in the log, and the peers that follow."""
+"""Tests the nodes of gale's WireGuard network in the log, and the peers that are derived from them."""
 
 from dataclasses import replace
 
@@ -28,7 +28,7 @@ def reason(outcome: Outcome) -> str:
 
 
 def announced(version: str = "0.3.0") -> ClusterState:
-    """By all load balancers."""
+    """Return a state in which all load balancers have announced this version."""
     commands = (
         Announce(0, address, "10.0.0.1:5555", version, PLAIN, False, address == LOAD_BALANCERS[0], LOAD_BALANCERS)
         for address in LOAD_BALANCERS
@@ -51,7 +51,7 @@ def test_a_node_is_invited_changes_its_key_and_is_expelled() -> None:
     assert not list(node_peers(expelled.mesh, {}))
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_conflicting_keys_and_addresses_are_refused() -> None:
     assert "the address of node web" in reason(after(INVITED, Admit(0, "mail", B, HOME))[1])
     assert "the key belongs to node web" in reason(after(INVITED, Admit(0, "mail", A, OTHER))[1])
     assert "not a WireGuard key" in reason(after(INVITED, Admit(0, "mail", "AAAA", OTHER))[1])
@@ -107,7 +107,7 @@ def test_older_load_balancers_keep_these_commands_out_of_the_log() -> None:
         assert not why_command_unsupported(new, command)
 
 
-def test_only_nodes_that_route_are_missed() -> None:
+def test_only_healthy_nodes_count_as_unreachable() -> None:
     state, _ = after(INVITED, Admit(0, "db", B, OTHER))
     nodes = {
         name: Node(NodeInfo(name, address), number, phase)

@@ -1,4 +1,4 @@
-"""WireGuard peers: what has to change, and how wireguard-go is told."""
+"""Tests which WireGuard peers have to change, and how the changes are sent to wireguard-go."""
 
 import socket
 import threading
@@ -30,7 +30,7 @@ def peer(key: str = A, endpoint: str = HOME, allowed: str = "10.0.0.1/32") -> Wi
 
 
 def test_members_have_an_ipv6_address_by_their_ipv4_address() -> None:
-    """Every member works it out by itself, so it must never change."""
+    """Every peer computes the address by itself, so the rule must never change."""
     assert address6("10.99.0.17") == "fdf7:4619:b654::a63:11"
     assert address6("0.0.0.1") == "fdf7:4619:b654::1"
     assert own_addresses("10.99.0.17") == {"10.99.0.17/32", "fdf7:4619:b654::a63:11/128"}
@@ -52,7 +52,7 @@ def test_an_endpoint_that_was_learned_stays() -> None:
 
 
 def test_keys_are_those_of_wireguard() -> None:
-    """By the first test vector of RFC 7748, 6.1."""
+    """The keys are the first test vector of RFC 7748, section 6.1."""
     assert public_key("dwdtCnMYpX08FsFyUbJmRd9ML4frwJkqsXf7pR25LCo=") == "hSDwCYkwp1R0i33ctD73Wg2/Og0mOBr066SpjqqbTmo="
     for wrong in ("AAAA", "not a key"):
         with pytest.raises(ValueError, match=r".+"):
@@ -74,7 +74,7 @@ def answering(path: Path, answer: bytes, asked: list[bytes]) -> threading.Thread
     return thread
 
 
-def test_wireguard_go_is_told_and_asked(tmp_path: Path) -> None:
+def test_wireguard_go_is_configured_and_queried(tmp_path: Path) -> None:
     asked: list[bytes] = []
     device = GoDevice(tmp_path / "wg0.sock")
     thread = answering(tmp_path / "wg0.sock", b"errno=0\n\n", asked)
@@ -94,8 +94,8 @@ def test_wireguard_go_is_told_and_asked(tmp_path: Path) -> None:
     ]
     (tmp_path / "wg0.sock").unlink()
     lines = ["listen_port=9", f"public_key={hexadecimal[1]}", f"endpoint={AWAY}", "last_handshake_time_sec=7"]
-    said = "\n".join([*lines, "allowed_ip=10.0.0.2/32", "errno=0", "\n"])
-    thread = answering(tmp_path / "wg0.sock", said.encode(), asked)
+    reply = "\n".join([*lines, "allowed_ip=10.0.0.2/32", "errno=0", "\n"])
+    thread = answering(tmp_path / "wg0.sock", reply.encode(), asked)
     state = device.read()
     thread.join()
     assert (state.port, state.peers) == (9, {B: PeerState(WireGuardPeer(B, frozenset(["10.0.0.2/32"]), AWAY), 7)})

@@ -1,4 +1,4 @@
-"""Certificates as gale makes them, and as it takes them: real files, real keys, real handshakes in memory."""
+"""Tests how gale issues and loads certificates, with real files, real keys and real handshakes in memory."""
 
 import os
 import ssl
@@ -34,7 +34,7 @@ def ca() -> Pair:
 
 
 def credentials(directory: Path, ca: Pair, who: Identity, pair: Pair | None = None) -> Credentials:
-    """Files in `directory`, and what gale makes of them; looked at again whenever they are asked for."""
+    """Write the files into `directory`, and return credentials that check for new files at every use."""
     write(directory, "ca", ca)
     write(directory, "own", pair or issue(ca, who, NOW))
     return Credentials(directory / "ca.crt", directory / "own.crt", directory / "own.key", reload_interval_s=0)
@@ -45,7 +45,7 @@ def der(pair: Pair) -> bytes:
 
 
 def shake(client: ssl.SSLContext, server: ssl.SSLContext, called: str) -> tuple[str, Identity, Identity]:
-    """A handshake in memory: the protocol's version, and who the client and the server turned out to be."""
+    """Run a handshake in memory, and return the protocol version and the identities of client and server."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
         client.wrap_bio(to_client, to_server, server_hostname=called),
@@ -57,21 +57,21 @@ def shake(client: ssl.SSLContext, server: ssl.SSLContext, called: str) -> tuple[
                 end.do_handshake()
             except ssl.SSLWantReadError:
                 continue
-    theirs = [end.getpeercert(True) for end in ends]
-    assert theirs[0]
-    assert theirs[1]
-    return ends[0].version() or "", identity(theirs[1]), identity(theirs[0])
+    presented = [end.getpeercert(True) for end in ends]
+    assert presented[0]
+    assert presented[1]
+    return ends[0].version() or "", identity(presented[1]), identity(presented[0])
 
 
 @pytest.mark.parametrize("who", [LB, NODE, Identity(Role.OPERATOR, "anna"), Identity(Role.READER, "grafana")])
-def test_a_certificate_says_whom_it_names(ca: Pair, who: Identity) -> None:
+def test_a_certificate_names_its_holder(ca: Pair, who: Identity) -> None:
     assert identity(der(issue(ca, who, NOW))) == who
 
 
 @pytest.mark.parametrize(
     ("role", "name"), [("lb", "lb-1"), ("lb", "1.2.3"), ("lb", "::1"), ("node", ""), ("node", "a b")]
 )
-def test_a_name_out_of_form_is_nobodys(role: str, name: str) -> None:
+def test_a_malformed_name_is_refused(role: str, name: str) -> None:
     with pytest.raises(ValueError, match="name"):
         Identity(Role(role), name)
 
@@ -126,7 +126,7 @@ def test_a_host_name_is_an_address_too(ca: Pair, tmp_path: Path) -> None:
     assert shake(lb.client_context(), lb.server_context(), "lb-1.example.org")[0] == "TLSv1.3"
 
 
-def test_a_nodes_certificate_is_fit_for_no_server(ca: Pair, tmp_path: Path) -> None:
+def test_a_nodes_certificate_cannot_be_used_by_a_server(ca: Pair, tmp_path: Path) -> None:
     node = credentials(tmp_path, ca, NODE)
     client = node.client_context()
     client.check_hostname = False
@@ -135,7 +135,7 @@ def test_a_nodes_certificate_is_fit_for_no_server(ca: Pair, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("which", ["another authority", "no certificate", "expired", "TLS 1.2"])
-def test_a_server_refuses(ca: Pair, tmp_path: Path, which: str) -> None:
+def test_a_server_refuses_clients_without_a_valid_certificate(ca: Pair, tmp_path: Path, which: str) -> None:
     server = credentials(tmp_path, ca, LB).server_context()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.load_verify_locations(tmp_path / "ca.crt")
@@ -177,7 +177,7 @@ def test_a_server_refuses(ca: Pair, tmp_path: Path, which: str) -> None:
         ),
     ],
 )
-def test_unfit_files_are_one_line(
+def test_unusable_files_are_refused_in_one_line(
     ca: Pair, tmp_path: Path, break_it: Callable[[Path, Pair], object], words: str
 ) -> None:
     credentials(tmp_path, ca, LB)
@@ -188,7 +188,7 @@ def test_unfit_files_are_one_line(
 
 
 def signed_again(ca: Pair, first_day: int, last_day: int, may_issue: bool = True) -> bytes:
-    """Another certificate for the authority's key."""
+    """Return another certificate for the authority's key."""
     old = x509.load_pem_x509_certificate(ca.certificate)
     builder = x509.CertificateBuilder().subject_name(old.subject).issuer_name(old.subject).public_key(old.public_key())
     builder = builder.not_valid_before(NOW + timedelta(first_day)).not_valid_after(NOW + timedelta(last_day))
@@ -229,7 +229,7 @@ def locked(ca: Pair) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
 
 
-def test_new_files_are_taken_without_a_restart(ca: Pair, tmp_path: Path) -> None:
+def test_new_files_are_loaded_without_a_restart(ca: Pair, tmp_path: Path) -> None:
     own = credentials(tmp_path, ca, LB)
     before, context = own.valid_until, own.server_context()
     assert own.server_context() is context
@@ -242,7 +242,7 @@ def test_new_files_are_taken_without_a_restart(ca: Pair, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("who", [LB, Identity(Role.LOAD_BALANCER, "192.168.1.3")])
-def test_broken_new_files_leave_the_last_good_ones_in_use_and_are_said_once(
+def test_broken_new_files_leave_the_last_good_ones_in_use_and_are_logged_once(
     ca: Pair, tmp_path: Path, who: Identity
 ) -> None:
     own = credentials(tmp_path, ca, LB)
@@ -260,7 +260,7 @@ def test_broken_new_files_leave_the_last_good_ones_in_use_and_are_said_once(
     assert own.server_context() is not context
 
 
-def test_files_are_looked_at_once_a_second(ca: Pair, tmp_path: Path) -> None:
+def test_files_are_polled_once_a_second(ca: Pair, tmp_path: Path) -> None:
     credentials(tmp_path, ca, LB)
     own = Credentials(tmp_path / "ca.crt", tmp_path / "own.crt", tmp_path / "own.key", reload_interval_s=60)
     context = own.server_context()
@@ -268,8 +268,8 @@ def test_files_are_looked_at_once_a_second(ca: Pair, tmp_path: Path) -> None:
     assert own.server_context() is context
 
 
-def test_an_authority_is_replaced_by_way_of_trusting_both(ca: Pair, tmp_path: Path) -> None:
-    """Old and new in ca.crt: certificates of either are taken."""
+def test_an_authority_is_replaced_by_trusting_both_for_a_while(ca: Pair, tmp_path: Path) -> None:
+    """With the old and the new authority in ca.crt, certificates of either are accepted."""
     new = make_ca(NOW)
     (tmp_path / "node").mkdir()
     server = credentials(tmp_path, ca, LB)
@@ -281,7 +281,7 @@ def test_an_authority_is_replaced_by_way_of_trusting_both(ca: Pair, tmp_path: Pa
     assert shake(client.client_context(), server.server_context(), LB.name) == ("TLSv1.3", NODE, LB)
 
 
-def test_what_expires_soon_is_said_once_a_day(ca: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_approaching_expiry_is_logged_once_a_day(ca: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with capture_logs() as lines:
         own = credentials(tmp_path, ca, LB, issue(ca, LB, NOW, days=29))
         own.pem()
@@ -294,7 +294,7 @@ def test_what_expires_soon_is_said_once_a_day(ca: Pair, tmp_path: Path, monkeypa
     assert [line["event"] for line in lines[2:]] == ["certificate renewed"]
 
 
-def test_nothing_outlives_its_authority(ca: Pair) -> None:
+def test_no_certificate_outlives_its_authority(ca: Pair) -> None:
     authority = x509.load_pem_x509_certificate(ca.certificate)
     long = x509.load_pem_x509_certificate(issue(ca, LB, NOW, days=10_000).certificate)
     assert long.not_valid_after_utc == authority.not_valid_after_utc
@@ -305,7 +305,7 @@ def test_an_authority_issues_with_its_own_key_only(ca: Pair) -> None:
         issue(Pair(ca.certificate, make_ca(NOW).key), LB, NOW)
 
 
-def test_keys_are_their_owners_only(ca: Pair, tmp_path: Path) -> None:
+def test_only_the_owner_can_read_a_key(ca: Pair, tmp_path: Path) -> None:
     mask = os.umask(0)
     try:
         certificate, key = write(tmp_path, "ca", ca)

@@ -1,4 +1,4 @@
-"""Real probes against real services: a listener, a web server, commands."""
+"""Runs real probes against a real listener, a real web server and real commands."""
 
 import asyncio
 import os
@@ -22,8 +22,10 @@ async def problem(check: Check, timeout_s: float) -> str | None:
 
 @pytest.fixture
 async def port() -> AsyncIterator[int]:
-    """A web server that is well at / and not at /broken, and never answers at /silent; it redirects to what is broken,
-    drips, announces an answer, and has bodies and lines without an end."""
+    """Run a web server that is healthy at /, fails at /broken, and never responds at /silent.
+
+    Other paths redirect to /broken, respond slowly, send an interim response, or send an endless body or line.
+    """
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = await reader.readline()
@@ -70,25 +72,25 @@ async def test_http(port: int) -> None:
     assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/silent"), 0.2))
 
 
-async def test_the_first_status_is_the_answer(port: int) -> None:
+async def test_the_first_final_status_decides(port: int) -> None:
     assert await problem(Check(http=f"http://127.0.0.1:{port}/moved"), 10) is None
     assert await problem(Check(http=f"http://127.0.0.1:{port}/early"), 10) is None
     assert "503" in str(await problem(Check(http=f"http://127.0.0.1:{port}/early/broken"), 10))
 
 
-async def test_no_proxy_of_the_environment_is_asked(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxies_of_the_environment_are_not_used(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("ALL_PROXY", "http://127.0.0.1:1")
     assert await problem(Check(http=f"http://127.0.0.1:{port}/"), 10) is None
 
 
-async def test_an_answer_without_an_end_holds_nothing_up(port: int) -> None:
+async def test_an_endless_response_does_not_block_the_probe(port: int) -> None:
     assert await problem(Check(http=f"http://127.0.0.1:{port}/endless-body"), 10) is None
     assert "a line without an end" in str(await problem(Check(http=f"http://127.0.0.1:{port}/endless-line"), 10))
     assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/drip"), 0.2))
 
 
-async def test_what_cannot_be_asked_is_a_reason_and_ends_nothing(port: int) -> None:
+async def test_an_impossible_request_gives_a_reason_and_raises_nothing(port: int) -> None:
     assert await problem(Check(http=f"http://127.0.0.1:{port}/grün?a=é&b=%20"), 10) is None
     assert "cannot be asked" in str(await problem(Check(http=f"http://{'a' * 70}.example/"), 10))
     assert "cannot be asked" in str(await problem(Check(command=("true", "a\0b")), 10))
@@ -108,7 +110,7 @@ async def test_a_command_leaves_no_child_behind(script: str, timeout_s: float, t
 
 
 def _runs(pid: int) -> bool:
-    """A zombie that nobody reaps is dead too."""
+    """Return whether a process is running. A zombie that nobody reaps counts as dead."""
     try:
         os.kill(pid, 0)
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -138,11 +140,11 @@ async def test_a_program_never_sees_a_tcp_check() -> None:
 
 
 async def exchange(keys: dict[str, object], answer: bytes) -> tuple[bytes, Result]:
-    """The request of a check, and its result for this answer."""
-    heard = []
+    """Run a check against a server that sends this response, and return the request and the result."""
+    requests = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.append(await reader.readuntil(b"\r\n\r\n"))
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(answer)
         writer.close()
 
@@ -152,10 +154,10 @@ async def exchange(keys: dict[str, object], answer: bytes) -> tuple[bytes, Resul
         assert from_table(Check, to_table(check)) == check
         assert "secret" not in f"{check} {check.at('10.0.0.5')}"
         result = await probe(check.on(port), WAIT_S)
-    return heard[0], result
+    return requests[0], result
 
 
-async def test_the_request_has_what_the_check_says() -> None:
+async def test_the_request_has_the_checks_settings() -> None:
     keys = {"http": "http://me:secret%40@127.0.0.1:PORT/a?b", "method": "HEAD", "host": "shop.example"}
     request, _ = await exchange({**keys, "headers": {"accept": "secret"}, "timeout": "1m"}, b"")
     assert request == (
@@ -193,13 +195,13 @@ async def test_the_status_line_decides_and_stays_text(answer: bytes, result: Res
         ({"ping": False}, "write one of"),
     ],
 )
-def test_refusals_tell_no_password(keys: dict[str, object], words: str) -> None:
+def test_errors_reveal_no_password(keys: dict[str, object], words: str) -> None:
     with pytest.raises(InvalidKeyError, match=words) as refused:
         from_table(Check, keys)
     assert "secret" not in str(refused.value)
 
 
-async def test_gale_node_tells_why_its_service_was_never_well_and_drains_on_request(port: int) -> None:
+async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_request(port: int) -> None:
     prober = Prober(Check(http="/broken", port=port), 1, WAIT_S)
     running = asyncio.create_task(prober.run())
     async with asyncio.timeout(WAIT_S):

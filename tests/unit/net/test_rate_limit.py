@@ -1,4 +1,4 @@
-"""How much one address may ask for: pure arithmetic on given times."""
+"""Tests the rate limits of calls from one address, with simulated times."""
 
 import pytest
 from hypothesis import given
@@ -19,24 +19,24 @@ def test_a_burst_goes_through_and_then_one_every_interval() -> None:
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=200), st.integers(1, 20), st.sampled_from([0.5, 10.0, 200.0]))
-def test_however_they_come_no_second_has_more_than_burst_and_rate(gaps: list[float], burst: int, per_s: float) -> None:
+def test_no_second_admits_more_than_the_burst_plus_the_rate(gaps: list[float], burst: int, per_s: float) -> None:
     pace, now_s, taken = RateLimiter(per_s, burst), 0.0, []
     for gap in gaps:
         now_s += gap
-        now_s += pace.delay_s(now_s)  # who is slowed down asks again only afterwards
+        now_s += pace.delay_s(now_s)  # A delayed caller calls again only afterwards.
         taken.append(now_s)
     for begin in taken:
         assert sum(begin <= at < begin + 1.0 for at in taken) <= burst + per_s + 1
 
 
-def test_a_node_is_never_slowed_down_at_the_least_timeout() -> None:
+def test_a_node_is_never_slowed_down_at_the_shortest_timeout() -> None:
     pace, now_s = RateLimiter(rate_limit.CHECKS_PER_S, rate_limit.CHECKS_BURST), 0.0
-    for i in range(300):  # a check every third of a second, and its service goes up and down with each
+    for i in range(300):  # It sends a heartbeat every third of a second, and its health changes with each.
         now_s = i / 3
         assert pace.delay_s(now_s) == pace.delay_s(now_s) == 0
 
 
-def test_one_address_cannot_take_the_room_of_another() -> None:
+def test_one_address_cannot_use_up_the_capacity_of_another() -> None:
     sources = Sources(LIMITS)
     for _ in range(3):
         assert sources.enter("10.0.0.1", 0.0) == 0
@@ -49,7 +49,7 @@ def test_one_address_cannot_take_the_room_of_another() -> None:
     assert sources.enter("10.0.0.3", 0.0) == 0
 
 
-def test_who_calls_too_fast_waits_and_nobody_else() -> None:
+def test_only_the_address_that_calls_too_fast_waits() -> None:
     sources = Sources(LIMITS)
     for _ in range(5):
         assert sources.enter("10.0.0.1", 0.0) == 0
@@ -58,7 +58,7 @@ def test_who_calls_too_fast_waits_and_nobody_else() -> None:
     assert sources.enter("10.0.0.2", 0.0) == 0
 
 
-def test_what_is_kept_of_addresses_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_remembered_addresses_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rate_limit, "SOURCES_KEPT", 10)
     sources = Sources(LIMITS)
     sources.enter("10.1.0.0", 0.0)

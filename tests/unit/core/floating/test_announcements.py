@@ -1,4 +1,4 @@
-"""When floating addresses are announced, probed for and defended."""
+"""Tests when floating addresses are announced, probed for and defended."""
 
 from collections.abc import Container
 
@@ -18,7 +18,7 @@ OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
 
 
 class Port:
-    """A load balancer with public addresses and sources on one interface."""
+    """A Port simulates a load balancer that has public and source addresses on one interface."""
 
     def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
         self.now_ms, self.announcing, self.unheld = (
@@ -34,7 +34,7 @@ class Port:
         self.announcing.set_addresses(self.targets, (), 0)
         self.sent: list[tuple[int, str, FrameKind]] = []
 
-    def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_stranger: bool = False) -> None:
+    def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_other_machine: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
             if not quorum and self.unheld.is_probe_due(now_ms):
                 self.unheld.record_responses(self.announcing.search(now_ms), now_ms)
@@ -45,11 +45,13 @@ class Port:
             for target, message in self.announcing.due(now_ms):
                 self.sent.append((now_ms, target.address, message))
                 if message is FrameKind.PROBE and target.identifies_holder and target.number in answered:
-                    self.announcing.record_claim(target.address, OTHER, not by_stranger, now_ms)
+                    self.announcing.record_claim(target.address, OTHER, not by_other_machine, now_ms)
         self.now_ms += ms
 
     def announced(self, address: str = ADDRESS) -> list[int]:
-        return [at_ms for at_ms, each, message in self.sent if each == address and message is not FrameKind.PROBE]
+        return [
+            at_ms for at_ms, announced, message in self.sent if announced == address and message is not FrameKind.PROBE
+        ]
 
     @property
     def most_a_second(self) -> int:
@@ -64,7 +66,7 @@ def holder() -> Port:
     return port
 
 
-def test_announced_often_at_first_and_then_for_ever() -> None:
+def test_an_address_is_announced_often_at_first_and_then_periodically() -> None:
     port = Port()
     port.announcing.set_addresses(port.targets[1:], (), 0)
     port.announcing.hold(0, 0)
@@ -96,7 +98,7 @@ def test_by_default_64_floating_addresses_are_announced_at_once_and_then_keep_th
     assert port.most_a_second == ARP_PER_SECOND
 
 
-def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> None:
+def test_a_holder_is_probed_rarely_and_its_addresses_are_taken_when_it_dies() -> None:
     """Some addresses wait longer for their probe than a silent one waits to be taken."""
     port = Port(20)
     port.run(6_000, quorum=False, answered=range(20))
@@ -108,11 +110,11 @@ def test_a_holder_is_asked_rarely_and_its_addresses_are_taken_when_it_dies() -> 
     assert port.unheld.held == set(range(20)) - {7}
 
 
-def test_without_a_quorum_it_yields_to_load_balancers_alone() -> None:
+def test_without_a_quorum_it_yields_only_to_load_balancers() -> None:
     port = Port()
-    port.run(DISCOVERY_MS, quorum=False, answered={0}, by_stranger=True)
+    port.run(DISCOVERY_MS, quorum=False, answered={0}, by_other_machine=True)
     assert not port.unheld.held, "it may be an earlier version"
-    port.run(2 * SILENT_MS, quorum=False, answered={0}, by_stranger=True)
+    port.run(2 * SILENT_MS, quorum=False, answered={0}, by_other_machine=True)
     assert (port.unheld.held, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})
     port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
     port.run(ASK_MS, quorum=False)
@@ -132,7 +134,7 @@ def test_a_machine_that_was_there_first_is_found() -> None:
     port = Port()
     port.announcing.hold(0, 0)
     for _ in range(20):
-        port.run(3_000, answered={0}, by_stranger=True)
+        port.run(3_000, answered={0}, by_other_machine=True)
         assert port.announcing.conflicts == {ADDRESS: OTHER}
 
 

@@ -1,4 +1,4 @@
-"""Who holds a floating address: what the log says, and what the leader decides."""
+"""Tests how floating addresses are assigned: the leader's decisions, and their effect on the state."""
 
 from dataclasses import replace
 
@@ -34,7 +34,7 @@ SECRET = bytes(range(SECRET_BYTES))
 
 
 class Log:
-    """A log that counts its entries."""
+    """A Log applies commands to a state, and gives each one the next index."""
 
     def __init__(self, shared: SharedConfig = SHARED) -> None:
         self.state, self.index = ClusterState(), 1
@@ -62,14 +62,14 @@ def announce(address: str, shared: SharedConfig = SHARED, *, leads: bool = False
 
 
 def held() -> Log:
-    """A holds the first address, B the second."""
+    """Return a log in which A holds the first address, and B the second."""
     log = Log()
     log.give(ONE, A)
     log.give(TWO, B)
     return log
 
 
-def fit(*load_balancers: str, ms: int = 0) -> dict[str, int]:
+def eligible(*load_balancers: str, ms: int = 0) -> dict[str, int]:
     return dict.fromkeys(load_balancers, ms)
 
 
@@ -107,13 +107,13 @@ def test_a_planned_move_waits_for_the_holder() -> None:
     assert (event.before, event.after, event.cause) == (A, C, "an operator moves it: new disks")
 
 
-def test_who_is_not_asked_releases_nothing() -> None:
+def test_a_release_without_a_planned_move_is_rejected() -> None:
     log = held()
     assert log.put(Release(0, A, ONE.name, 5)) == Rejected(f"no move of address {ONE.name} is planned")
 
 
 def test_a_move_back_gives_the_holder_a_new_index() -> None:
-    """It may have stopped to answer, and its release may be on its way."""
+    """The holder may have stopped answering already, and its release may still be in flight."""
     log = held()
     log.put(MoveAddress(0, ONE.name, C))
     log.put(MoveAddress(0, ONE.name, A))
@@ -133,7 +133,7 @@ def test_a_move_back_gives_the_holder_a_new_index() -> None:
         (DrainLoadBalancer(0, "10.0.0.9:9090", True), "no load balancer is at 10.0.0.9:9090"),
     ],
 )
-def test_an_order_that_makes_no_sense_is_refused(order: Command, words: str) -> None:
+def test_an_invalid_command_is_refused(order: Command, words: str) -> None:
     log = held()
     log.put(DrainLoadBalancer(0, C, True))
     before = log.state.floating, log.state.drained
@@ -143,7 +143,7 @@ def test_an_order_that_makes_no_sense_is_refused(order: Command, words: str) -> 
     assert (log.state.floating, log.state.drained) == before
 
 
-def test_an_address_that_means_other_addresses_than_before_is_a_new_one() -> None:
+def test_a_floating_address_with_changed_ip_addresses_is_a_new_one() -> None:
     log = held()
     moved = replace(ONE, source=("10.0.0.112", "fd00::110"))
     log.put(announce(A, replace(SHARED, floating=(moved, replace(TWO, prefer="10.0.0.3"))), leads=True))
@@ -154,7 +154,7 @@ def test_an_address_that_means_other_addresses_than_before_is_a_new_one() -> Non
 
 def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
     log = Log()
-    everybody = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 610, TWO.name: 610})
+    everybody = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 610, TWO.name: 610})
     assert log.decide(everybody) == (ONE.name, A, True, "it is new")
     log.give(ONE, A)
     assert log.decide(replace(everybody, ended_ms={TWO.name: 610})) == (TWO.name, B, True, "it is new")
@@ -162,8 +162,8 @@ def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
 
 def test_new_addresses_wait_for_load_balancers_that_start() -> None:
     log = Log()
-    assert log.decide(LoadBalancerReadiness(fit(B), ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
-    assert log.decide(LoadBalancerReadiness(fit(B), ended_ms={ONE.name: STARTUP_GRACE_MS})) == (
+    assert log.decide(LoadBalancerReadiness(eligible(B), ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
+    assert log.decide(LoadBalancerReadiness(eligible(B), ended_ms={ONE.name: STARTUP_GRACE_MS})) == (
         ONE.name,
         B,
         True,
@@ -173,44 +173,44 @@ def test_new_addresses_wait_for_load_balancers_that_start() -> None:
 
 def test_an_address_leaves_a_silent_holder_and_no_other() -> None:
     log = held()
-    assert log.decide(LoadBalancerReadiness(fit(*ALL))) is None
-    assert log.decide(LoadBalancerReadiness(fit(B, C), ended_ms={ONE.name: 523})) == (
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) is None
+    assert log.decide(LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 523})) == (
         ONE.name,
         C,
         True,
         "silent for 523 ms",
     )
-    assert log.decide(LoadBalancerReadiness(fit(), ended_ms={ONE.name: 523})) is None
-    assert log.decide(LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 523})) is None  # it is back
-    back = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 523}, withheld={ONE.name})
+    assert log.decide(LoadBalancerReadiness(eligible(), ended_ms={ONE.name: 523})) is None
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 523})) is None  # The holder is back.
+    back = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 523}, withheld={ONE.name})
     assert log.decide(back) == (ONE.name, A, True, "silent for 523 ms")
 
 
-def test_an_address_moves_away_from_a_holder_that_is_drained_or_unfit() -> None:
+def test_an_address_moves_away_from_a_drained_or_ineligible_holder() -> None:
     log = held()
-    ineligible = LoadBalancerReadiness(fit(B, C), {A: "its public interface has no carrier"})
+    ineligible = LoadBalancerReadiness(eligible(B, C), {A: "its public interface has no carrier"})
     assert log.decide(ineligible) == (ONE.name, C, False, "its public interface has no carrier")
-    assert log.decide(LoadBalancerReadiness(fit(), ineligible.ineligible)) is None
+    assert log.decide(LoadBalancerReadiness(eligible(), ineligible.ineligible)) is None
     log.put(DrainLoadBalancer(0, A, True))
-    assert log.decide(LoadBalancerReadiness(fit(*ALL))) == (ONE.name, C, False, "it is drained")
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) == (ONE.name, C, False, "it is drained")
     log.put(DrainLoadBalancer(0, C, True))
-    assert log.decide(LoadBalancerReadiness(fit(*ALL))) == (ONE.name, B, False, "it is drained")
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) == (ONE.name, B, False, "it is drained")
     log.put(MoveAddress(0, ONE.name, B))
-    assert log.decide(LoadBalancerReadiness(fit(*ALL))) is None  # it is under way
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) is None  # The move is in progress.
 
 
 def test_an_address_returns_to_the_one_it_prefers_unless_an_operator_moved_it() -> None:
     log = Log(replace(SHARED, floating=(replace(ONE, prefer="10.0.0.3"),)))
     log.give(ONE, A)
-    assert log.decide(LoadBalancerReadiness(fit(*ALL, ms=SETTLED_MS - 1))) is None
-    settled = LoadBalancerReadiness(fit(*ALL, ms=SETTLED_MS))
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS - 1))) is None
+    settled = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS))
     assert log.decide(settled) == (ONE.name, C, False, "it prefers 10.0.0.3")
     log.put(MoveAddress(0, ONE.name, B))
     log.put(Release(0, A, ONE.name, log.state.floating[ONE.name].index))
     assert log.decide(settled) is None
 
 
-def test_where_routers_lead_clients_to_all_one_without_a_source_gets_one() -> None:
+def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     shared = SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, public=(), routed=True)))
     log = Log(shared)
     for address in shared.floating:
@@ -231,7 +231,7 @@ def test_where_routers_lead_clients_to_all_one_without_a_source_gets_one() -> No
 def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
     log = held()
     log.put(announce(C, replace(SHARED, floating=(replace(ONE, source=("10.0.0.113",)), TWO))))
-    assert log.decide(LoadBalancerReadiness(fit(B, C), ended_ms={ONE.name: 610})) == (
+    assert log.decide(LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 610})) == (
         ONE.name,
         B,
         True,
@@ -239,26 +239,26 @@ def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
     )
 
 
-def test_load_balancers_of_the_release_see_nothing_of_floating_addresses() -> None:
+def test_floating_addresses_wait_until_no_load_balancer_runs_0_2() -> None:
     """They would skip the commands, and their states would differ."""
     state = Log(SharedConfig()).state
     me = replace(announce(A, leads=True), version="0.3.0")
     old = replace(state.load_balancers[B], version="0.2.0")
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
-    duty = next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0)
-    assert duty is None
+    proposal_for = next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0)
+    assert proposal_for is None
     assert why_command_unsupported(mixed, MoveAddress(0, ONE.name, B))
     assert why_command_unsupported(mixed, DrainLoadBalancer(0, B, True))
-    duty = next_proposal(state, me, leads=True, connected=set(ALL), time_ms=0)
-    assert isinstance(duty, Announce)
-    assert duty.shared.floating == SHARED.floating
-    # A load balancer that goes back to the release takes no address away from the others.
+    proposal_for = next_proposal(state, me, leads=True, connected=set(ALL), time_ms=0)
+    assert isinstance(proposal_for, Announce)
+    assert proposal_for.shared.floating == SHARED.floating
+    # A load balancer that is downgraded to 0.2 takes no address away from the others.
     floating = held().state
     mixed = replace(floating, load_balancers={**floating.load_balancers, B: old})
     assert next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0) is None
 
 
-def test_load_balancers_of_the_release_see_nothing_of_keys_that_they_do_not_know() -> None:
+def test_new_keys_are_not_announced_while_an_older_version_runs() -> None:
     """They would drop them, and their states would differ."""
     state = Log(SharedConfig()).state
     shared = SharedConfig(services=(Service("web", 80, 80, affinity="client"),))
@@ -266,9 +266,9 @@ def test_load_balancers_of_the_release_see_nothing_of_keys_that_they_do_not_know
     old = replace(state.load_balancers[B], version="0.2.0")
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
     for known, services in ((mixed, (Service("web", 80, 80),)), (state, shared.services)):
-        duty = next_proposal(known, me, leads=True, connected=set(ALL), time_ms=0)
-        assert isinstance(duty, Announce)
-        assert duty.shared.services == services
+        proposal_for = next_proposal(known, me, leads=True, connected=set(ALL), time_ms=0)
+        assert isinstance(proposal_for, Announce)
+        assert proposal_for.shared.services == services
 
 
 def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
@@ -276,30 +276,30 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     log.state = replace(log.state, secret=b"")
     me = announce(A, leads=True)
 
-    def duty(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
+    def proposal_for(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
         return next_proposal(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
 
-    ready = LoadBalancerReadiness(fit(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
+    ready = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
     assert log.decide(ready) is None
-    assert duty(log.state, leads=False) is None
-    command = duty(log.state)
+    assert proposal_for(log.state, leads=False) is None
+    command = proposal_for(log.state)
     assert command == ShareSecret(5, SECRET)
     assert isinstance(log.put(ShareSecret(5, b"short")), Rejected)
     assert isinstance(log.put(command), Applied)
     assert isinstance(log.put(ShareSecret(6, SECRET[::-1])), Rejected)
     assert log.state.secret == SECRET
-    assert duty(log.state, SECRET[::-1]) is None
+    assert proposal_for(log.state, SECRET[::-1]) is None
     assert log.decide(ready) is not None
 
 
-def test_there_is_no_secret_without_floating_addresses_and_none_for_the_release() -> None:
+def test_no_secret_is_proposed_without_floating_addresses_or_beside_version_0_2() -> None:
     state = replace(Log().state, secret=b"")
     old = replace(state.load_balancers[B], version="0.2.0")
     mixed = replace(state, load_balancers={**state.load_balancers, B: old})
     plain = Log(SharedConfig()).state
-    for each, me in ((mixed, announce(A, leads=True)), (plain, announce(A, SharedConfig(), leads=True))):
-        each = replace(each, secret=b"")
-        assert next_proposal(each, me, leads=True, connected=set(ALL), time_ms=5, secret=SECRET) is None
+    for cluster_state, me in ((mixed, announce(A, leads=True)), (plain, announce(A, SharedConfig(), leads=True))):
+        cluster_state = replace(cluster_state, secret=b"")
+        assert next_proposal(cluster_state, me, leads=True, connected=set(ALL), time_ms=5, secret=SECRET) is None
 
 
 def test_the_secret_is_not_shown() -> None:

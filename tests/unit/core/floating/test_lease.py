@@ -1,4 +1,4 @@
-"""Leases of floating addresses: when they end, and when an address may be given to another holder."""
+"""Tests when leases of floating addresses end, and when an address may be given to another holder."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def lender(now_ms: int = 10_000) -> LeaseGranter:
 
 
 def ask(lender: LeaseGranter, peer: str, now_ms: int, leader_ms: int | None = None, ineligible: str = "") -> LeaseGrant:
-    """A request that hears the leader's last grant, and the answer while a majority follows."""
+    """Send a request from a peer that has received the last grant, and return the reply of a confirmed leader."""
     lender.receive_request(
         peer, LeaseRequest(TERM, 77, now_ms - 1 if leader_ms is None else leader_ms, ineligible), now_ms
     )
@@ -37,26 +37,26 @@ def test_a_lease_counts_from_the_request_and_the_majority() -> None:
     assert held.take(grant, now_ms=end_ms - 10)
     assert held.until_ms(5) == end_ms
     assert held.until_ms(6) == 0
-    assert not held.take(grant, now_ms=end_ms - 5)  # nothing new
+    assert not held.take(grant, now_ms=end_ms - 5)  # The grant starts no new lease.
     assert not held.take(LeaseGrant(TERM, 99_999, 900, 0, (5,)), end_ms - 4)
-    assert held.until_ms(5) == end_ms  # an earlier request shortens nothing
-    assert not HeldLeases().take(grant, now_ms=end_ms)  # read too late
+    assert held.until_ms(5) == end_ms  # An earlier request does not shorten the lease.
+    assert not HeldLeases().take(grant, now_ms=end_ms)  # The grant is read too late.
 
 
-def test_the_leader_lends_an_address_to_its_holder() -> None:
+def test_the_leader_grants_a_lease_to_the_holder() -> None:
     leader = lender()
     assert ask(leader, B, 10_100) == LeaseGrant(TERM, 10_100, 77, 40, (5,))
     assert ask(leader, A, 10_100).assignments == ()
 
 
-def test_it_lends_nothing_to_a_holder_that_does_not_hear_it() -> None:
+def test_a_holder_that_receives_no_grants_gets_no_lease() -> None:
     leader = lender()
     assert ask(leader, B, 10_600, leader_ms=0).assignments == ()
     assert ask(leader, B, 10_700, leader_ms=10_700 - LEASE_MS - 1).assignments == ()
     assert ask(leader, B, 10_800, leader_ms=10_800 - LEASE_MS).assignments == (5,)
 
 
-def test_it_lends_nothing_without_a_majority_or_while_the_address_moves() -> None:
+def test_no_lease_is_granted_without_a_majority_or_while_the_address_moves() -> None:
     leader = lender()
     ask(leader, B, 10_100)
     assert leader.grant(STATE, B, None, 10_100).assignments == ()
@@ -88,14 +88,14 @@ def test_the_slowest_clock_ends_a_lease_before_the_fastest_counts_it_as_ended() 
     assert LEASE_MS / (1 - twelfth) < ENDED_MS / (1 + twelfth)
 
 
-def test_a_new_leader_and_one_that_stood_still_count_anew() -> None:
+def test_a_new_or_stalled_leader_restarts_its_timers() -> None:
     leader = lender()
     assert leader.readiness(10_000 + ENDED_MS - 1).ended_ms == {}
     leader.update(STATE, 13_000)
     assert leader.readiness(13_000).ended_ms == {}
 
 
-def test_who_is_fit_for_how_long() -> None:
+def test_the_leader_knows_how_long_each_load_balancer_has_been_eligible() -> None:
     leader = lender()
     for now_ms in range(10_000, 11_000, 50):
         ask(leader, A, now_ms)
@@ -106,14 +106,14 @@ def test_who_is_fit_for_how_long() -> None:
     assert readiness.eligible_ms == {A: 1_000, C: 1_000}
     assert readiness.ineligible == {B: "eth1 has no carrier"}
     ask(leader, A, 12_000)
-    assert leader.readiness(12_000).eligible_ms == {A: 0}  # it was silent
+    assert leader.readiness(12_000).eligible_ms == {A: 0}  # It was silent in between.
 
 
-def test_the_majority_that_followed_last() -> None:
+def test_the_leader_knows_when_a_majority_last_confirmed_it() -> None:
     leader = lender()
     assert leader.majority_confirmed_ms(lambda peers: True) is None
-    for peer, heard_ms in ((A, 10_400), (B, 10_100), (C, 10_300)):
-        ask(leader, peer, 10_400, leader_ms=heard_ms)
+    for peer, confirmed_ms in ((A, 10_400), (B, 10_100), (C, 10_300)):
+        ask(leader, peer, 10_400, leader_ms=confirmed_ms)
     assert leader.majority_confirmed_ms(lambda peers: True) == 10_400
     assert leader.majority_confirmed_ms(lambda peers: len(peers) >= 2) == 10_300
     assert leader.majority_confirmed_ms(lambda peers: B in peers) == 10_100
@@ -129,17 +129,17 @@ def test_the_majority_that_followed_last() -> None:
         LeaseGrant(TERM, 88, 77, 40, tuple(range(64))),
     ],
 )
-def test_messages_survive_the_wire_and_are_no_heartbeats(message: LeaseRequest | LeaseGrant) -> None:
+def test_lease_messages_round_trip_and_are_not_taken_for_heartbeats(message: LeaseRequest | LeaseGrant) -> None:
     key = b"k" * 32
     datagram = encode_datagram(key, message)
     assert decode_datagram(key, datagram) == message
     assert decode_datagram(b"x" * 32, datagram) is None
     assert decode_datagram(key, datagram[:-1]) is None
-    assert heartbeat(key, datagram) is None  # an older version takes them for forged ones
-    assert heartbeat(key, datagram[:64]) is None  # and reads 64 bytes at most
+    assert heartbeat(key, datagram) is None  # An older version takes them for forged heartbeats.
+    assert heartbeat(key, datagram[:64]) is None  # It also reads at most 64 bytes.
 
 
-def test_heartbeats_are_no_messages_about_leases() -> None:
+def test_heartbeats_are_not_taken_for_lease_messages() -> None:
     key = b"k" * 32
     for asks in (True, False):
         assert decode_datagram(key, sealed_heartbeat(key, Heartbeat(asks, TERM, 77, tcp_silent=True))) is None

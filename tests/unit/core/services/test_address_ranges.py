@@ -1,4 +1,4 @@
-"""Many addresses under one floating address, and what else a program needs that manages services."""
+"""Tests ranges of addresses under one floating address, and other features that gale-kubernetes relies on."""
 
 from collections import Counter
 from ipaddress import ip_address
@@ -37,7 +37,7 @@ def log() -> Log:
 
 def test_a_range_has_one_form() -> None:
     written = ["2001:DB8:0::/64", "192.0.2.1 - 192.0.2.9", "192.0.2.1-192.0.2.1"]
-    assert [address_range(each) for each in written] == ["2001:db8::/64", "192.0.2.1-192.0.2.9", "192.0.2.1"]
+    assert [address_range(text) for text in written] == ["2001:db8::/64", "192.0.2.1-192.0.2.9", "192.0.2.1"]
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,9 @@ def test_addresses_come_and_go_under_one_assignment(log: Log) -> None:
     assert log.state.floating != assigned
 
 
-def test_older_versions_hear_nothing_of_ranges() -> None:
+def test_ranges_are_not_announced_to_older_versions() -> None:
     older = announced(file_of(floating_address=[POOL, {"public": ["192.0.2.1"], "ranges": ["192.0.2.2"]}]), ())
-    assert [(each.public, each.ranges) for each in older.floating] == [(("192.0.2.1",), ())]
+    assert [(floating.public, floating.ranges) for floating in older.floating] == [(("192.0.2.1",), ())]
     assert older.abridged
 
 
@@ -109,7 +109,7 @@ def test_addresses_with_clients_go_first_and_all_keep_the_budget() -> None:
     port.run(100)
     port.announcing.prioritise(addresses[-10:])
     port.run(30_000)
-    assert [each for _, each, _ in port.sent if each in addresses][:250] == addresses[-10:] + addresses[:-10]
+    assert [address for _, address, _ in port.sent if address in addresses][:250] == addresses[-10:] + addresses[:-10]
     assert port.most_a_second == ARP_PER_SECOND
     assert len(port.announced("10.0.0.0")) > 5
 
@@ -118,11 +118,11 @@ def test_by_default_only_first_announcements_exceed_the_budget() -> None:
     addresses = many(250)
     port = holding(addresses, arp_per_second=None)
     port.run(200)
-    assert Counter(each for _, each, _ in port.sent if each in addresses) == dict.fromkeys(addresses, 1)
+    assert Counter(address for _, address, _ in port.sent if address in addresses) == dict.fromkeys(addresses, 1)
     port.sent.clear()
     port.run(60_000)
     assert port.most_a_second <= ARP_PER_SECOND
-    assert all(port.announced(each) for each in addresses), "a lost announcement is repeated"
+    assert all(port.announced(address) for address in addresses), "a lost announcement is repeated"
     assert (slow_failover_warning(addresses, None), "25 s" in slow_failover_warning(addresses, 10)) == ("", True)
 
 
@@ -131,8 +131,8 @@ def test_by_default_defences_keep_the_budget_and_delay_no_new_address(by_load_ba
     *addresses, new = many(251)
     port = holding(addresses, 5_000, arp_per_second=None)
     for _ in range(20):
-        for each in addresses:
-            port.announcing.record_claim(each, OTHER, by_load_balancer, port.now_ms)
+        for address in addresses:
+            port.announcing.record_claim(address, OTHER, by_load_balancer, port.now_ms)
         port.run(200)
     assert port.most_a_second == ARP_PER_SECOND
     serve(port, [*addresses, new])
@@ -152,10 +152,10 @@ def test_a_change_of_the_link_exceeds_the_budget_only_for_a_new_mac_address(new_
 def test_ipv6_needs_no_budget_and_then_falls_quiet() -> None:
     port = holding(many(1_000, "2001:db8::1"))
     port.run(3_000)
-    assert Counter(notice for _, each, notice in port.sent if ":" in each) == dict.fromkeys(FrameKind, 1_000)
+    assert Counter(notice for _, address, notice in port.sent if ":" in address) == dict.fromkeys(FrameKind, 1_000)
     port.sent.clear()
     port.run(20_000)
-    assert 0 < sum(":" in each for _, each, _ in port.sent) <= 20
+    assert 0 < sum(":" in address for _, address, _ in port.sent) <= 20
 
 
 def test_only_held_addresses_in_use_are_announced() -> None:
@@ -191,7 +191,7 @@ def test_members_drain_by_configuration_and_none_may_be_left(log: Log) -> None:
         assert log.serving("mail") == [ONE, TWO]
         assert not log.set(checked | {"nodes": nodes})
         assert log.serving("mail") == serving
-        assert (len(log.state.view().nodes), log.state.failed) == (2, {})  # so open flows go on
+        assert (len(log.state.view().nodes), log.state.failed) == (2, {})  # Open flows therefore continue.
         assert log.restored().owners[OPERATOR].tables()["service"][0]["nodes"] == nodes
     assert not log.set(checked | {"nodes": resting})
     log.says("one", "26", DOWN)

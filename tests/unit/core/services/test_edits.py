@@ -1,4 +1,4 @@
-"""Edits of single members, keys and nodes, for every way in which a service can have its members."""
+"""Tests edits of single members, keys and nodes, for every way in which a service can get its members."""
 
 import random
 from dataclasses import replace
@@ -47,12 +47,12 @@ def cluster(kind: str) -> Log:
 )
 def test_random_edits_do_what_they_would_do_to_a_set_and_can_be_undone(kind: str) -> None:
     log, chance = cluster(kind), random.Random(kind)
-    drained = {ONE: False, TWO: False}  # member -> whether it is drained
+    drained = {ONE: False, TWO: False}  # This says for each member whether it is drained.
     for _ in range(35):
         action = chance.choice(["add", "add", "remove", "drain", "undrain"])
         address, port = chance.choice(list(NAMES)), chance.choice(["", "", ":80", ":81"])
         text, member = chance.choice([address, NAMES[address]]) + port, address + port.replace(":80", "")
-        meant = [each for each in drained if each == member or (not port and each.startswith(address))]
+        meant = [name for name in drained if name == member or (not port and name.startswith(address))]
         before = log.state
         if action.endswith("drain") and not meant:
             with pytest.raises(InvalidKeyError, match="no such member"):
@@ -62,11 +62,11 @@ def test_random_edits_do_what_they_would_do_to_a_set_and_can_be_undone(kind: str
         if action == "add":
             drained.setdefault(member, False)
         elif action == "remove":
-            drained = {each: on for each, on in drained.items() if each not in meant}
+            drained = {name: on for name, on in drained.items() if name not in meant}
         else:
             drained |= dict.fromkeys(meant, action == "drain")
         assert len(log.state.members_of(log.state.shared.by_name["web"])) == len(drained), (action, text)
-        assert log.serving("web") == sorted(each for each, on in drained.items() if not on), (action, text)
+        assert log.serving("web") == sorted(name for name, on in drained.items() if not on), (action, text)
         if log.state.revision > before.revision:
             after = log.state
             assert not log.change(with_file_defaults(after, undo(after)))

@@ -1,4 +1,4 @@
-"""Edits of lb.toml on load balancers whose files lag behind: what is merged, what is refused, and what is kept."""
+"""Tests how edits of lb.toml are merged or refused when the load balancers' files lag behind the cluster."""
 
 import asyncio
 import random
@@ -62,7 +62,7 @@ NO_WEB = changing('name = "web"\nport = 80', 'name = "other"\nport = 79')
 
 
 class Cluster(Log):
-    """Three load balancers that began with the same file, and the files that each has now."""
+    """A Cluster has three load balancers that started with the same file, and tracks each one's present file."""
 
     def __init__(self, version: str = "0.5.0") -> None:
         super().__init__(read(FIRST).shared)
@@ -90,7 +90,7 @@ class Cluster(Log):
         return to_toml(own | self.state.shared.tables(), f"Revision {self.state.revision}.")
 
     def has(self, *edits: Edit) -> bool:
-        """Whether the cluster has the first file with all these edits."""
+        """Return whether the cluster's configuration equals the first file with all these edits."""
         text = FIRST
         for edit in edits:
             text = edit(text)
@@ -232,7 +232,7 @@ def test_after_an_upgrade_or_a_wiped_disk_the_history_has_the_last_file(cluster:
 
 def test_without_the_last_file_an_edit_is_refused_until_it_starts_from_an_export(cluster: Cluster) -> None:
     cluster.reload(A, adding(SHOP))
-    cluster.reload(B, SLOWER)  # this file was never in force as a whole
+    cluster.reload(B, SLOWER)  # This file was never in force as a whole.
     cluster.kept[B] = []
     with pytest.raises(EditRefusedError, match=r"no longer has the lb\.toml .* gale-ctl config export"):
         cluster.reload(B, HEAVIER)

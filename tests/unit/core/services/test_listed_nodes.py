@@ -1,4 +1,4 @@
-"""Nodes that load balancers check: how [[node]] is read, and what holds while the load balancers' lists differ."""
+"""Tests how [[node]] entries are read, and how listed nodes behave while the load balancers' lists differ."""
 
 import asyncio
 import socket
@@ -85,19 +85,19 @@ def test_kinds_of_checks(tmp_path: Path, check: str, probe: Check) -> None:
         ('address = "10.0.0.5"\naddress6 = "fe80::1"', "an address at which the load balancers can reach"),
     ],
 )
-def test_what_cannot_work_is_refused_in_one_line(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_node_is_refused_in_one_line(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError) as refused:
         nodes(tmp_path, f"[[node]]\n{text}\n")
     assert words in str(refused.value)
     assert "\n" not in str(refused.value)
 
 
-def test_one_with_gale_node_has_a_name_and_a_check(tmp_path: Path) -> None:
+def test_a_node_with_gale_node_needs_only_a_name_and_a_check(tmp_path: Path) -> None:
     text = '[[node]]\nname = "web-1"\ncheck = { tcp = 80 }\n'
     assert nodes(tmp_path, text) == (ListedNode("web-1", "", check=Check(tcp=80)),)
 
 
-# While lists differ.
+# These tests run while the lists differ.
 
 A, B, C = LOAD_BALANCERS = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 SHARED = SharedConfig(HealthPolicy(2, 3_000), (Service("default", 8080, 80),))
@@ -105,7 +105,7 @@ DB = ListedNode("db", "10.1.0.1")
 
 
 class Trio:
-    """Three load balancers with a list each, whose reports are committed as soon as they are made."""
+    """A Trio has three load balancers with a list each, whose reports are committed as soon as they are made."""
 
     def __init__(self) -> None:
         self.state, self.now_ms, self.leader = ClusterState(), 0, A
@@ -116,24 +116,24 @@ class Trio:
             self.state, _ = put(self.state, announce)
 
     def rounds(self, count: int = 3) -> list[Observation]:
-        """Each load balancer checks what is on its list, and what it has lost."""
-        said: list[Observation] = []
+        """Let each load balancer check the nodes on its list, and those that were removed from it."""
+        reported: list[Observation] = []
         for _ in range(count):
             for name, watch in self.watches.items():
                 watch.tick(self.state, self.now_ms)
                 listed = self.lists[name]
                 known = {listed.name: listed} if listed else {}
                 infos = [info_of(entry, 3) for entry in known.values()]
-                lost = [node for each, node in self.state.nodes.items() if is_delisted(node, known.get(each))]
+                lost = [node for node_name, node in self.state.nodes.items() if is_delisted(node, known.get(node_name))]
                 gone = [node for node in lost if name == self.leader or node.checks.get(name)]
                 infos += [info_of(DB, 3, leaving=True) for _ in gone]
                 for info in infos:
                     watch.record(info, True, self.now_ms, probed=True)
                 due = watch.due(self.state, self.now_ms, leads=name == self.leader)
-                said += due
+                reported += due
                 self.state, _ = put(self.state, Report(self.now_ms, name, due))
             self.now_ms += 1_000
-        return said
+        return reported
 
     def phase(self) -> Phase | None:
         node = self.state.nodes.get("db")
@@ -189,7 +189,7 @@ def test_a_dismissed_node_does_not_come_back_by_a_follower_that_still_lists_it()
     assert (trio.rounds(5), trio.phase()) == ([], Phase.LEFT)
 
 
-# The checks of one load balancer.
+# These tests cover the checks of one load balancer.
 
 
 @pytest.fixture

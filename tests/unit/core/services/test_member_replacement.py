@@ -1,4 +1,4 @@
-"""Members are replaced, and new connections are served all the time."""
+"""Tests that new connections are served throughout a change that replaces a service's members."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.unit.check_rig import WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 Server = tuple[str, int, bool, str]
-"""Its address and port, whether it gets a PROXY header, and the mode."""
+"""A Server has an address, a port, whether it gets a PROXY header, and the mode."""
 
 
 def web(keys: str, rest: str = "") -> str:
@@ -16,10 +16,12 @@ def web(keys: str, rest: str = "") -> str:
 
 
 def servers(view: View) -> set[Server]:
-    """Where new connections go."""
+    """Return the servers that get new connections."""
     (service,) = view.services
     owners = (view.nodes[number] for number in view.owners("web") - {NO_NODE})
-    return {(each.address, each.port or service.target_port, service.proxy_protocol, service.mode) for each in owners}
+    return {
+        (owner.address, owner.port or service.target_port, service.proxy_protocol, service.mode) for owner in owners
+    }
 
 
 ONLY_A, ONLY_B = f'nodes = ["{A}"]', f'nodes = ["{B}"]'
@@ -53,10 +55,11 @@ def test_each_member_is_addressed_as_it_expects_after_every_write(rig: Rig, old:
     for write in rig.dataplane.writes[written:]:
         view = after(view, write)
         seen.append(servers(view))
-    # While the settings are written, nobody has slots. A client's SYN is then dropped, and it sends it again.
-    astray = [each for each in seen if each not in (before, then)]
+    # While the settings are written, no member has slots. A client's SYN is then dropped, and retransmitted.
+    astray = [serving for serving in seen if serving not in (before, then)]
     assert len(astray) <= 2
-    assert not any(astray) or "mode" in old  # l2 and l3 cannot pause, because their open connections follow the slots
+    # Modes l2 and l3 cannot pause, because their open connections follow the slots.
+    assert not any(astray) or "mode" in old
 
 
 def test_an_earlier_change_of_the_target_port_does_not_come_back(rig: Rig) -> None:

@@ -1,4 +1,4 @@
-"""What a failed check does to open connections, and when a check with its own timing fails."""
+"""Tests what a failed check does to open connections, and when a check with its own timing fails."""
 
 from collections.abc import Callable
 
@@ -29,7 +29,7 @@ def only_a(answer: Answer) -> Callable[[str, Check], Result]:
 
 
 def stopping(check: Check) -> Result:
-    """The server has closed all its ports."""
+    """Respond like a server that has closed all its ports."""
     return REFUSED
 
 
@@ -41,10 +41,10 @@ def not_ready(check: Check) -> Result:
     return UNAVAILABLE if check.http else WELL
 
 
-def throughout(rig: Rig, seconds: float, holds: Callable[[], bool], each: Callable[[], object] = int) -> None:
-    """The condition must hold in every state that the log goes through, and in the maps."""
+def throughout(rig: Rig, seconds: float, holds: Callable[[], bool], at_each_step: Callable[[], object] = int) -> None:
+    """Assert that the condition holds in every state that the log goes through, and in the maps."""
     for _ in range(int(10 * seconds)):
-        each()
+        at_each_step()
         rig.wait(0.1)
         assert holds()
     assert not rig.cut
@@ -55,7 +55,7 @@ def commit(rig: Rig, command: Command) -> None:
     rig.wait(0.2)
 
 
-WAYS_TO_CHECK = {
+CHECK_VARIANTS = {
     "default": WEB + BOTH,
     "tcp": WEB + BOTH + "node_health.check = { tcp = 80 }",
     "http": WEB + BOTH + 'node_health.check = { http = "/" }',
@@ -73,10 +73,14 @@ WAYS_TO_CHECK = {
 
 
 @pytest.mark.parametrize(
-    "way", [way if way in ("default", "of the service") else pytest.param(way, marks=LONG) for way in WAYS_TO_CHECK]
+    "variant",
+    [
+        variant if variant in ("default", "of the service") else pytest.param(variant, marks=LONG)
+        for variant in CHECK_VARIANTS
+    ],
 )
-def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, way: str) -> None:
-    rig.load(WAYS_TO_CHECK[way], 2)
+def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, variant: str) -> None:
+    rig.load(CHECK_VARIANTS[variant], 2)
     rig.answer = only_a(lambda check: WELL if check.tcp == 22 else REFUSED)
     throughout(rig, 12, lambda: A in rig.open_flows())
     assert rig.serving() == {B}
@@ -89,13 +93,13 @@ def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, way:
 
 
 @LONG
-@pytest.mark.parametrize("way", ["default", "of the service", "two ports"])
-def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, way: str) -> None:
-    rig.load(WAYS_TO_CHECK[way], 2)
+@pytest.mark.parametrize("variant", ["default", "of the service", "two ports"])
+def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, variant: str) -> None:
+    rig.load(CHECK_VARIANTS[variant], 2)
     rig.answer = only_a(stopping)
     rig.wait(8)
     rig.stop()
-    rig.load(WAYS_TO_CHECK[way], 0.1)
+    rig.load(CHECK_VARIANTS[variant], 0.1)
     throughout(rig, 6, lambda: A in rig.open_flows())
     rig.answer = only_a(lambda _: WELL)
     throughout(rig, 8, lambda: A in rig.open_flows())
@@ -112,8 +116,8 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, wa
         (stopping, {"keep", "usual"}),
         (not_ready, {"keep"}),
         (dead, {"keep"}),
-        (lambda check: REFUSED if check.http else WELL, {"keep"}),  # Patroni has died, and PostgreSQL goes on
-        (lambda check: WELL if check.tcp == 3 else REFUSED, {"keep"}),  # only other services' ports are closed
+        (lambda check: REFUSED if check.http else WELL, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
+        (lambda check: WELL if check.tcp == 3 else REFUSED, {"keep"}),  # Only the ports of other services are closed.
     ],
 )
 def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Answer, kept: set[str]) -> None:
@@ -137,7 +141,7 @@ def test_an_earlier_refusal_at_another_check_keeps_nothing(rig: Rig) -> None:
     services = ((5432, "web", "primary"), (5433, "read", "replica"))
     table = '[[service]]\nport = {}\ntarget_port = 5432\nname = "{}"\ncheck = {{ http = "/{}", port = 8008 }}\n'
     rig.answer = only_a(lambda check: {"/primary": WELL, "/replica": UNAVAILABLE}.get(check.http, REFUSED))
-    rig.load(BOTH + "".join(table.format(*each) for each in services), 6)
+    rig.load(BOTH + "".join(table.format(*service) for service in services), 6)
     rig.answer = only_a(not_ready)
     rig.wait(6)
     assert rig.open_flows() == {B}
@@ -188,8 +192,8 @@ def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, k
     assert rig.open_flows() == ({A, B} if keys == "keep" else {B})
 
 
-def test_beside_an_older_load_balancer_the_log_gets_nothing_new(rig: Rig) -> None:
-    rig.load(WAYS_TO_CHECK["two ports"], 2)
+def test_with_an_older_load_balancer_the_log_gets_no_new_fields(rig: Rig) -> None:
+    rig.load(CHECK_VARIANTS["two ports"], 2)
     rig.answer = only_a(stopping)
     rig.wait(7)
     assert rig.open_flows() == {A, B}
@@ -200,8 +204,8 @@ def test_beside_an_older_load_balancer_the_log_gets_nothing_new(rig: Rig) -> Non
     rig.answer = lambda *_: REFUSED
     rig.wait(7)
     assert (rig.serving(), rig.open_flows()) == (set(), set())
-    reports = [each.command for each in rig.consensus.log[before:]]
-    assert {type(each) for each in reports} == {Report, ReportMembers}
+    reports = [proposal.command for proposal in rig.consensus.log[before:]]
+    assert {type(report) for report in reports} == {Report, ReportMembers}
     assert "efus" not in repr(reports).replace("refusing=()", "")
 
 
@@ -216,13 +220,13 @@ def test_events_name_the_service_and_the_reason(rig: Rig) -> None:
     rig.load('service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n' + BOTH, 2)
     rig.answer = only_a(stopping)
     rig.wait(7)
-    causes = [each.cause for each in rig.lb.state.transitions if each.after == "failed"]
+    causes = [event.cause for event in rig.lb.state.transitions if event.after == "failed"]
     assert "its check for mail says down: tcp 25: Connection refused" in causes
-    assert any(each.endswith("Connection refused; it is out of web, mail; open connections go on") for each in causes)
-    assert all(decode(encode(each)) == each for each in rig.consensus.log)
+    assert any(cause.endswith("Connection refused; it is out of web, mail; open connections go on") for cause in causes)
+    assert all(decode(encode(proposal)) == proposal for proposal in rig.consensus.log)
 
 
-# The timing of a single check.
+# These tests cover the timing of a single check.
 
 TIMED = '{ http = "/", interval = "3s", fall = 3, rise = 2 }'
 
@@ -231,7 +235,7 @@ TIMED = '{ http = "/", interval = "3s", fall = 3, rise = 2 }'
 @pytest.mark.parametrize("text", [web(f"check = {TIMED}") + BOTH, f"{WEB}{BOTH}node_health.check = {TIMED}"])
 def test_three_failures_at_three_seconds_survive_eight_slow_seconds(rig: Rig, text: str) -> None:
     rig.load(text, 2)
-    for _ in range(8):  # each round begins at another moment between two checks
+    for _ in range(8):  # Each round starts at another moment between two checks.
         rig.answer = only_a(dead)
         rig.wait(8)
         rig.answer = only_a(lambda _: WELL)
@@ -280,7 +284,7 @@ def test_fail_open_holds_with_a_single_failure(rig: Rig) -> None:
 def test_a_short_timeout_does_not_delay_a_failure(rig: Rig) -> None:
     rig.load(WEB + BOTH + 'node_health.check = { tcp = 80, timeout = "200ms" }', 1.6)
     rig.answer = only_a(dead)
-    rig.wait(3.7)  # the last good result came at the start
+    rig.wait(3.7)  # The last good result came at the start.
     assert rig.serving() == {B}
 
 

@@ -1,4 +1,4 @@
-"""Services and members in the log: owners, files, undo, health, and older versions."""
+"""Tests services and members in the log: their owners, files, undo and health, and older versions."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +38,7 @@ def file_of(*services: dict[str, Any], **tables: object) -> SharedConfig:
 
 
 class Log:
-    """Three load balancers that began with this file. Commands pass the codec."""
+    """A Log is a cluster of three load balancers that started with one file. Its commands pass through the codec."""
 
     def __init__(self, file: SharedConfig, enforces: bool = False) -> None:
         self.state, self.file, self.index = ClusterState(), file, 0
@@ -54,7 +54,7 @@ class Log:
         return outcome
 
     def change(self, change: Change) -> str:
-        """Why it is refused."""
+        """Propose a change, and return why it is refused, or an empty string."""
         outcome = self.put(Configure(0, change, audit=AuditInfo("anna", "a test")))
         return outcome.reason if isinstance(outcome, Rejected) else ""
 
@@ -76,7 +76,7 @@ class Log:
     def serving(self, service: str) -> list[str]:
         view = self.state.view()
         targets = [view.nodes[number] for number in view.owners(service)]
-        return sorted(f"{each.address}:{each.port}".removesuffix(":0") for each in targets)
+        return sorted(f"{target.address}:{target.port}".removesuffix(":0") for target in targets)
 
     def restored(self) -> ClusterState:
         reader = SnapshotReader()
@@ -119,7 +119,7 @@ def test_a_wrong_change_is_refused_whole(log: Log, wrong: dict[str, Any], words:
     assert replace(log.state, proposers=before.proposers) == before
 
 
-def test_the_log_checks_what_no_file_has_checked(log: Log) -> None:
+def test_the_log_validates_entries_that_come_from_no_file(log: Log) -> None:
     assert "a name has" in log.change(Change(OPERATOR, (Service("a\n", 1, 1),)))
     assert "belongs to lb.toml" in log.change(Change(OPERATOR, remove=("service web",)))
     assert "belongs to lb.toml" in log.change(Change(OPERATOR, health=HealthPolicy(1)))
@@ -127,8 +127,8 @@ def test_the_log_checks_what_no_file_has_checked(log: Log) -> None:
     assert "node one of lb.toml has it too" in log.set(node=[{"address": ONE}])
 
 
-def test_a_change_in_parts_counts_with_its_last_one(log: Log) -> None:
-    first, last = (change_of({"service": [each]}, OPERATOR, True) for each in (MAIL, {"name": "a", "port": 1}))
+def test_a_change_in_parts_takes_effect_with_its_last_part(log: Log) -> None:
+    first, last = (change_of({"service": [service]}, OPERATOR, True) for service in (MAIL, {"name": "a", "port": 1}))
     assert isinstance(log.put(Configure(0, last, part=1)), Rejected)
     log.put(Configure(0, first, more=True))
     assert list(log.state.tables) == ["web"]
@@ -144,7 +144,7 @@ def test_a_leader_does_not_put_its_old_file_into_force(log: Log) -> None:
     assert not is_due(log.state, C, old, leads=True)
     log.put(Announce(0, C, "", "0.4.0", SharedConfig(), False, True, (A, B, C)))
     assert log.state.shared == new
-    assert [log.state.differs(each)[:8] for each in (A, B, C)] == ["[[node]]", "", "service."]
+    assert [log.state.differs(address)[:8] for address in (A, B, C)] == ["[[node]]", "", "service."]
     log.put(Announce(0, C, "", "0.5.0", SharedConfig(), False, True, (A, B, C)))
     assert not log.state.differs(C), "a reload there would merge its file, so that may lag behind"
 
@@ -181,7 +181,7 @@ def test_floating_addresses_come_and_go_and_services_follow(log: Log) -> None:
     address = {"public": ["203.0.113.1"], "source": ["10.0.0.101"]}
     assert "add an unused IPv4 address" in log.set(MAIL, floating_address=[{"public": ["203.0.113.1"]}])
     assert not log.set(MAIL, floating_address=[address])
-    assert [each.addresses for each in log.state.shared.services] == [(), ("203.0.113.1",)]
+    assert [service.addresses for service in log.state.shared.services] == [(), ("203.0.113.1",)]
     assert list(log.state.floating) == ["203.0.113.1"]
     log.change(undo(log.state))
     assert not log.state.floating
@@ -210,7 +210,7 @@ def test_a_failed_service_takes_its_machine_out_of_that_service_alone(log: Log) 
 def test_a_check_picks_the_writer_and_can_drain(log: Log) -> None:
     writer = {"name": "db", "port": 5432, "nodes": ["one", "two"], "check": {"http": "/primary", "port": 8008}}
     log.set(writer, {**writer, "name": "same", "port": 5433})
-    assert len(checks_to_run(log.state, log.file)["one"].members) == 2  # with that of web
+    assert len(checks_to_run(log.state, log.file)["one"].members) == 2  # This includes the check of the service web.
     assert log.serving("db") == []
     log.says("one", "/primary", "up")
     assert log.serving("db") == [ONE]
@@ -241,7 +241,7 @@ def test_members_have_their_own_port_weight_and_backup(log: Log) -> None:
 
 
 def test_replaced_members_serve_until_a_new_one_does(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And keep their number for open flows, until it is needed."""
+    """They also keep their number for open flows, until it is needed again."""
     monkeypatch.setattr(state_builder, "MAX_NODES", 4)
     log.set({**MAIL, "nodes": ["one:1"]})
     for port in (2, 3, 4):
@@ -256,7 +256,7 @@ def test_a_load_balancer_runs_no_command_that_only_the_log_has(log: Log) -> None
     check = {"command": ["true"]}
     log.set({**WEB, "check": check}, owner=FILE, node=[{**NODES[0], "check": check}])
     for file, count in ((log.file, 0), (log.state.file, 3)):
-        assert sum(len(duty.machine) + len(duty.members) for duty in checks_to_run(log.state, file).values()) == count
+        assert sum(len(plan.machine) + len(plan.members) for plan in checks_to_run(log.state, file).values()) == count
 
 
 def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log) -> None:
@@ -269,7 +269,7 @@ def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log)
     assert sum(1 for _ in apply_in_steps(log.state, proposed(Report(0, A, (NotServing("one"),)), 999), 0, 0)) >= 400
 
 
-def test_beside_an_older_version_the_leaders_file_is_in_force_again(log: Log) -> None:
+def test_with_an_older_version_the_leaders_file_is_in_force_again(log: Log) -> None:
     plain = log.file.as_of((0, 3))
     log.put(Announce(0, C, "", "0.3.0", plain, False, False, (A, B, C)))
     assert (log.state.revision, log.state.shared, log.serving("web")) == (0, plain, [ONE, TWO])
@@ -311,7 +311,7 @@ def test_the_service_default_may_be_left_out(tmp_path: Path) -> None:
     assert [list(loaded(tmp_path, text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
 
 
-def test_a_file_that_serves_nobody_is_told_so(tmp_path: Path) -> None:
+def test_a_file_whose_services_have_no_nodes_gets_a_warning(tmp_path: Path) -> None:
     assert loaded(tmp_path, HEAD).warnings[0].startswith("no node can serve default: list servers as [[node]]")
     for rest in ("[private_interface]", f"[[node]]\naddress = '{ONE}'"):
         assert not loaded(tmp_path, HEAD + rest).warnings

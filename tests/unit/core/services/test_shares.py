@@ -1,4 +1,4 @@
-"""Which nodes get new flows, and how many: backups and slow starts."""
+"""Tests which nodes get new flows and in which shares, with backups and slow starts."""
 
 from collections import Counter
 from dataclasses import replace
@@ -15,7 +15,7 @@ WEB, DNS = Service("web", 80, 80), Service("dns", 53, 53)
 
 
 class Cluster:
-    """One load balancer, and nodes that begin to route with their first check."""
+    """A Cluster has one load balancer, and nodes that become healthy with their first check."""
 
     def __init__(self, *services: Service) -> None:
         self.state = ClusterState()
@@ -31,7 +31,7 @@ class Cluster:
         self.put(Report(self.now_ms, ME, tuple(Passed(node, 1) for node in nodes)))
 
     def slots(self, service: str = "web") -> dict[str, int]:
-        """Node -> its slots."""
+        """Count the slots of each node."""
         owned = Counter(memoryview(self.state.tables[service].owners).cast("H"))
         names = {node.number: name for name, node in self.state.nodes.items()}
         return {names[number]: count for number, count in owned.items()}
@@ -62,7 +62,7 @@ def test_backups_get_flows_only_while_no_other_node_routes() -> None:
     assert cluster.slots() == {"x": 4096, "y": 12288}
 
 
-def test_a_backup_of_one_service_counts_for_each_by_itself() -> None:
+def test_a_backup_is_decided_for_each_service_separately() -> None:
     cluster = Cluster(WEB, DNS)
     cluster.route(node("a", services=("web",)), X)
     assert (cluster.slots(), cluster.slots("dns")) == ({"a": 16384}, {"x": 16384})
@@ -77,8 +77,8 @@ def test_a_node_that_becomes_a_backup() -> None:
     assert cluster.slots() == {"a": 8192, "b": 8192}
 
 
-def test_a_load_balancer_of_the_release_would_take_a_backup_for_any_node() -> None:
-    """So it is one for all of them, until that load balancer is upgraded."""
+def test_a_backup_counts_as_an_ordinary_node_while_version_0_2_runs() -> None:
+    """Version 0.2 knows no backups, so all load balancers ignore the flag until that one is upgraded."""
     cluster = Cluster(WEB)
     assert without_unsupported_fields(cluster.state, X) == X
     known = cluster.state.load_balancers[ME]
@@ -91,15 +91,15 @@ SLOW = replace(WEB, slow_start_ms=30_000)
 
 
 def leader_turns(cluster: Cluster, seconds: int) -> int:
-    """What the leader proposes in this time, ten times a second, is committed. Returns how many steps there were."""
+    """Commit what the leader proposes during this time, ten times a second, and return the number of steps."""
     me = Announce(0, ME, "", "0.3.0", cluster.state.shared, False, True, (ME,))
     steps = 0
     for _ in range(10 * seconds):
         cluster.now_ms += 100
-        duty = next_proposal(cluster.state, me, leads=True, connected={ME}, time_ms=cluster.now_ms)
-        if duty:
-            assert isinstance(duty, SlowStart)
-            cluster.put(duty)
+        proposal = next_proposal(cluster.state, me, leads=True, connected={ME}, time_ms=cluster.now_ms)
+        if proposal:
+            assert isinstance(proposal, SlowStart)
+            cluster.put(proposal)
             steps += 1
     return steps
 
