@@ -16,7 +16,7 @@ def announce(address: str, shared: SharedConfig = SHARED, *, leads: bool = False
     return Announce(0, address, "10.0.0.1:5555", "0.1.0", shared, enforces, leads)
 
 
-def told(state: ClusterState, *commands: Command) -> ClusterState:
+def applied(state: ClusterState, *commands: Command) -> ClusterState:
     for command in commands:
         state, outcome = put(state, command)
         assert isinstance(outcome, Applied), outcome
@@ -25,7 +25,7 @@ def told(state: ClusterState, *commands: Command) -> ClusterState:
 
 
 def cluster() -> ClusterState:
-    return told(ClusterState(), announce(A, leads=True), announce(B), announce(C))
+    return applied(ClusterState(), announce(A, leads=True), announce(B), announce(C))
 
 
 def seen(load_balancer: str, *observations: Observation, time_ms: int = 0) -> Report:
@@ -34,7 +34,7 @@ def seen(load_balancer: str, *observations: Observation, time_ms: int = 0) -> Re
 
 def routing(*infos: NodeInfo) -> ClusterState:
     passes = [seen(lb, *(Passed(info, count) for info in infos)) for count in (1, 2, 3) for lb in (A, B, C)]
-    return told(cluster(), *passes)
+    return applied(cluster(), *passes)
 
 
 def node(state: ClusterState, info: NodeInfo = WEB) -> Node:
@@ -42,7 +42,7 @@ def node(state: ClusterState, info: NodeInfo = WEB) -> Node:
 
 
 def rise(state: ClusterState, info: NodeInfo = WEB) -> ClusterState:
-    return told(state, *(seen(lb, Passed(info, count)) for count in (1, 2, 3) for lb in (A, B)))
+    return applied(state, *(seen(lb, Passed(info, count)) for count in (1, 2, 3) for lb in (A, B)))
 
 
 def owners(state: ClusterState) -> set[int]:

@@ -21,51 +21,51 @@ from gale.core.commands import (
 )
 from gale.core.outcome import Applied, Rejected
 from gale.core.state import MAX_TRANSITIONS, ClusterState, Phase
-from tests.unit.states import DB, WEB, A, B, cluster, node, owners, rise, routing, seen, told
+from tests.unit.states import DB, WEB, A, B, applied, cluster, node, owners, rise, routing, seen
 from tests.unit.strategies import proposed, put
 
 ANNA = AuditInfo("operator anna", "new disks")
 
 
 def test_a_ban_takes_a_node_out_and_lasts_until_it_is_lifted() -> None:
-    state = told(routing(WEB, DB), Ban(0, "web", audit=ANNA))
+    state = applied(routing(WEB, DB), Ban(0, "web", audit=ANNA))
     assert (node(state).phase, node(state).banned_until_ms, node(state).checks) == (Phase.BANNED, None, {})
     assert owners(state) == {node(state, DB).number}
     assert put(state, LiftBans(10**12))[1] == Rejected("no ban has ended yet")
     refused, outcome = put(state, seen(A, Passed(WEB, 1)))
     assert isinstance(outcome, Applied)
     assert outcome.refusals[0].reason == "the node is banned"
-    state = told(refused, Unban(0, "web"))
+    state = applied(refused, Unban(0, "web"))
     assert (node(state).phase, node(state).fails) == (Phase.JOINING, 0)
     assert node(rise(state)).phase is Phase.ROUTING
 
 
 def test_a_temporary_ban_expires() -> None:
-    state = told(routing(WEB), Ban(1_000, "web", 5_000))
+    state = applied(routing(WEB), Ban(1_000, "web", 5_000))
     assert node(state).banned_until_ms == 6_000
-    assert node(told(state, LiftBans(6_000))).phase is Phase.JOINING
+    assert node(applied(state, LiftBans(6_000))).phase is Phase.JOINING
 
 
 def test_a_ban_may_be_made_longer_or_shorter() -> None:
-    state = told(routing(WEB), Ban(1_000, "web", 5_000), Ban(1_000, "web"))
+    state = applied(routing(WEB), Ban(1_000, "web", 5_000), Ban(1_000, "web"))
     assert node(state).banned_until_ms is None
     assert state.transitions[-1].after == "banned"
-    assert node(told(state, Ban(2_000, "web", 5_000))).banned_until_ms == 7_000
+    assert node(applied(state, Ban(2_000, "web", 5_000))).banned_until_ms == 7_000
 
 
 def test_a_weight_override_survives_the_nodes_reports_and_failures() -> None:
-    state = told(routing(replace(WEB, weight=3), DB), SetWeight(0, "web", 9))
+    state = applied(routing(replace(WEB, weight=3), DB), SetWeight(0, "web", 9))
     held = state.tables["default"].owners
     shares = {info.id: memoryview(held).cast("H").tolist().count(node(state, info).number) for info in (WEB, DB)}
     assert abs(shares["web"] - 9 * shares["db"]) <= 9
-    state = told(state, seen(A, Passed(replace(WEB, weight=4), 3)))
+    state = applied(state, seen(A, Passed(replace(WEB, weight=4), 3)))
     assert (node(state).weight, node(state).info.weight) == (9, 4)
-    assert node(told(state, SetWeight(0, "web", 0))).weight == 4
+    assert node(applied(state, SetWeight(0, "web", 0))).weight == 4
 
 
 @pytest.mark.parametrize("order", [Drain(0, "web", True), Ban(0, "web"), Unban(0, "web"), SetWeight(0, "web", 5)])
 def test_a_repeated_command_changes_nothing(order: Command) -> None:
-    state = told(routing(WEB, DB), order)
+    state = applied(routing(WEB, DB), order)
     again, outcome = put(state, order)
     assert outcome == Applied()
     assert (again.nodes, again.transitions, again.generation) == (state.nodes, state.transitions, state.generation)
@@ -91,16 +91,16 @@ def test_an_invalid_command_is_refused_and_changes_nothing(order: Command, words
 
 def test_a_stopping_node_drains_until_it_leaves_or_resumes() -> None:
     leaving = replace(WEB, leaving=True)
-    state = told(routing(WEB, DB), seen(A, Passed(leaving, 3)))
+    state = applied(routing(WEB, DB), seen(A, Passed(leaving, 3)))
     assert (node(state).phase, node(state).drained) == (Phase.DRAINING, False)
     assert owners(state) == {node(state, DB).number}
     assert state.transitions[-1].cause == f"says at {A} that it is about to stop"
-    assert node(told(state, Drain(0, "web", True), Drain(0, "web", False))).phase is Phase.DRAINING
-    assert node(told(state, seen(B, Passed(WEB, 3)))).phase is Phase.ROUTING
-    gone = told(state, seen(A, Goodbye("web")))
+    assert node(applied(state, Drain(0, "web", True), Drain(0, "web", False))).phase is Phase.DRAINING
+    assert node(applied(state, seen(B, Passed(WEB, 3)))).phase is Phase.ROUTING
+    gone = applied(state, seen(A, Goodbye("web")))
     assert node(gone).phase is Phase.LEFT
-    assert node(rise(told(gone, seen(A, Passed(WEB, 1))))).phase is Phase.ROUTING
-    ordered = told(state, Drain(0, "web", True), seen(A, Passed(WEB, 3)))
+    assert node(rise(applied(gone, seen(A, Passed(WEB, 1))))).phase is Phase.ROUTING
+    ordered = applied(state, Drain(0, "web", True), seen(A, Passed(WEB, 3)))
     assert node(ordered).phase is Phase.DRAINING
 
 
@@ -113,16 +113,16 @@ def test_events_name_the_operator_the_cause_and_the_log_index() -> None:
 
 
 def test_a_command_that_changes_no_phase_records_an_event() -> None:
-    state = told(cluster(), seen(A, Passed(WEB, 1)), Drain(0, "web", True), SetWeight(0, "web", 4))
+    state = applied(cluster(), seen(A, Passed(WEB, 1)), Drain(0, "web", True), SetWeight(0, "web", 4))
     changes = [(event.before, event.after) for event in state.transitions[-2:]]
     assert changes == [("joining", "joining, to be drained"), ("weight 1", "weight 4")]
-    state = told(state, HandOver(0, B, ANNA))
+    state = applied(state, HandOver(0, B, ANNA))
     assert (state.transitions[-1].subject, state.transitions[-1].after) == ("leader", f"to be {B}")
 
 
 def test_a_command_that_changes_no_state_records_an_event() -> None:
     before = routing(WEB)
-    state = told(before, Noted(0, "flows", "12 of node web", "killed", "y" * 999, ANNA))
+    state = applied(before, Noted(0, "flows", "12 of node web", "killed", "y" * 999, ANNA))
     event = state.transitions[-1]
     assert (event.subject, event.before, event.after, event.who) == ("flows", "12 of node web", "killed", ANNA.who)
     assert len(event.cause) < 400
@@ -139,7 +139,7 @@ def test_only_a_new_leader_records_an_event() -> None:
 def test_events_are_bounded_in_number_and_in_length() -> None:
     state, endless = routing(WEB), AuditInfo("x" * 9_999, "y" * 9_999)
     for weight in range(MAX_TRANSITIONS + 10):
-        state = told(state, SetWeight(0, "web", 1 + weight % 7, endless))
+        state = applied(state, SetWeight(0, "web", 1 + weight % 7, endless))
     assert len(state.transitions) == MAX_TRANSITIONS
     assert state.transitions[-1].sequence - state.transitions[0].sequence == MAX_TRANSITIONS - 1
     assert len(state.transitions[-1].who) == WHO_MAX

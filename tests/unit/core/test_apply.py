@@ -15,49 +15,49 @@ from gale.core.commands import (
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
-from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, cluster, node, owners, rise, routing, seen, told
+from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, applied, cluster, node, owners, rise, routing, seen
 from tests.unit.strategies import put
 
 
 def fall(state: ClusterState, time_ms: int = 0) -> ClusterState:
-    return told(state, *(seen(lb, Missed("web"), time_ms=time_ms) for lb in (A, B)))
+    return applied(state, *(seen(lb, Missed("web"), time_ms=time_ms) for lb in (A, B)))
 
 
 def test_a_node_routes_once_a_majority_has_three_checks_in_a_row() -> None:
-    state = told(cluster(), *(seen(A, Passed(WEB, count)) for count in (1, 2, 3)))
+    state = applied(cluster(), *(seen(A, Passed(WEB, count)) for count in (1, 2, 3)))
     assert node(state).phase is Phase.JOINING
-    state = told(state, seen(B, Passed(WEB, 2)))
+    state = applied(state, seen(B, Passed(WEB, 2)))
     assert node(state).phase is Phase.JOINING
     assert owners(state) == set()
-    state = told(state, seen(B, Passed(WEB, 3)))
+    state = applied(state, seen(B, Passed(WEB, 3)))
     assert node(state).phase is Phase.ROUTING
     assert owners(state) == {node(state).number}
 
 
 def test_a_node_that_reports_to_one_load_balancer_needs_only_its_vote() -> None:
     alone = replace(WEB, reports_to=1)
-    state = told(cluster(), *(seen(A, Passed(alone, count)) for count in (1, 2, 3)))
+    state = applied(cluster(), *(seen(A, Passed(alone, count)) for count in (1, 2, 3)))
     assert node(state).phase is Phase.ROUTING
 
 
 def test_one_load_balancer_with_a_broken_link_removes_nothing_and_two_do() -> None:
-    state = told(routing(WEB), seen(C, Missed("web")))
+    state = applied(routing(WEB), seen(C, Missed("web")))
     assert node(state).phase is Phase.ROUTING
-    state = told(state, seen(B, Missed("web")))
+    state = applied(state, seen(B, Missed("web")))
     assert node(state).phase is Phase.FAILED
     assert node(state).fails == 1
     assert owners(state) == set()
 
 
 def test_a_restarted_load_balancer_does_not_remove_a_node() -> None:
-    state = told(routing(WEB), seen(C, Missed("web")), seen(C, Passed(WEB, 1)))
+    state = applied(routing(WEB), seen(C, Missed("web")), seen(C, Passed(WEB, 1)))
     assert node(state).phase is Phase.ROUTING
 
 
 def test_a_dead_load_balancer_has_no_vote() -> None:
-    state = told(routing(WEB), seen(C, Missed("web")), SetAlive(0, C, False), seen(B, Missed("web")))
+    state = applied(routing(WEB), seen(C, Missed("web")), SetAlive(0, C, False), seen(B, Missed("web")))
     assert node(state).phase is Phase.FAILED  # One of the two live load balancers has missed it.
-    state = told(routing(WEB), SetAlive(0, C, False), seen(C, Missed("web")))
+    state = applied(routing(WEB), SetAlive(0, C, False), seen(C, Missed("web")))
     assert node(state).phase is Phase.ROUTING
 
 
@@ -70,15 +70,15 @@ def test_a_node_that_falls_too_often_is_banned_and_comes_back_when_the_ban_ends(
     assert outcome.refusals[0].reason == "the node is banned"
     _, early = put(state, LiftBans(66_999))
     assert isinstance(early, Rejected)
-    state = told(state, LiftBans(67_000))
+    state = applied(state, LiftBans(67_000))
     assert (node(state).phase, node(state).fails, dict(node(state).checks)) == (Phase.JOINING, 0, {})
     assert node(rise(state)).phase is Phase.ROUTING
 
 
 def test_goodbye_and_not_serving_take_a_node_out_at_once_and_only_the_second_counts() -> None:
-    left = told(routing(WEB), seen(A, Goodbye("web")))
+    left = applied(routing(WEB), seen(A, Goodbye("web")))
     assert (node(left).phase, node(left).fails) == (Phase.LEFT, 0)
-    broken = told(routing(WEB), seen(A, NotServing("web")))
+    broken = applied(routing(WEB), seen(A, NotServing("web")))
     assert (node(broken).phase, node(broken).fails) == (Phase.FAILED, 1)
     assert owners(left) == owners(broken) == set()
 
@@ -90,13 +90,13 @@ def test_goodbye_does_not_end_a_ban() -> None:
 
 
 def test_a_drain_outlives_a_failure() -> None:
-    state = told(routing(WEB, DB), Drain(0, "web", True))
+    state = applied(routing(WEB, DB), Drain(0, "web", True))
     assert node(state).phase is Phase.DRAINING
     assert owners(state) == {node(state, DB).number}
     assert node(state).number in state.view().nodes
     state = rise(fall(state))
     assert (node(state).phase, node(state).fails) == (Phase.DRAINING, 0)
-    assert node(told(state, Drain(0, "web", False))).phase is Phase.ROUTING
+    assert node(applied(state, Drain(0, "web", False))).phase is Phase.ROUTING
 
 
 def test_a_name_has_one_address_and_an_address_one_name() -> None:
@@ -112,7 +112,7 @@ def test_a_name_has_one_address_and_an_address_one_name() -> None:
 
 
 def test_a_node_may_come_back_with_another_address_once_it_is_gone() -> None:
-    state = told(routing(WEB), seen(A, Goodbye("web")), seen(A, Passed(replace(WEB, address="10.1.0.9"), 1)))
+    state = applied(routing(WEB), seen(A, Goodbye("web")), seen(A, Passed(replace(WEB, address="10.1.0.9"), 1)))
     assert (node(state).info.address, node(state).phase) == ("10.1.0.9", Phase.JOINING)
 
 
@@ -131,14 +131,14 @@ def test_weights_move_slots_in_proportion() -> None:
 
 def test_the_generation_counts_views_and_nothing_else() -> None:
     state = routing(WEB)
-    quiet = told(state, seen(C, Missed("web")), SetAlive(0, C, False))
+    quiet = applied(state, seen(C, Missed("web")), SetAlive(0, C, False))
     assert quiet.generation == state.generation
     assert fall(state).generation == state.generation + 1
 
 
 def test_with_enforcement_a_load_balancer_that_differs_is_ignored_with_a_reason() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
-    state = told(ClusterState(), announce(A, leads=True, enforces=True), announce(B), announce(C, other))
+    state = applied(ClusterState(), announce(A, leads=True, enforces=True), announce(B), announce(C, other))
     assert state.voters() == {A, B}
     _, outcome = put(state, seen(C, Passed(WEB, 1)))
     assert isinstance(outcome, Rejected)
@@ -147,17 +147,17 @@ def test_with_enforcement_a_load_balancer_that_differs_is_ignored_with_a_reason(
 
 def test_without_enforcement_a_difference_is_only_shown() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
-    state = told(ClusterState(), announce(A, leads=True), announce(B, other))
+    state = applied(ClusterState(), announce(A, leads=True), announce(B, other))
     assert state.voters() == {A, B}
     assert "black_list_after_fails" in state.differs(B)
 
 
 def test_nodes_are_evaluated_again_when_the_voters_change() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
-    state = told(ClusterState(), announce(A, leads=True), announce(B, other), announce(C, other))
-    state = told(state, *(seen(A, Passed(WEB, count)) for count in (1, 2, 3)))
+    state = applied(ClusterState(), announce(A, leads=True), announce(B, other), announce(C, other))
+    state = applied(state, *(seen(A, Passed(WEB, count)) for count in (1, 2, 3)))
     assert node(state).phase is Phase.JOINING
-    state = told(state, announce(A, leads=True, enforces=True))
+    state = applied(state, announce(A, leads=True, enforces=True))
     assert state.voters() == {A}
     assert node(state).phase is Phase.ROUTING
 
@@ -208,7 +208,7 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
     )
     shared = SharedConfig(HealthPolicy(3, 5_000, 2, 60_000), services)
     six = replace(DB, address6="fd00::2")
-    state = told(ClusterState(), announce(A, shared, leads=True), announce(B, shared), announce(C, shared))
+    state = applied(ClusterState(), announce(A, shared, leads=True), announce(B, shared), announce(C, shared))
     state = rise(rise(state, WEB), six)
     both = {node(state).number, node(state, DB).number}
     assert {name: state.view().owners(name) for name in state.tables} == {
@@ -225,7 +225,7 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
     assert misspelt == f"no service is called vidoe, bth: there are {', '.join(service.name for service in services)}"
     assert replace(WEB, services=("both", "vidoe")).why_not_in_all_services(services).count("; ") == 1
     assert replace(WEB, services=("vidoe",)).why_not_in_all_services(()) == ""  # No services are known yet.
-    moved = told(state, seen(A, Passed(replace(WEB, address6="fd00::1"), 3)))
+    moved = applied(state, seen(A, Passed(replace(WEB, address6="fd00::1"), 3)))
     assert moved.view().owners("both") == both
     assert moved.view().nodes[node(state).number] == ("10.1.0.1", "fd00::1", 0)
     assert moved.generation == state.generation + 1
@@ -243,6 +243,6 @@ def test_an_ipv6_address_has_one_name_too() -> None:
     _, outcome = put(banned, seen(A, Passed(thief, 1)))
     assert isinstance(outcome, Applied)
     assert outcome.refusals[0].reason == "its address fd00::1 is banned as node web"
-    changed = told(state, seen(A, Passed(replace(WEB, address6="fd00::7"), 3)), seen(A, Passed(thief, 1)))
+    changed = applied(state, seen(A, Passed(replace(WEB, address6="fd00::7"), 3)), seen(A, Passed(thief, 1)))
     assert changed.nodes["db"].info.address6 == "fd00::1"
     assert changed.addresses == {"10.1.0.1": ("web",), "fd00::7": ("web",), "10.1.0.2": ("db",), "fd00::1": ("db",)}

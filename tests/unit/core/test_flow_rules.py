@@ -21,7 +21,7 @@ def serving(**keys: Any) -> Log:
         log.put(Announce(0, address, "", "0.5.0", log.file.as_of((0, 3)), False, address == A, (A, B, C)))
     assert not log.set({**DNS, **keys})
     for node in ("one", "two"):
-        log.says(node, "/dns", "up")
+        log.report(node, "/dns", "up")
     assert log.serving("dns") == [ONE, TWO]
     return log
 
@@ -41,7 +41,7 @@ def test_udp_leaves_a_failed_member_whatever_the_service_says(on_failure: str, t
     log = serving(on_failure=on_failure)
     before = rules(log)
     assert reasons(log) == (None, None)
-    log.says("one", "/dns", "down")
+    log.report("one", "/dns", "down")
     assert (reasons(log), reasons(log, "two")) == ((tcp, Reason.MEMBER_FAILED), (None, None))
     assert rules(log).may_move_udp(before, ())
     assert bool(rules(log).newly_failed(before)) == bool(tcp)
@@ -59,10 +59,10 @@ def test_udp_leaves_a_failed_node_that_keeps_its_connections() -> None:
 def test_udp_stays_on_the_last_member_until_another_one_serves() -> None:
     log = serving(on_failure="keep")
     for node in ("two", "one"):
-        log.says(node, "/dns", "down")
+        log.report(node, "/dns", "down")
     before, staying = rules(log), [("dns", log.state.nodes["one"].number)]
     assert reasons(log) == (None, None)
-    log.says("two", "/dns", "up")
+    log.report("two", "/dns", "up")
     assert rules(log).may_move_udp(before, staying)
 
 

@@ -29,7 +29,7 @@ from gale.kubernetes.identity import cluster_mark, entries_belong_to_cluster
 from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
 from gale.kubernetes.status import Observations, apply_observations, new_status, released_status
 from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, translate
-from tests.unit.states import SHARED, A, announce, seen, told
+from tests.unit.states import SHARED, A, announce, applied, seen
 from tests.unit.strategies import proposed
 
 SAMPLE = Path(__file__).parents[3] / "cmd/kubernetes.toml"
@@ -215,7 +215,7 @@ def test_annotations_for_other_load_balancers_count_but_an_upgrade_moves_no_addr
     assert f"{key} = " in Rounds()(service("a", {key: "nonsense"}))[0].message
     rounds = Rounds()
     (kept,) = rounds(service("a", {key: value}, has=ONE))
-    assert (kept.addresses, f"{key} is ignored" in kept.told) == ([ONE], True)
+    assert (kept.addresses, f"{key} is ignored" in kept.applied) == ([ONE], True)
     rounds.known.edited = {"a"}
     assert rounds.addresses(service("a", {key: value}, has=ONE)) == [address]
 
@@ -293,10 +293,10 @@ def test_the_condition_follows_pods_checks_and_node_ports(
         ("198.51.100.8", "198.51.100.8", None),  # a second gale serves it
     ],
 )
-def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, told: str, left: list[str] | None) -> None:
+def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, applied: str, left: list[str] | None) -> None:
     one = service("a", has=has, loadBalancerClass="other")
     assert released_status(CONFIG, one, ()) is None
-    one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {told}"}]
+    one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {applied}"}]
     status = released_status(CONFIG, one, {"198.51.100.7"})
     assert (status and [each["ip"] for each in status["loadBalancer"]["ingress"] or ()]) == left
 
@@ -360,12 +360,12 @@ def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_l
     rounds = Rounds()
     rounds(*(service(f"s{number}", {"gale/pool": "wide"}, 1 + number) for number in range(200)))
     begin = replace(announce(A, leads=True), version="0.4.0"), Configure(0, Change.to(FILE, SHARED), file="a")
-    state = told(ClusterState(), *begin, Configure(0, rounds.change))
+    state = applied(ClusterState(), *begin, Configure(0, rounds.change))
     infos = [info_of(each, 1) for each in state.shared.listed.values()]
-    state = told(state, seen(A, *(Passed(info, 3) for info in infos)))
+    state = applied(state, seen(A, *(Passed(info, 3) for info in infos)))
     checks = {(name, key): UP for name, duty in checks_to_run(state, SHARED).items() for key in duty.members}
     assert len(checks) == 3
-    state = told(state, next_report(state, A, checks, 0))
+    state = applied(state, next_report(state, A, checks, 0))
     assert sum(1 for _ in apply_in_steps(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
 
 

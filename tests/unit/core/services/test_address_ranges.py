@@ -187,14 +187,14 @@ def test_members_drain_by_configuration_and_none_may_be_left(log: Log) -> None:
     for nodes, serving in (([resting[0], "two"], [TWO]), (resting, []), ([], [])):
         assert not log.set(checked | {"nodes": ["one", "two"]})
         for name in ("one", "two"):
-            log.says(name, "26", UP)
+            log.report(name, "26", UP)
         assert log.serving("mail") == [ONE, TWO]
         assert not log.set(checked | {"nodes": nodes})
         assert log.serving("mail") == serving
         assert (len(log.state.view().nodes), log.state.failed) == (2, {})  # Open flows therefore continue.
         assert log.restored().owners[OPERATOR].tables()["service"][0]["nodes"] == nodes
     assert not log.set(checked | {"nodes": resting})
-    log.says("one", "26", DOWN)
+    log.report("one", "26", DOWN)
     assert log.state.failed == {"mail": {log.state.nodes["one"].number}}
 
 

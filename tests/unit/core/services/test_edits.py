@@ -23,7 +23,7 @@ def edit(log: Log, action: str, *members: str, **more: object) -> str:
     log.admit()
     for node in log.state.shared.listed:
         if log.state.shared.requirements(node, log.state.shared.listed[node].address).checks:
-            log.says(node, "", "up")
+            log.report(node, "", "up")
     return refusal
 
 

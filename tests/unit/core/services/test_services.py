@@ -65,7 +65,7 @@ class Log:
         for address in (A, B, C):
             self.put(Report(0, address, tuple(Passed(info_of(n, 3), 3) for n in self.state.shared.listed.values())))
 
-    def says(self, node: str, words: str, result: str, by: tuple[str, ...] = (A, B)) -> None:
+    def report(self, node: str, words: str, result: str, by: tuple[str, ...] = (A, B)) -> None:
         checks = checks_to_run(self.state, self.file)[node].members
         seen = {(node, key): result for key, check in checks.items() if words in str(check)}
         assert seen
@@ -197,13 +197,13 @@ def test_the_nodes_of_another_owner_serve_only_its_services(log: Log) -> None:
 def test_a_failed_service_takes_its_machine_out_of_that_service_alone(log: Log) -> None:
     log.set(MAIL)
     index = log.index
-    log.says("one", "tcp", "up")
+    log.report("one", "tcp", "up")
     assert log.index == index, "a port that is well needs no entry"
-    log.says("one", "tcp 25", "down", by=(A,))
+    log.report("one", "tcp 25", "down", by=(A,))
     assert log.serving("mail") == [ONE, TWO]
     log.put(SetAlive(0, C, False))
     assert (log.serving("mail"), log.serving("web")) == ([TWO], [ONE, TWO])
-    log.says("one", "tcp 25", "up")
+    log.report("one", "tcp 25", "up")
     assert log.serving("mail") == [ONE, TWO]
 
 
@@ -212,13 +212,13 @@ def test_a_check_picks_the_writer_and_can_drain(log: Log) -> None:
     log.set(writer, {**writer, "name": "same", "port": 5433})
     assert len(checks_to_run(log.state, log.file)["one"].members) == 2  # This includes the check of the service web.
     assert log.serving("db") == []
-    log.says("one", "/primary", "up")
+    log.report("one", "/primary", "up")
     assert log.serving("db") == [ONE]
     log.set({**writer, "check": {"http": "/leader", "port": 8008}})
     assert log.serving("db") == [ONE]
-    log.says("one", "/leader", "drain")
+    log.report("one", "/leader", "drain")
     assert (log.serving("db"), log.state.view().failed) == ([], {})
-    log.says("one", "/leader", "down")
+    log.report("one", "/leader", "down")
     assert log.state.view().failed == {"db": {log.state.nodes["one"].number}}
     assert log.restored() == log.state
 
@@ -232,7 +232,7 @@ def test_members_have_their_own_port_weight_and_backup(log: Log) -> None:
         }
     )
     assert log.serving("mail") == [TWO]
-    log.says("one", "tcp", "up")
+    log.report("one", "tcp", "up")
     assert (log.serving("mail"), list(log.state.weights("mail").values())) == ([f"{ONE}:1", f"{ONE}:2"], [1, 3])
     log.put(SlowStart(10_000))
     assert list(log.state.weights("mail").values()) == [10, 30]
@@ -247,7 +247,7 @@ def test_replaced_members_serve_until_a_new_one_does(log: Log, monkeypatch: pyte
     for port in (2, 3, 4):
         log.set({**MAIL, "nodes": [f"one:{port}"]})
         assert log.serving("mail") == [f"{ONE}:{port - 1}"]
-        log.says("one", f"tcp {port}", "up")
+        log.report("one", f"tcp {port}", "up")
         assert log.serving("mail") == [f"{ONE}:{port}"]
         assert set(log.state.nodes["one"].ports) == {port - 1, port}
 

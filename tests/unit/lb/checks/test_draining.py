@@ -11,7 +11,7 @@ from gale.errors import DataplaneError
 from gale.lb.checks.drain import REST_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.fakes import MemoryFlows, SetClock
-from tests.unit.states import DB, WEB, node, routing, told
+from tests.unit.states import DB, WEB, applied, node, routing
 
 
 class Table(MemoryFlows):
@@ -52,7 +52,7 @@ async def counted() -> None:
 
 
 async def test_one_count_answers_all_who_ask_and_the_next_one_rests_first() -> None:
-    state = told(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
+    state = applied(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
     table, clock = Table(state), SetClock()
     draining = DrainCounter(lambda: table, clock)
     for _ in range(3):
@@ -74,7 +74,7 @@ async def test_one_count_answers_all_who_ask_and_the_next_one_rests_first() -> N
 
 
 async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_known_yet() -> None:
-    state = told(routing(WEB, DB), Drain(1, "web", True))
+    state = applied(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock)
@@ -84,7 +84,7 @@ async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_kno
     draining.left(state, "web", state.generation)
     await counted()
     assert draining.left(state, "web", state.generation) == 1
-    again = told(state, Drain(5_000, "web", False), Drain(9_000, "web", True), Drain(9_000, "db", True))
+    again = applied(state, Drain(5_000, "web", False), Drain(9_000, "web", True), Drain(9_000, "db", True))
     assert [draining.left(again, name, again.generation) for name in ("web", "db")] == [None, None]
     clock.now_ms += REST_MS
     table.unsettled = {node(again, DB).number}
@@ -96,7 +96,7 @@ async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_kno
 
 async def test_what_was_counted_holds_for_this_draining_only() -> None:
     """Two may have begun at the same time: the cluster's clock stands while real time catches up."""
-    state = told(routing(WEB, DB), Drain(1, "web", True))
+    state = applied(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock)
@@ -104,8 +104,8 @@ async def test_what_was_counted_holds_for_this_draining_only() -> None:
     await counted()
     draining.heed(state)
     assert draining.left(state, "web", state.generation) == 1
-    draining.heed(told(state, Drain(1, "web", False)))
-    again = told(state, Drain(1, "web", False), Drain(1, "web", True))
+    draining.heed(applied(state, Drain(1, "web", False)))
+    again = applied(state, Drain(1, "web", False), Drain(1, "web", True))
     draining.heed(again)
     assert node(again, WEB).since_ms == node(state, WEB).since_ms
     assert draining.left(again, "web", again.generation) is None
@@ -113,7 +113,7 @@ async def test_what_was_counted_holds_for_this_draining_only() -> None:
 
 @pytest.mark.parametrize("method", ["settled", "count"])
 async def test_whatever_fails_of_a_count_is_told(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    state = told(routing(WEB, DB), Drain(0, "web", True))
+    state = applied(routing(WEB, DB), Drain(0, "web", True))
     table = Table(state)
 
     def refuse(_: object) -> bool:
@@ -128,7 +128,7 @@ async def test_whatever_fails_of_a_count_is_told(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> None:
-    state = told(routing(WEB, DB), Drain(0, "web", True))
+    state = applied(routing(WEB, DB), Drain(0, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
     table.all = [replace(flow, state="ended") for flow in table.all]
@@ -146,8 +146,8 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
 
 async def test_a_count_from_before_a_floating_address_came_here_is_not_used() -> None:
     """It left out the flows of that address, and the former holder no longer counts them."""
-    state = told(routing(WEB), Drain(0, "web", True))
-    table, clock = Table(told(routing(WEB, DB))), SetClock()
+    state = applied(routing(WEB), Drain(0, "web", True))
+    table, clock = Table(applied(routing(WEB, DB))), SetClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock, "here")
 
