@@ -37,7 +37,7 @@ _LB_NEEDS_RESTART = {
     "web_names": "web.names",
     "api_socket": "api.socket",
     "tls": "[tls]",
-    "mesh": "[private_interface.wireguard]",
+    "wireguard": "[private_interface.wireguard]",
 }
 _NODE_NEEDS_RESTART = {
     "name": "node.name",
@@ -47,7 +47,7 @@ _NODE_NEEDS_RESTART = {
     "web_address": "web.address",
     "web_port": "web.port",
     "web_names": "web.names",
-    "mesh": "[wireguard]",
+    "wireguard": "[wireguard]",
 }
 _NODE_RELOADABLE = {
     "weight": "node.weight",

@@ -42,9 +42,9 @@ def _own_ip(config: LbConfig) -> str | None:
     """Return the private address with which gale-lb would start here, or None if the file is for another machine.
 
     Raises ConfigError for a WireGuard key that is malformed, or that no load balancer on the list has."""
-    if config.mesh:
-        readable = os.access(config.mesh.key_file, os.R_OK)
-        return own_member(config.mesh, read_key(config.mesh.key_file)).ip if readable else None
+    if config.wireguard:
+        readable = os.access(config.wireguard.key_file, os.R_OK)
+        return own_member(config.wireguard, read_key(config.wireguard.key_file)).ip if readable else None
     with suppress(GaleError):  # preflight.py reports the missing interface or address
         return own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
     return None

@@ -58,7 +58,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
         configure("debug" if debug else "info", log_format)
         if not agent.undo():
             raise HostError("some changes could not be undone: see the lines above")
-        if config and (wireguard := load_node(config).mesh):
+        if config and (wireguard := load_node(config).wireguard):
             NodeWireGuard(wireguard).close()
         click.echo("all changes of gale-node on this machine are undone")
         return

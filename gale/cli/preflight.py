@@ -48,12 +48,12 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
     missing = _missing_interfaces(config)
     yield from missing
     yield from _installation_obstacles(config)
-    if not missing and not config.mesh:
+    if not missing and not config.wireguard:
         yield from _address_obstacles(config)
-    if config.mesh:
+    if config.wireguard:
         from gale.lb.wireguard import LoadBalancerWireGuard
 
-        wireguard = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
+        wireguard = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
         yield from filter(None, [wireguard.tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if user:
@@ -73,10 +73,10 @@ def lb_cautions(config: LbConfig) -> Iterator[str]:
 def node_obstacles(config: NodeConfig) -> Iterator[str]:
     """Yield a line for everything on this machine that would keep gale-node from working."""
     user = _user_of("gale-node")
-    if config.mesh:
+    if config.wireguard:
         from gale.node.wireguard import NodeWireGuard
 
-        yield from filter(None, [NodeWireGuard(config.mesh).tunnel.refusal()])
+        yield from filter(None, [NodeWireGuard(config.wireguard).tunnel.refusal()])
     yield from _unreadable(config.tls, user)
     if config.probe and config.probe.command:
         program = config.probe.command[0]
@@ -95,7 +95,7 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
         "public_interface.net_interface_public": config.public_interface,
     }
     # gale-lb makes a WireGuard interface itself. Without the key, the private interface is the public one.
-    if config.mesh or "net_interface_private" not in config.own_tables.get("private_interface", {}):
+    if config.wireguard or "net_interface_private" not in config.own_tables.get("private_interface", {}):
         del wanted["private_interface.net_interface_private"]
     return [
         f"{key}: this machine has no interface {name}, it has {', '.join(present)}"
@@ -111,8 +111,8 @@ def _installation_obstacles(config: LbConfig) -> Iterator[str]:
 
     yield from filter(None, [why_no_bcc()])
     try:
-        if config.mesh:
-            read_key(config.mesh.key_file)
+        if config.wireguard:
+            read_key(config.wireguard.key_file)
     except GaleError as error:
         yield str(error)
     for path in (config.state_directory, *config.state_directory.parents):

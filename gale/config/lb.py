@@ -28,7 +28,7 @@ from gale.config.reading import (
     refuse_unless,
 )
 from gale.config.services import PolicyKeys, ServiceKeys, as_config_error, own_tables, pinned_services, shared_config
-from gale.config.wireguard import WireGuardConfig, WireGuardTable, mesh
+from gale.config.wireguard import WireGuardConfig, WireGuardTable, wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.file_edits import FileVersion
@@ -193,7 +193,7 @@ class LbConfig:
     trust_local_users: bool | None = None
     tls: LbTls | None = None
     # If this is set, gale creates the private interface itself, as a WireGuard interface.
-    mesh: WireGuardConfig | None = None
+    wireguard: WireGuardConfig | None = None
     # These are the endpoints and addresses that services must not use.
     reserved: Reserved = field(default_factory=Reserved)
     # This is the file without its shared keys.
@@ -333,7 +333,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         own_tables=own_tables(tables),
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
-        mesh=mesh(
+        wireguard=wireguard(
             path,
             private.wireguard,
             [(str(entry.ip), entry) for entry in entries],

@@ -119,7 +119,7 @@ class NodeConfig:
     web_port: int = 5557
     web_names: tuple[str, ...] = ()
     drain_timeout_s: float = 30.0
-    mesh: NodeWireGuardConfig | None = None
+    wireguard: NodeWireGuardConfig | None = None
     """If this is set, gale-node creates a WireGuard interface to the load balancers, and `address` lies inside it."""
     backup: bool = False
     weight_command: tuple[str, ...] = ()
@@ -159,13 +159,13 @@ def load_node(path: Path) -> NodeConfig:
         "the host name is not a valid node name: set one here",
     )
     entries = [(entry.ip or entry.hostname or "", entry) for entry in file.load_balancer.addresses]
-    mesh = read_node_wireguard(path, file.wireguard, entries, name)
+    wireguard = read_node_wireguard(path, file.wireguard, entries, name)
     return NodeConfig(
         name=name,
         load_balancers=tuple(load_balancers),
         weight=file.node.weight,
         services=file.node.services,
-        address=str(mesh.address.ip if mesh else file.node.address or ""),
+        address=str(wireguard.address.ip if wireguard else file.node.address or ""),
         address6=address6,
         probe=check,
         probe_interval_s=interval_ms / 1_000,
@@ -175,7 +175,7 @@ def load_node(path: Path) -> NodeConfig:
         web_port=file.web.port,
         web_names=file.web.names,
         drain_timeout_s=file.node.drain_timeout / 1_000,
-        mesh=mesh,
+        wireguard=wireguard,
         backup=file.node.backup,
         weight_command=file.node.weight_command,
     )

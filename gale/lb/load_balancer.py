@@ -125,9 +125,9 @@ class LoadBalancerDaemon:
         config = self._config
         lock = lock_interfaces(config.public_interface, config.private_interface)
         self._mesh = None
-        if config.mesh:
+        if config.wireguard:
             self._cleanup.enter_context(lock)  # before the tunnel is changed
-            self._mesh = LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory)
+            self._mesh = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
             self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
         for warning in (
@@ -143,7 +143,7 @@ class LoadBalancerDaemon:
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
         self._credentials = own_credentials(config, self._ip)
-        if not config.mesh:
+        if not config.wireguard:
             self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
         self._cleanup.enter_context(leak_guard(config.public_interface, config.private_interface))
         self._cleanup.enter_context(fast_neighbour_retries(config.private_interface))
@@ -459,7 +459,7 @@ def compile_for(config: LbConfig) -> None:
     exist yet counts as one without IPv6, unless gale makes it."""
     present = {name for _, name in socket.if_nameindex()}
     addresses6 = interface_addresses(config.private_interface, 6) if config.private_interface in present else ()
-    addresses6 = addresses6 or (("::",) if config.mesh else ())
+    addresses6 = addresses6 or (("::",) if config.wireguard else ())
     compile_ahead(initial_settings(config, "0.0.0.0", next(iter(addresses6), None), ("0.0.0.0",)))
 
 
@@ -469,5 +469,5 @@ def remove(config: LbConfig) -> None:
         detach(config.public_interface, config.private_interface)
         restore_neighbour_retries(config.private_interface)
         remove_leak_guard(config.public_interface, config.private_interface)
-        if config.mesh:
-            LoadBalancerWireGuard(config.mesh, config.private_interface, config.state_directory).remove()
+        if config.wireguard:
+            LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory).remove()

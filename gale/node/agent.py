@@ -65,7 +65,7 @@ class NodeAgent:
     def open_wireguard(self) -> None:
         """Make the WireGuard interface to the load balancers, if this node was invited. It stays when gale-node stops,
         for connections that are still open."""
-        self._wireguard = NodeWireGuard(self._config.mesh) if self._config.mesh else None
+        self._wireguard = NodeWireGuard(self._config.wireguard) if self._config.wireguard else None
         if self._wireguard:
             self._cleanup.enter_context(self._wireguard.tunnel.locked())
             self._wireguard.open()

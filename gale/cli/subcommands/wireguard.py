@@ -84,11 +84,11 @@ async def status(session: Session, config: Path | None) -> CommandResult:
 
 def _node_peers(config: NodeConfig) -> pb.WireGuardPeers:
     """Read the tunnels of the node on this machine from the kernel. Raises ConfigError if it uses no WireGuard."""
-    if config.mesh is None:
+    if config.wireguard is None:
         raise ConfigError(f"node {config.name} is not in a WireGuard network of gale: it has no [wireguard]")
-    names = {member.key: member.ip for member in config.mesh.members}
+    names = {member.key: member.ip for member in config.wireguard.members}
     return pb.WireGuardPeers(
-        address=config.name, peers=peer_messages(names, NodeWireGuard(config.mesh).read_peers(), time.time())
+        address=config.name, peers=peer_messages(names, NodeWireGuard(config.wireguard).read_peers(), time.time())
     )
 
 

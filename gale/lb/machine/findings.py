@@ -73,14 +73,14 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     servers = servers_of(nodes, config.shared, settings)
     yield from ((True, line) for line in loopback_only_warnings(servers))
     yield from ((False, line) for line in cautions(settings, servers))
-    if not config.mesh:
+    if not config.wireguard:
         yield from _node_findings(config, settings)
 
 
 def detect_settings(config: LbConfig) -> DataplaneSettings:
     """What a start would find now. Raises GaleError as it would."""
     public = own_public_addresses(config)
-    if config.mesh:  # gale-lb makes the private interface
+    if config.wireguard:  # gale-lb makes the private interface
         return initial_settings(config, "0.0.0.0", "::", public)
     source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
     return initial_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)

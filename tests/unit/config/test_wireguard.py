@@ -25,11 +25,11 @@ def lb_toml(folder: Path, entries: str = ENTRY, table: str = NETWORK) -> Path:
 
 
 def test_the_network_of_load_balancers(tmp_path: Path) -> None:
-    mesh = load_lb(lb_toml(tmp_path)).mesh
-    assert mesh
-    assert (mesh.network, mesh.key_file) == ("10.99.0.0/16", Path("/var/lib/gale/wireguard.key"))
-    assert mesh.members == (WireGuardLoadBalancer("10.99.0.1", "198.51.100.2:51820", KEY),)
-    assert load_lb(lb_toml(tmp_path, '{ ip = "10.99.0.1" }', "")).mesh is None
+    wireguard = load_lb(lb_toml(tmp_path)).wireguard
+    assert wireguard
+    assert (wireguard.network, wireguard.key_file) == ("10.99.0.0/16", Path("/var/lib/gale/wireguard.key"))
+    assert wireguard.members == (WireGuardLoadBalancer("10.99.0.1", "198.51.100.2:51820", KEY),)
+    assert load_lb(lb_toml(tmp_path, '{ ip = "10.99.0.1" }', "")).wireguard is None
 
 
 @pytest.mark.parametrize(
@@ -61,8 +61,8 @@ def test_an_invitation_is_a_whole_configuration(tmp_path: Path) -> None:
     file.write_text(invitation("web-1", "10.99.0.17/16", private_key, [(member, 7071)]))
     config = load_node(file)
     assert (config.name, config.load_balancers, config.address) == ("web-1", ("10.99.0.1:7071",), "10.99.0.17")
-    assert config.mesh
-    assert (config.mesh.members, config.mesh.invitation) == ((member,), private_key)
+    assert config.wireguard
+    assert (config.wireguard.members, config.wireguard.invitation) == ((member,), private_key)
     assert private_key not in repr(config)
     file.write_text(file.read_text().replace(private_key, "secret"))
     with pytest.raises(ConfigError, match=r"wireguard\.key: not a WireGuard key") as refused:

@@ -146,11 +146,11 @@ def test_configurations_with_wireguard_are_right(hosts: str, role: str, file: st
     assert played.returncode == 0, played.stdout + played.stderr
     if hosts == "nodes":
         config = load_node(tmp_path / "web-1.toml")
-        assert config.mesh
-        assert (str(config.mesh.address), config.mesh.invitation) == ("10.99.0.4/16", private_key)
-        assert len(config.mesh.members) == 2
+        assert config.wireguard
+        assert (str(config.wireguard.address), config.wireguard.invitation) == ("10.99.0.4/16", private_key)
+        assert len(config.wireguard.members) == 2
     else:
-        meshes = [load_lb(tmp_path / f"{name}.toml").mesh for name in ("lb-0", "lb-1")]
+        meshes = [load_lb(tmp_path / f"{name}.toml").wireguard for name in ("lb-0", "lb-1")]
         assert meshes[0]
         assert meshes[0] == meshes[1]
         assert [member.endpoint for member in meshes[0].members] == ["198.51.100.2:51820", "198.51.100.3:51820"]
