@@ -1,6 +1,7 @@
-"""Ensures one gale-lb per interface.
+"""Ensures that only one gale-lb uses each interface.
 
-The lock is an abstract Unix socket in the network namespace. The kernel releases it when the process exits.
+The lock is an abstract Unix socket, so it is specific to the network namespace, and the kernel releases it when the
+process exits.
 """
 
 import socket
@@ -18,7 +19,7 @@ SHARED_PRIVATE = (
 
 @contextmanager
 def lock_interfaces(*interfaces: str) -> Iterator[None]:
-    """Lock the public and the private interface, in this order. Raises HostError if another gale-lb has one."""
+    """Lock the public and then the private interface. Raises HostError if another gale-lb has one of them."""
     locks = []
     try:
         for interface in dict.fromkeys(interfaces):
@@ -41,7 +42,7 @@ def is_interface_locked(interface: str) -> bool:
 
 
 def is_gale_lb_running() -> bool:
-    """Whether a gale-lb runs in this network namespace. It may still be starting."""
+    """Return whether a gale-lb is running in this network namespace. It may still be starting."""
     return any(line.split()[-1].startswith("@gale-lb:") for line in Path("/proc/net/unix").read_text().splitlines())
 
 

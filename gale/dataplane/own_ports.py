@@ -1,7 +1,7 @@
-"""Ports that services share with the machine, where they are served on one of its own addresses.
+"""Keeps services from clashing with the machine's own ports, where they are served on one of its own addresses.
 
-The packet path would take the answer to the machine's own connection for a client's packet, if the kernel gave that
-connection a service's port. So gale reserves these ports. That costs packets nothing, in any mode.
+If the kernel gave an outgoing connection the port of a service, the packet path would mistake the reply for a client's
+packet. gale therefore reserves these ports in the kernel, which costs nothing per packet in any mode.
 """
 
 from collections import defaultdict
@@ -23,9 +23,9 @@ from gale.linux.ports import ephemeral_ports, listening
 log = structlog.get_logger()
 
 RESERVED = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
-LEFT_MIN = 1_000  # ports that the kernel keeps; without any, the machine could open no connection
+LEFT_MIN = 1_000  # The kernel must keep this many ports, or the machine could not open connections.
 _KEY = ("reserved ports",)
-_LOOPBACK = 1  # its index
+_LOOPBACK = 1  # This is the index of the loopback interface.
 _RANGES_SHOWN = 5
 
 
@@ -80,15 +80,17 @@ def requirements(listeners: Iterable[Listener], host: HostState) -> list[Require
 
 
 def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
-    """A line for each service whose ports a program listens on, or the kernel hands out."""
-    sockets, ephemeral = listening(), ephemeral_ports()
-    taken, handed_out = defaultdict[tuple[str, str], set[int]](set), defaultdict[str, set[int]](set)
+    """Yield a warning for each service with a port that a local program listens on, or that the kernel hands out."""
+    sockets = listening()
+    ephemeral = ephemeral_ports()
+    taken = defaultdict[tuple[str, str], set[int]](set)
+    handed_out = defaultdict[str, set[int]](set)
     bound = {port for _, port, _ in sockets}
-    for each in _on_machine(listeners):
-        if each.port in bound and sockets & _sockets_for(each):
-            taken[each.service, each.protocol].add(each.port)
-        if each.port in ephemeral:
-            handed_out[each.service].add(each.port)
+    for listener in _on_machine(listeners):
+        if listener.port in bound and sockets & _sockets_for(listener):
+            taken[listener.service, listener.protocol].add(listener.port)
+        if listener.port in ephemeral:
+            handed_out[listener.service].add(listener.port)
     for (service, protocol), ports in taken.items():
         yield (
             f"service {service} takes port {_brief(ports)}/{protocol} from a program that listens on this machine"
@@ -106,17 +108,22 @@ def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
 
 
 def _sockets_for(listener: Listener) -> set[tuple[str, int, str]]:
-    """Where a program may be bound that has the listener's clients."""
-    addresses = (canonical(listener.address), "::", *(() if ":" in listener.address else ("0.0.0.0",)))
+    """Return the endpoints at which a local program would be listening for the same clients as this listener."""
+    addresses = [canonical(listener.address), "::"]
+    if ":" not in listener.address:
+        addresses.append("0.0.0.0")
     return {(address, listener.port, listener.protocol) for address in addresses}
 
 
 def _on_machine(listeners: Iterable[Listener]) -> list[Listener]:
-    """Floating addresses are on the loopback interface: the machine does not connect from them."""
-    own = {each.address for each in dumps.addresses() if each.interface != _LOOPBACK}
+    """Return the listeners whose address the machine uses for its own connections.
+
+    That excludes floating addresses, which are on the loopback interface.
+    """
+    own = {entry.address for entry in dumps.addresses() if entry.interface != _LOOPBACK}
     listed = list(listeners)
-    shared = {address for address in {each.address for each in listed} if canonical(address) in own}
-    return [each for each in listed if each.address in shared]
+    shared = {address for address in {listener.address for listener in listed} if canonical(address) in own}
+    return [listener for listener in listed if listener.address in shared]
 
 
 def _leaves_enough(reserved: Set[int]) -> bool:

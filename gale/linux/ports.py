@@ -1,4 +1,4 @@
-"""The ports that this machine uses itself: those of its programs, and those that its kernel hands out."""
+"""Finds the ports that this machine uses itself: those that programs listen on, and the kernel's ephemeral ports."""
 
 import struct
 from collections.abc import Iterator
@@ -7,18 +7,18 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_WAITING = {"tcp": "0A", "udp": "07"}  # states in net/tcp_states.h: listening; not connected
+_WAITING = {"tcp": "0A", "udp": "07"}  # These states of net/tcp_states.h mean listening and unconnected.
 
 
 def ephemeral_ports() -> range:
-    """Of both IP versions."""
+    """Return the ports that the kernel picks from for outgoing connections. The range applies to both IP versions."""
     first, last = map(int, _RANGE.read_text().split())
     return range(first, last + 1)
 
 
 def listening() -> set[tuple[str, int, str]]:
-    """Address, port and protocol of the sockets that wait for clients."""
-    return {each for protocol in _WAITING for version in ("", "6") for each in _waiting(protocol, version)}
+    """Return the address, port and protocol of every socket that waits for clients."""
+    return {endpoint for protocol in _WAITING for version in ("", "6") for endpoint in _waiting(protocol, version)}
 
 
 def _waiting(protocol: str, version: str) -> Iterator[tuple[str, int, str]]:
@@ -30,11 +30,11 @@ def _waiting(protocol: str, version: str) -> Iterator[tuple[str, int, str]]:
                 address, _, port = local.partition(":")
                 yield _address(address), int(port, 16), protocol
             elif protocol == "tcp":
-                return  # listeners come first, and there may be a million connections
+                return  # Listening sockets come first, and a million connections may follow.
 
 
 def _address(digits: str) -> str:
-    """The kernel prints words of 32 bits in the machine's byte order."""
+    """Parse an address from /proc/net, where the kernel prints 32-bit words in the machine's byte order."""
     address = ip_address(
         b"".join(struct.pack("=I", word) for (word,) in struct.iter_unpack("!I", bytes.fromhex(digits)))
     )

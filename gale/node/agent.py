@@ -1,6 +1,6 @@
-"""gale-node: reports this machine as a node to every load balancer, until it is stopped.
+"""Runs gale-node, which reports this machine as a node to every load balancer until it is stopped.
 
-It runs one session with each load balancer (session.py). When it stops, it drains the node first (drain.py).
+It runs one session with each load balancer (session.py). Before it stops, it drains the node (drain.py).
 """
 
 import asyncio
@@ -34,19 +34,21 @@ log = structlog.get_logger()
 
 
 class NodeAgent:
-    """One gale-node. `run` calls the steps in order."""
+    """A NodeAgent is one gale-node process. `run` calls its steps in order."""
 
     def __init__(self, config: NodeConfig, read_config: Callable[[], NodeConfig], service_manager: ServiceManager):
         self._config = config
-        self._read_config = read_config  # reads the configuration file again, at SIGHUP
+        self._read_config = read_config  # It reads the configuration file again on SIGHUP.
         self._service_manager = service_manager
-        self._leaving = asyncio.Event()  # the node drains: it wants no new flows
-        self._stop = asyncio.Event()  # the sessions say goodbye and end
+        self._leaving = asyncio.Event()  # Once this is set, the node drains and wants no new flows.
+        self._stop = asyncio.Event()  # Once this is set, the sessions say goodbye and end.
         self._cleanup = ExitStack()
 
     async def run(self) -> None:
-        """Send checks until SIGTERM or SIGINT, then drain and say goodbye. Raises HostError if the certificate or an
-        address cannot be used."""
+        """Send checks until SIGTERM or SIGINT arrives, then drain and say goodbye.
+
+        Raises HostError if the certificate or an address cannot be used.
+        """
         with self._cleanup:
             self.handle_signals()
             self.open_wireguard()
@@ -63,14 +65,17 @@ class NodeAgent:
         on_hangup(loop, self._reload_config)
 
     def open_wireguard(self) -> None:
-        """Make the WireGuard interface to the load balancers, if this node was invited. It stays when gale-node stops,
-        for connections that are still open."""
+        """Create the WireGuard interface to the load balancers, if this node has joined by invitation.
+
+        The interface stays when gale-node stops, because connections may still be open.
+        """
         self._wireguard = NodeWireGuard(self._config.wireguard) if self._config.wireguard else None
         if self._wireguard:
             self._cleanup.enter_context(self._wireguard.tunnel.locked())
             self._wireguard.open()
 
     def bind_ports(self) -> None:
+        """Load the certificate and bind the HTTP port, so that errors in either are reported before anything starts."""
         config = self._config
         self._credentials = credentials(config.tls, Role.NODE, [config.name])
         private = ""
@@ -131,7 +136,7 @@ class NodeAgent:
         tasks = [leaving, reporting, *self._background, *self._session_tasks]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
-            task.result()  # raises the error of a task that failed
+            task.result()  # This raises the error of a task that has failed.
         reporting.cancel()
 
     async def drain(self) -> None:
@@ -155,22 +160,23 @@ class NodeAgent:
             log.warning("gale-node stops, and no load balancer has committed its goodbye: they will miss its checks")
 
     def _stop_or_hurry(self) -> None:
-        """The first signal drains the node. The second one ends the drain."""
+        """Handle a signal to stop. The first one starts the drain, and the second one cuts it short."""
         if self._leaving.is_set() or not self._config.drain_timeout_s:
             self._stop.set()
         self._leaving.set()
 
     def _set_weight(self, weight: int | None) -> None:
-        """The next checks have this weight. None: the configured one."""
+        """Send this weight with the next checks. None stands for the configured weight."""
         for session in self._sessions:
             session.weight = weight
 
     def _reload_config(self) -> None:
+        """Read the configuration file again, and pass what has changed on to the running parts."""
         running = self._config
         loaded = self._credentials
 
         def read() -> NodeConfig:
-            """Read the file, and a changed [tls] too, so that a wrong certificate refuses the whole reload."""
+            """Read the file. Load a changed [tls] section too, so that a bad certificate rejects the whole reload."""
             nonlocal loaded
             new = self._read_config()
             if new.tls != running.tls:
@@ -180,7 +186,7 @@ class NodeAgent:
         self._config = config = reread(running, read, reload_node, self._service_manager)
         if config is not running:
             self._credentials = loaded
-            self._prober.ask(config.probe, config.probe_interval_s, config.probe_timeout_s)
+            self._prober.set_probe(config.probe, config.probe_interval_s, config.probe_timeout_s)
             self._weight_command.use(config.weight_command, config.weight)
             for session in self._sessions:
                 session.use_credentials(loaded)
@@ -188,17 +194,16 @@ class NodeAgent:
 
 
 def undo() -> bool:
-    """Restore what a gale-node that was killed has changed on this machine. True if nothing is left. Raises
-    HostError."""
+    """Revert the changes that a killed gale-node has left, and return whether none remains. Raises HostError."""
     return Preparer(UndoLog()).undo()
 
 
 async def loop_turned() -> None:
-    """For the watchdog. All tasks of gale-node wait for other programs, so a running event loop is all it can prove."""
+    """Prove to the watchdog that the event loop runs. That is enough, as all tasks only wait for other programs."""
 
 
 def service_status(name: str, sessions: Sequence[LoadBalancerSession]) -> str:
-    """The status line of `systemctl status gale-node`."""
+    """Return the status line that `systemctl status gale-node` shows."""
     phases = [session.phase for session in sessions if session.phase]
     if not phases:
         return "no load balancer answers"
@@ -213,7 +218,7 @@ def snapshot(
     refusals: Refusals,
     own: Credentials | None,
 ) -> NodeMetricsInput:
-    """The node's status for /metrics and /readyz."""
+    """Collect the node's status for /metrics and /readyz."""
     load_balancers = [
         LoadBalancerChecks(
             address=session.server,
@@ -237,10 +242,10 @@ def snapshot(
 
 
 def local_address(load_balancers: Sequence[str]) -> str:
-    """The address from which this machine reaches the first load balancer that it has a route to. Raises HostError."""
+    """Return this machine's source address towards the first load balancer that it has a route to. Raises HostError."""
     for address in load_balancers:
         host, _, port = address.rpartition(":")
         with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
-            probe.connect((host, int(port)))  # sends nothing: the kernel only looks the route up
+            probe.connect((host, int(port)))  # This sends nothing. The kernel only looks up the route.
             return str(probe.getsockname()[0])
-    raise HostError(f'web.address: "private": there is no way to {" or ".join(load_balancers)}: name an address')
+    raise HostError(f'web.address: "private": there is no route to {" or ".join(load_balancers)}: name an address')

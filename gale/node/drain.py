@@ -1,6 +1,6 @@
-"""Drains the node when gale-node is told to stop.
+"""Drains the node when gale-node is asked to stop.
 
-The checks go on, and each load balancer's answers say how many of the node's flows are left there.
+The checks continue during the drain, and each load balancer's replies say how many of the node's flows are left there.
 """
 
 import asyncio
@@ -13,23 +13,23 @@ import structlog
 log = structlog.get_logger()
 
 POLL_S = 0.2
-NO_NEW_FLOWS = "the node gets no new flows any more"
+NO_NEW_FLOWS = "the node no longer gets new flows"
 
 
 class DrainingPeer(Protocol):
-    """A load balancer, as its last answer describes the node. LoadBalancerSession is one."""
+    """A DrainingPeer is a load balancer, as seen through its last reply. LoadBalancerSession implements it."""
 
     @property
     def server(self) -> str: ...
 
     @property
     def phase(self) -> str:
-        """Empty while the load balancer does not answer."""
+        """Return the node's phase there, or an empty string while the load balancer does not reply."""
         ...
 
     @property
     def flows(self) -> int | None:
-        """None while the node may still get new flows there."""
+        """Return how many flows the node has there, or None while it may still get new ones."""
         ...
 
 
@@ -39,35 +39,35 @@ async def wait_until_drained(
     """Return when the node has no flows left and gets no new ones, when the time is up, or when `hurry` is set."""
     if not within_s:
         return
-    # Wait for every load balancer that answers now, even if it falls silent meanwhile: its kernel forwards on. One
-    # that is silent already may be off for good.
+    # Wait for every load balancer that replies now, even if it falls silent later, because its kernel keeps forwarding.
+    # One that is already silent may be gone for good.
     answering = [peer for peer in load_balancers if peer.phase]
     if silent := ", ".join(peer.server for peer in load_balancers if not peer.phase):
         log.warning("draining without the load balancers that do not answer", load_balancers=silent)
     end_s = time.monotonic() + within_s
-    last_closed, last_flows = False, 0
+    last_closed = False
+    last_flows = 0
     while (left := [peer for peer in answering if peer.flows != 0]) and not hurry.is_set():
-        closed = all(peer.flows is not None for peer in left)  # no load balancer gives the node new flows
+        closed = all(peer.flows is not None for peer in left)  # No load balancer gives the node new flows.
         flows = sum(peer.flows or 0 for peer in left)
         if closed and not last_closed:
             log.info(NO_NEW_FLOWS, that_go_on=flows)
         if (closed, flows) != (last_closed, last_flows):
             last_closed, last_flows = closed, flows
-            set_status(f"draining: {flows} flows go on" if closed else "draining: its flows are not known yet")
+            set_status(f"draining: {flows} flows are left" if closed else "draining: its flows are not known yet")
         remaining_s = end_s - time.monotonic()
         if remaining_s <= 0:
             break
         await first_of(hurry, timeout_s=min(remaining_s, POLL_S))
     if left:
-        log.warning(
-            "its flows have not ended, and it stops all the same", left=", ".join(map(_describe_remaining, left))
-        )
+        remaining = ", ".join(map(_describe_remaining, left))
+        log.warning("stopping although the node's flows have not ended", left=remaining)
 
 
 def _describe_remaining(load_balancer: DrainingPeer) -> str:
     if load_balancer.flows is not None:
         return f"{load_balancer.flows} at {load_balancer.server}"
-    why = f"has it {load_balancer.phase}" if load_balancer.phase else "does not answer"
+    why = f"still reports it as {load_balancer.phase}" if load_balancer.phase else "does not answer"
     return f"{load_balancer.server} {why}"
 
 

@@ -1,4 +1,4 @@
-"""Probes the service on this machine at intervals, as `[health]` in node.toml says."""
+"""Probes the service on this machine at intervals, as configured under [health] in node.toml."""
 
 import asyncio
 import time
@@ -12,62 +12,78 @@ from gale.net.probe import Result, probe
 
 log = structlog.get_logger()
 
-UNSEEN = f"{PROBE_REASON_PREFIX} has not been seen well yet"
-FAILS = 2  # probes that must fail in a row, unless the check has `fall`: one failure may be chance
+UNSEEN = f"{PROBE_REASON_PREFIX} has not passed a probe yet"
+FAILS = 2  # Unless the check sets `fall`, this many probes must fail in a row, since one failure may be chance.
 
 
 class Prober:
-    """Probes the service at intervals. Without a probe the service counts as healthy while gale-node runs."""
+    """A Prober tracks the health of the local service. Without a probe, it counts as healthy while gale-node runs."""
 
     def __init__(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
-        self._asking = asyncio.Event()
+        self._probe_now = asyncio.Event()
         self._proxy_ports: tuple[str, ...] = ()
-        self.ask(check, interval_s, timeout_s)
-        self._passed = self._failed = 0  # in a row
+        self.set_probe(check, interval_s, timeout_s)
+        self._passed = self._failed = 0  # These count consecutive results.
         self.serving = check is None
         self.reason = "" if self.serving else UNSEEN
-        self.drains = False  # the last answer was one of `drain_status`
+        self.drains = False  # It is set while the service replies with a `drain_status`.
         self.changed = asyncio.Event()
         self.counted = {"passed": Timing(), "failed": Timing()}
 
-    def ask(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
-        """Use another probe. The earlier result counts until the new probe has one."""
-        self._probe, self._interval_s, self._timeout_s = check, interval_s, timeout_s
-        self._asking.set()
+    def set_probe(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
+        """Switch to another probe. The previous result stays in effect until the new probe has one."""
+        self._probe = check
+        self._interval_s = interval_s
+        self._timeout_s = timeout_s
+        self._probe_now.set()
 
     def set_proxy_ports(self, ports: tuple[str, ...]) -> None:
-        """At these ranges of ports, probes send a PROXY header."""
+        """Set the port ranges at which probes send a PROXY protocol header."""
         if ports != self._proxy_ports:
             self._proxy_ports = ports
-            self._asking.set()
+            self._probe_now.set()
 
     async def run(self) -> None:
-        """Probe until cancelled. Each change sets `changed`, and replaces it by a new event."""
+        """Probe until cancelled. Each change of health sets the event `changed`, and replaces it with a new one."""
         while True:
-            self._asking.clear()
+            self._probe_now.clear()
             result = await self._result(self._probe) if self._probe else Result()
-            self.record_result(None if result.drain else result.problem or None, result.drain)
+            failure = None if result.drain else result.problem
+            self.record_result(failure or None, result.drain)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._asking.wait(), self._interval_s if self._probe else None)
+                await asyncio.wait_for(self._probe_now.wait(), self._interval_s if self._probe else None)
 
     async def _result(self, check: Check) -> Result:
-        begun_s = time.monotonic()
+        started_s = time.monotonic()
         result = await probe(check, self._timeout_s, proxied=check.sends_data_to(self._proxy_ports))
-        self.counted["failed" if result.problem else "passed"].add(time.monotonic() - begun_s)
+        self.counted["failed" if result.problem else "passed"].add(time.monotonic() - started_s)
         return result
 
-    def record_result(self, what: str | None, drain: bool = False) -> None:
-        """Take the result of one probe."""
-        self._passed, self._failed = (0, self._failed + 1) if what else (self._passed + 1, 0)
-        rise, fall = (self._probe.rise, self._probe.fall or FAILS) if self._probe else (0, FAILS)
-        now, too_early = (what is None, drain), 0 < self._failed < fall if self.serving else 0 < self._passed < rise
-        if too_early or (now == (self.serving, self.drains) and self.reason != UNSEEN):
-            return
-        self.serving, self.drains = now
-        self.reason = f"{PROBE_REASON_PREFIX} is not well: {what}" if what else ""
-        if what:
-            log.warning("the service is not well", reason=what)
+    def record_result(self, failure: str | None, drain: bool = False) -> None:
+        """Count the result of one probe, and change the service's health once enough results agree."""
+        if failure:
+            self._passed = 0
+            self._failed += 1
         else:
-            log.info("the service asks to be drained" if drain else "the service is well")
+            self._passed += 1
+            self._failed = 0
+        is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
+        if is_unchanged or self._needs_more_results():
+            return
+        self.serving = failure is None
+        self.drains = drain
+        self.reason = f"{PROBE_REASON_PREFIX} is unhealthy: {failure}" if failure else ""
+        if failure:
+            log.warning("the service is unhealthy", reason=failure)
+        else:
+            log.info("the service asks to be drained" if drain else "the service is healthy")
         self.changed.set()
         self.changed = asyncio.Event()
+
+    def _needs_more_results(self) -> bool:
+        """Return whether the latest results contradict the service's health, but are too few to change it."""
+        if self.serving:
+            fall = self._probe.fall if self._probe else 0
+            return 0 < self._failed < (fall or FAILS)
+        rise = self._probe.rise if self._probe else 0
+        return 0 < self._passed < rise

@@ -1,4 +1,4 @@
-"""The connection of gale-node to one load balancer: it fetches the configuration, then sends health checks."""
+"""Connects gale-node to one load balancer: it fetches the configuration, and then streams health checks."""
 
 import asyncio
 import random
@@ -26,13 +26,13 @@ from gale.rpc.v1 import node_pb2 as pb
 log = structlog.get_logger()
 
 CONNECT_S = 2.0
-GOODBYE_S = 3.0  # for a load balancer to commit the goodbye
-CHECKS_PER_ANSWER = 3  # a check that repeats the one before asks for an answer only every third time
+GOODBYE_S = 3.0  # A load balancer gets this long to commit the goodbye.
+CHECKS_PER_ANSWER = 3  # A check that repeats the previous one only asks for a reply every third time.
 RETRY_MAX_S = 5.0
 
 
 class NodeKeys(Protocol):
-    """The node's WireGuard keys, as gale.node.wireguard.NodeWireGuard."""
+    """NodeKeys is what a session needs to rotate the node's WireGuard key. NodeWireGuard implements it."""
 
     @property
     def offered(self) -> str: ...
@@ -41,11 +41,13 @@ class NodeKeys(Protocol):
 
 
 class LoadBalancerSession:
-    """Runs until `stop` is set. While `leaving` is set, the checks ask for no new flows.
+    """A LoadBalancerSession talks to one load balancer until `stop` is set.
+
+    While `leaving` is set, the checks ask for no new flows.
 
     GetConfig ──> prepare this machine ──> stream of checks ──> goodbye
         ^                                        │
-        └── wait, longer at each attempt <───────┘  the stream ended, or an answer is overdue
+        └── wait, longer at each attempt <───────┘  the stream ended, or a reply is overdue
     """
 
     def __init__(
@@ -65,15 +67,16 @@ class LoadBalancerSession:
         self._preparation = preparation
         self._leaving = leaving
         self._stop = stop
-        self._prepared_services = frozenset(config.services)  # empty: all services
+        self._prepared_services = frozenset(config.services)  # An empty set stands for all services.
         self._config_changed = asyncio.Event()
-        self._last_status: tuple[str, str, str] | None = None  # phase, refusal and lacks of the last answer
+        # It holds `phase`, `refusal` and `lacks` of the last reply.
+        self._last_status: tuple[str, str, str] | None = None
         self._proxy_ports: list[str] = []
-        self._attempt = 0  # connections that have failed since the last answer
+        self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
-        self.weight: int | None = None  # instead of the configured one, by node.weight_command
-        self.goodbye_taken = False  # the load balancer has committed the goodbye
-        self.flows: int | None = None  # flows that this node still has there; None while it may get new ones
+        self.weight: int | None = None  # node.weight_command sets this to override the configured weight.
+        self.goodbye_taken = False  # It is set once the load balancer has committed the goodbye.
+        self.flows: int | None = None  # These flows are left there. It is None while the node may get new ones.
         self.counted = CheckCounters()
 
     @property
@@ -82,7 +85,7 @@ class LoadBalancerSession:
 
     @property
     def reason(self) -> str:
-        """Why this node does not serve clients of this load balancer; empty if it does."""
+        """Return why this node does not serve this load balancer's clients, or an empty string if it does."""
         # A service that shuts down refuses new connections before it has finished its last requests. A failed probe
         # during a drain is therefore no reason to cut those requests off.
         probe_failure = "" if self._leaving.is_set() else self._prober.reason
@@ -90,14 +93,15 @@ class LoadBalancerSession:
 
     @property
     def phase(self) -> str:
-        """The node's phase in this load balancer's last answer; empty while it does not answer."""
+        """Return the node's phase in the last reply, or an empty string while the load balancer does not reply."""
         return self._last_status[0] if self._last_status and self._attempt == 0 else ""
 
     def reload(self, config: NodeConfig) -> None:
         """Open a new stream at once, with the new weight and services, and without a goodbye."""
-        before, self._prepared_services = self._prepared_services, frozenset(config.services)
+        before = self._prepared_services
+        self._prepared_services = frozenset(config.services)
         if not self._preparation.reason(self.server):
-            # The machine stays prepared for the earlier services too: their connections go on.
+            # The machine also stays prepared for the previous services, because their connections continue.
             either_is_all = not before or not self._prepared_services
             self._prepared_services = frozenset() if either_is_all else before | self._prepared_services
         self._config = config
@@ -108,6 +112,7 @@ class LoadBalancerSession:
         self._server = replace(self._server, credentials=credentials)
 
     async def run(self) -> None:
+        """Keep a stream of checks open, and reconnect with an increasing delay when it breaks."""
         while not self._stop.is_set():
             self._config_changed.clear()
             failure = await self._connect()
@@ -127,7 +132,7 @@ class LoadBalancerSession:
             self._attempt += 1
 
     async def _connect(self) -> str:
-        """One connection, from GetConfig to the end of the stream. Returns what went wrong; empty if nothing did."""
+        """Run one connection from GetConfig to the end of the stream. Return what went wrong, or an empty string."""
         try:
             async with node_link(self._server) as link:
                 config = await link.get_config(gale.__version__, CONNECT_S)
@@ -142,7 +147,7 @@ class LoadBalancerSession:
         return ""
 
     async def _send_checks(self, link: NodeLink, interval_s: float, timeout_s: float) -> None:
-        """One stream, from its first check to its end. Raises TimeoutError when an answer is overdue."""
+        """Run one stream from its first check to its end. Raises TimeoutError when a reply is overdue."""
         replies = link.checks(self._checks(interval_s))
         overdue_s = max(timeout_s + (CHECKS_PER_ANSWER - 1) * interval_s, GOODBYE_S)
         while (reply := await asyncio.wait_for(anext(replies, None), overdue_s)) is not None:
@@ -154,8 +159,9 @@ class LoadBalancerSession:
             self._take_reply(reply)
 
     async def _checks(self, interval_s: float) -> AsyncIterator[pb.Check]:
-        """A check every interval, and one at once when something has changed. The last one says goodbye."""
-        previous, repeats = pb.Check(), 0
+        """Yield a check at every interval, and at once when something has changed. The last one says goodbye."""
+        previous = pb.Check()
+        repeats = 0
         while not self._stop.is_set():
             if self._config_changed.is_set():
                 return
@@ -166,7 +172,7 @@ class LoadBalancerSession:
             previous = check
             yield with_answer_request(check, repeats)
             if self._leaving.is_set():
-                # Each answer says how many flows are left, so ask often.
+                # Each reply says how many flows are left, so checks are sent more often during a drain.
                 await first_of(*changes, self._stop, timeout_s=min(interval_s, POLL_S))
             else:
                 await first_of(*changes, self._config_changed, self._leaving, self._stop, timeout_s=interval_s)
@@ -188,10 +194,11 @@ class LoadBalancerSession:
         )
 
     def _take_reply(self, reply: pb.CheckReply) -> None:
-        """Note the node's status, and log it when it has changed."""
+        """Record the node's status, and log it if it has changed."""
         if self._keys:
             self._keys.on_check_reply(self.server, reply.accepted_key, reply.renew_key)
-        if reply.proxy_ports != self._proxy_ports:  # a load balancer that lags must not overrule the others each time
+        # Only changes are passed on, so a load balancer that lags behind does not overrule the others with each reply.
+        if reply.proxy_ports != self._proxy_ports:
             self._proxy_ports = list(reply.proxy_ports)
             self._prober.set_proxy_ports(tuple(reply.proxy_ports))
         self.flows = reply.flows if reply.HasField("flows") else None
@@ -209,14 +216,14 @@ class LoadBalancerSession:
 
 
 def with_answer_request(check: pb.Check, repeats: int) -> pb.Check:
-    """The check, marked as one that needs an answer or none. `repeats`: how many equal checks came directly before."""
+    """Return a copy of the check that asks for a reply if one is due. `repeats` counts the equal checks before it."""
     request = pb.Check(quiet=repeats % CHECKS_PER_ANSWER != 0)
     request.MergeFrom(check)
     return request
 
 
 def relevant_config(config: pb.GetConfigResponse, services: Collection[str]) -> LoadBalancerConfig:
-    """The part of a load balancer's configuration that concerns a node of these services; of all, if there are none."""
+    """Return the part of a load balancer's configuration that concerns these services, or all if none is named."""
     offered = (
         OfferedService(service.name, tuple(service.addresses), service.mode, 6 if service.tunnel == "ipv6" else 4)
         for service in config.services

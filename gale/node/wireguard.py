@@ -1,10 +1,10 @@
-"""The WireGuard interface of a node that was invited ([wireguard] of node.toml).
+"""Maintains the WireGuard interface of a node that has joined by invitation ([wireguard] in node.toml).
 
-The key in the invitation holds until the node has joined. Then the node makes its own:
+The key in the invitation is only used until the node has joined. The node then replaces it with a key of its own:
 
-1. It writes a new key into its file, and offers it in its checks.
-2. Every load balancer that answers says that it accepts packets with the new key.
-3. The node uses it. The load balancers notice, and forget the old one.
+1. It writes a new key to its file, and offers the public key in its checks.
+2. Every load balancer that replies confirms that it accepts packets with the new key.
+3. The node starts to use the key. The load balancers notice that, and forget the old one.
 """
 
 import asyncio
@@ -37,18 +37,20 @@ from gale.net.wireguard_keys import new_private_key, public_key
 log = structlog.get_logger()
 
 KEEPALIVE_S = 25
-"""So that a NAT on the way keeps its entry."""
+"""Keepalives at this interval stop a NAT on the path from forgetting its mapping."""
 POLL_S = 1.0
-"""Between two looks at the interface."""
+"""The interface is checked and repaired at this interval."""
 SILENT_POLLS = 3
-"""TCP repeats a check of a node after 0.2, 0.6, 1.4 and 3 seconds."""
+"""A peer counts as silent after this many polls without a reply. By then, TCP has retransmitted a check after 0.2, 0.6,
+1.4 and 3 seconds.
+"""
 INTERFACE_FAILED = Condition(
-    "wireguard", severity=Severity.NOTICE, event="WireGuard interface cannot be made, trying again"
+    "wireguard", severity=Severity.NOTICE, event="the WireGuard interface cannot be created, trying again"
 )
 
 
 class _Keys(msgspec.Struct):
-    """The file with the node's keys. `invitation`: the public key of the invitation that they began with."""
+    """_Keys is the content of the key file. `invitation` is the public key of the invitation that it started from."""
 
     invitation: str
     private: str
@@ -56,21 +58,23 @@ class _Keys(msgspec.Struct):
 
 
 class NodeWireGuard:
+    """NodeWireGuard keeps the node's WireGuard interface configured, and rotates its key."""
+
     def __init__(self, config: NodeWireGuardConfig) -> None:
         self._config = config
         self._interface = TunnelInterface(config.interface, config.key_file.with_suffix(""))
         self.tunnel = ManagedTunnel(self._interface, "gale-node", "wireguard.interface", [str(config.address.ip)])
         self._keys = _Keys("", "")
         self._accepted: dict[str, str] = {}
-        """Load balancer -> the offered key that it accepts."""
+        """This holds, for each load balancer, the offered key that it has accepted."""
         self.answering: Callable[[], Iterable[str]] = lambda: self._accepted
-        """The load balancers that answer checks now."""
+        """This returns the load balancers that currently reply to checks."""
         self._silences: Mapping[str, Silence] = {}
         self.address6 = ""
-        """This node's, on the interface; empty if IPv6 is off here."""
+        """This is the node's IPv6 address on the interface. It is empty if IPv6 is off here."""
 
     def open(self) -> None:
-        """Make the interface, or go on with that of an earlier start. Raises HostError."""
+        """Create the interface, or continue with the one of a previous start. Raises HostError."""
         config = self._config
         invitation = public_key(config.invitation)
         self._keys = _read(config.key_file)
@@ -98,16 +102,16 @@ class NodeWireGuard:
         self.tunnel.remove()
 
     def read_peers(self) -> Mapping[str, PeerState]:
-        """By key. Raises HostError."""
+        """Return the state of each peer by its public key. Raises HostError."""
         if not self._interface.exists():
-            raise HostError(f"there is no interface {self._interface.name}: does gale-node run?")
+            raise HostError(f"there is no interface {self._interface.name}: is gale-node running?")
         try:
             return self._interface.open().read().peers
         except PermissionError as error:
             raise HostError(f"{error.filename}: only root and gale may read it") from error
 
     async def keep(self) -> None:
-        """Repair the interface, and follow this machine's addresses."""
+        """Keep repairing the interface and following this machine's addresses, until cancelled."""
         conditions = ConditionTracker()
         while True:
             await asyncio.sleep(POLL_S)
@@ -128,25 +132,28 @@ class NodeWireGuard:
         self._reconnect_silent_peers(device, state.peers)
 
     def _reconnect_silent_peers(self, device: WireGuardDevice, present: Mapping[str, PeerState]) -> None:
-        """A load balancer whose machine was restarted has lost its session, and cannot reach a node behind a NAT.
-        WireGuard would notice after 15 seconds; a new peer begins with a handshake."""
+        """Remove and add the peers that have stopped replying, which forces a new handshake.
+
+        A load balancer whose machine has rebooted has lost its session, and cannot reach a node behind a NAT. WireGuard
+        by itself would only notice that after 15 seconds.
+        """
         self._silences = silences(self._silences, present)
         silent = {key for key, silence in self._silences.items() if silence.polls >= SILENT_POLLS}
         if silent:
             device.change(PeerChanges(tuple(silent), tuple(peer for peer in self._peers if peer.key in silent)))
-            self._silences = {key: each for key, each in self._silences.items() if key not in silent}
+            self._silences = {key: silence for key, silence in self._silences.items() if key not in silent}
 
     @property
     def offered(self) -> str:
-        """The public key that the node wants to use next; empty if it keeps its key."""
+        """Return the public key that the node wants to use next, or an empty string if it keeps its key."""
         return public_key(self._keys.next) if self._keys.next else ""
 
     def on_check_reply(self, load_balancer: str, accepted: str, renew: bool) -> None:
-        """An answer to a check."""
+        """Advance the key rotation. The reply names the key that is `accepted`, and may ask the node to `renew` it."""
         try:
             self._rotate_key(load_balancer, accepted, renew)
         except HostError as error:
-            log.warning("the WireGuard key is not changed", reason=str(error))
+            log.warning("the WireGuard key cannot be changed", reason=str(error))
 
     def _rotate_key(self, load_balancer: str, accepted: str, renew: bool) -> None:
         if renew and not self._keys.next:
@@ -156,13 +163,13 @@ class NodeWireGuard:
         offered = self.offered
         if not offered or accepted != offered:
             return
-        if all(self._accepted.get(each) == offered for each in self.answering()):
-            self._store(_Keys(self._keys.invitation, self._keys.next))  # first, so that a start from now on uses it
+        if all(self._accepted.get(peer) == offered for peer in self.answering()):
+            self._store(_Keys(self._keys.invitation, self._keys.next))  # It is stored first, so a restart uses it too.
             self.tunnel.open().set_key(self._keys.private)
             log.info("new WireGuard key in use", key=offered)
 
     def _store(self, keys: _Keys) -> None:
-        """A key is offered or used only after it is on the disk."""
+        """Write the keys to disk. A key is never offered or used before that has succeeded."""
         path = self._config.key_file
         try:
             make_directory(path.parent, 0o700)

@@ -84,7 +84,7 @@ def test_a_generic_program_is_replaced_and_detached_in_generic_mode(
 def test_a_foreign_xdp_program_stays(net: Network, programs: tuple[Program, Program]) -> None:
     own = programs[0]
     with foreign_program_on("public", own.fds["foreign"]):
-        with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': take it off"):
+        with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': detach it"):
             attach.attach_xdp("public", own.public_fd, PUBLIC)
         assert not attach.detach_xdp("public", PUBLIC)
         assert xdp_program("public") == "foreign"
@@ -144,5 +144,5 @@ def test_the_kernels_reason_for_generic_mode_is_logged(net: Network, programs: t
     with capture_logs() as logs:
         assert attach.attach_xdp("public", programs[0].public_fd, PUBLIC) == "generic"
     (line,) = [line["event"] for line in logs]
-    assert line.startswith("public: packets take the kernel's generic way, which is slower: ")
+    assert line.startswith("public: falling back to generic XDP, which is slower: ")
     assert "MTU is too large" in line

@@ -87,7 +87,7 @@ def test_a_foreign_program_in_its_place_is_reported_and_left_attached(net: Netwo
     with namespace(net.balancer):
         attach.attach_xdp("public", other.fds["other"], "other")
         for _ in range(2):
-            with pytest.raises(DataplaneError, match="another XDP program is attached, 'other': take it off first"):
+            with pytest.raises(DataplaneError, match="another XDP program is attached, 'other': detach it first"):
                 dataplane.check_attachment()
         assert dataplane.attachments == {"private": "tc"}
         attach.detach_xdp("public", "other")

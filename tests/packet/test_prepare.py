@@ -439,7 +439,7 @@ def test_one_load_balancers_impossible_request_does_not_affect_another(net: Net,
     instance = preparer(net, tmp_path, load_balancers=2)
     outcome = prepare(net, instance, {**L2, "odd": LoadBalancerConfig((OfferedService("web", (NODE,), "l2"),), (LB,))})
     assert outcome.reasons[NAME] == ""
-    assert "is on eth0, which answers for it" in outcome.reasons["odd"]
+    assert "is on eth0, which answers ARP for it" in outcome.reasons["odd"]
 
 
 def test_where_ipv6_is_off_the_rest_is_done_and_the_reason_is_reported(net: Net, tmp_path: Path) -> None:

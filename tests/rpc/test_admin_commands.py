@@ -90,7 +90,7 @@ async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
             "its gale-node is stopping",
         )
         assert not waiting.done()
-        await eventually(lambda: messages[-1:] == ["draining: 1 flows go on"])
+        await eventually(lambda: messages[-1:] == ["draining: 1 flows are left"])
         box.dataplane.flows.all = []
         await asyncio.wait_for(waiting, WAIT_S)
         box.dataplane.flows.all = [flow]

@@ -118,7 +118,7 @@ async def test_the_status_says_why_a_node_does_not_serve() -> None:
             prober.record_result("no\nanswer\x1b" + "!" * 300)
         await eventually(lambda: box.phase() is Phase.FAILED)
         (known,) = (await fetch_cluster_status(box.api, 3))["nodes"]
-        assert known["reason"].startswith("does not serve: the service is not well: no answer !!!")
+        assert known["reason"].startswith("does not serve: the service is unhealthy: no answer !!!")
         assert known["reason"].isprintable()
         assert len(known["reason"]) == len("does not serve: ") + REASON_MAX
 

@@ -71,5 +71,5 @@ async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> N
 
 def test_the_private_address_is_the_one_that_reaches_the_load_balancers() -> None:
     assert local_address(("nowhere.invalid:7070", "127.0.0.9:7070")) == "127.0.0.1"
-    with pytest.raises(HostError, match=r'web.address: "private": there is no way to nowhere.invalid:7070'):
+    with pytest.raises(HostError, match=r'web.address: "private": there is no route to nowhere.invalid:7070'):
         local_address(("nowhere.invalid:7070",))

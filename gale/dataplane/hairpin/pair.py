@@ -1,4 +1,4 @@
-"""Makes, repairs and removes the hairpin's veth pair."""
+"""Creates, repairs and removes the hairpin's veth pair."""
 
 import ctypes
 import fcntl
@@ -16,7 +16,7 @@ from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.messages import IFINFOMSG, NLM_F_ACK, NLM_F_CREATE, attribute
 
-MTU = 3000  # XDP on a veth needs a packet in one page
+MTU = 3000  # XDP on a veth needs each packet to fit into one page.
 _QUEUES_MAX = 8
 _FOR_PRIVATE_SIDE = 0xFFFF  # bpf/hairpin.h
 
@@ -32,29 +32,34 @@ _u32 = struct.Struct("=I").pack
 
 
 class VethPair:
-    """That of one public interface. Methods raise DataplaneError or OSError."""
+    """A VethPair is the pair that belongs to one public interface. Its methods raise DataplaneError or OSError."""
 
     def __init__(self, public: str) -> None:
         stem = f"gale-{zlib.crc32(public.encode()) >> 12:05x}"
-        self.near, self.far = f"near-{stem}", f"far-{stem}"  # the systemd unit takes gale* for WireGuard
+        # The names must not begin with "gale", because the systemd unit treats such interfaces as WireGuard's.
+        self.near = f"near-{stem}"
+        self.far = f"far-{stem}"
 
     def ends(self) -> list[dumps.Interface]:
-        """Near and far; fewer if they are missing."""
+        """Return the near and the far end, leaving out those that do not exist."""
         with closing(NetlinkSocket()) as kernel:
             return [end for name in (self.near, self.far) if (end := dumps.interface(name, kernel))]
 
     def runs(self, program: int) -> bool:
-        """It is as `run` leaves it."""
+        """Return whether the pair is in the state that `run` leaves it in."""
         ends = [end for end in self.ends() if end.flags & _UP and end.mtu == MTU]
         attached = len(ends) == 2 and ends[1].xdp == {"native": program_info(program).id}
         return attached and not _ethtool(self.near, _GET_TX_CHECKSUM)
 
     def run(self, program: int) -> None:
-        """Make what is missing, and put this XDP program on the far end. Generic XDP would skip what TC redirects."""
+        """Create whatever is missing, and attach this XDP program to the far end.
+
+        It is attached in native mode, because generic XDP would skip the packets that TC redirects.
+        """
         if len(self.ends()) < 2:
             self.remove()
             self._make()
-        _ethtool(self.near, _SET_TX_CHECKSUM)  # XDP needs whole checksums
+        _ethtool(self.near, _SET_TX_CHECKSUM)  # XDP needs complete checksums, so checksum offload is turned off.
         _change(self.near, {_MTU: _u32(MTU)}, _NOARP)
         _change(self.far, {_MTU: _u32(MTU), _XDP: _nested({_XDP_FD: _u32(program), _XDP_FLAGS: _u32(_XDP_NATIVE)})})
         for name in (self.far, self.near):
@@ -70,7 +75,7 @@ class VethPair:
         info = {_INFO_KIND: b"veth", _INFO_DATA: attribute(_PEER, bytes(IFINFOMSG.size) + _nested(far))}
         _change(self.near, {_LINKINFO: _nested(info), **queues})
         for name in (self.near, self.far):
-            with suppress(DataplaneError):  # the kernel has no IPv6
+            with suppress(DataplaneError):  # The kernel may have no IPv6.
                 _change(name, {_AF_SPEC: attribute(socket.AF_INET6, attribute(_ADDR_GEN_MODE, _NO_ADDRESSES))})
 
 
@@ -83,7 +88,9 @@ def _nested(values: Mapping[int, bytes]) -> bytes:
 
 
 def _change(name: str, values: Mapping[int, bytes], flags: int = 0, kind: int = _NEWLINK) -> None:
-    head, how = IFINFOMSG.pack(0, 0, 0, flags, flags), NLM_F_ACK | (NLM_F_CREATE if _LINKINFO in values else 0)
+    """Create, change or delete an interface. `values` are netlink attributes, and `flags` are turned on."""
+    head = IFINFOMSG.pack(0, 0, 0, flags, flags)
+    how = NLM_F_ACK | (NLM_F_CREATE if _LINKINFO in values else 0)
     with closing(NetlinkSocket()) as kernel:
         (reply,) = kernel.ask(NetlinkRequest(kind, head, {_IFNAME: name.encode() + b"\0", **values}, how))
     if reply.error:
@@ -91,7 +98,7 @@ def _change(name: str, values: Mapping[int, bytes], flags: int = 0, kind: int = 
 
 
 def _ethtool(name: str, command: int) -> int:
-    """Read a switch, or turn it off."""
+    """Run an ethtool command that reads a feature, or one that sets it to off."""
     value = (ctypes.c_uint32 * 2)(command, 0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
         fcntl.ioctl(kernel, _SIOCETHTOOL, struct.pack("16sP16x", name.encode(), ctypes.addressof(value)))

@@ -1,12 +1,14 @@
-"""Finds the maps of an earlier gale-lb, and pins those of this one in the BPF file system.
+"""Finds the maps of the previous gale-lb, and pins the maps of this one in the BPF file system.
 
-The maps of the attached XDP program count; pinned ones only if none is attached. So the next start finds the right maps
-at whatever moment gale-lb was killed.
+The maps of the attached XDP program take precedence, and pinned maps are only used if no program is attached. The next
+start therefore finds the right maps no matter when gale-lb was killed.
 
-    /sys/fs/bpf/gale/<interface>-<network namespace>/maps/            the maps; a start replaces the whole folder
-    /sys/fs/bpf/gale/<interface>-<network namespace>/maps/programs/   the program that uses them
-    /sys/fs/bpf/gale/<interface>-<network namespace>/filter           note: the interface with gale's TC filter
-    /sys/fs/bpf/gale/<interface>-<network namespace>/clsact           note: the interface that got its qdisc from gale
+Each public interface has the folder /sys/fs/bpf/gale/<interface>-<network namespace>/, with these contents:
+
+    maps/            the maps; a start replaces the whole folder at once
+    maps/programs/   the program that uses them
+    next/            the maps of a start that has not finished yet
+    symbolic links   the records of changes to the host (gale/dataplane/host/records.py)
 """
 
 import ctypes
@@ -45,12 +47,16 @@ REUSED_MAPS = (
     "verdicts",
     "service_traffic",
     "node_traffic",
-    *("hairpin", "entrances", "endpoints", "hairpin_notes", "source_holders"),
+    "hairpin",
+    "entrances",
+    "endpoints",
+    "hairpin_notes",
+    "source_holders",
 )
-"""Maps that a new start reuses."""
+"""New programs reuse these maps of the previous ones. The names are shared with released versions."""
 
 _KERNEL_FILES = {"maps.debug", "progs.debug"}
-"""Files in every BPF file system."""
+"""The kernel puts these files into every BPF file system."""
 
 _DESCRIBED = (
     *REUSED_MAPS,
@@ -63,7 +69,7 @@ _DESCRIBED = (
     "sources",
     "load_balancers",
 )
-"""Maps whose layout is stored, because the next build reads them and may have other layouts."""
+"""The layouts of these maps are stored, because the next build reads the maps and may itself use other layouts."""
 
 _LAYOUT = Layout("layout", ARRAY, 4, 1 << 16, 1, 0, "unsigned int", "unsigned char")
 _SECRETS = Layout("secrets", ARRAY, 4, 16, 1, 0, "unsigned int", "unsigned long long")
@@ -78,15 +84,17 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True, slots=True)
 class PreviousInstance:
-    """The maps that an earlier start has left."""
+    """A PreviousInstance holds the maps, by name, and the hash secrets that a previous start has left in the kernel."""
 
     maps: Mapping[str, BpfMap]
-    """By name."""
     secrets: Secrets
 
 
 class Pins:
-    """The folder of one interface. Methods raise HostError if there is no BPF file system and none can be mounted."""
+    """Pins manages the folder of one public interface.
+
+    Its methods raise HostError if there is no BPF file system and none can be mounted.
+    """
 
     def __init__(self, interface: str, root: Path = BPF_FS) -> None:
         self._interface = interface
@@ -95,30 +103,34 @@ class Pins:
         self._maps, self._next = self.folder / "maps", self.folder / "next"
 
     def find(self) -> PreviousInstance | None:
-        """The maps of the attached program, or else the pinned ones. None if there are none, or without layouts."""
+        """Return the maps of the attached program, or else the pinned maps.
+
+        Return None if there are no maps, or if their layouts are unknown.
+        """
         number = attach.xdp_program_id(self._interface)
         descriptors = self._maps_of_program(number) if number else {}
         return _described(descriptors or self._pinned_maps())
 
     def describe(self, program: Program, secrets: Secrets) -> dict[str, BpfMap]:
-        """All maps to pin: those of the program, and two new ones with their layouts and secrets.
+        """Return all maps to pin: those of the program, and two new ones that hold the layouts and the secrets.
 
-        The maps for the next start are bound to the program, so that they live as long and are found through it.
+        The maps that the next start needs are bound to the program, so they live as long as it does and can be found
+        through it.
         """
         layouts = [program.maps[name].layout.as_json() for name in _DESCRIBED if name in program.maps]
         values = {"netns": cookie(), "placement": secrets.placement, "maps": layouts, "verdicts": _verdicts()}
         text = json.dumps(values, separators=(",", ":")).encode()
         if len(text) > _LAYOUT.value_size:
-            raise DataplaneError(f"the shapes of maps take {len(text)} bytes, and {_LAYOUT.value_size} are possible")
+            raise DataplaneError(f"the map layouts take {len(text)} bytes, but at most {_LAYOUT.value_size} fit")
         described = {"layout": _LAYOUT, "secrets": _SECRETS}
         made = {name: BpfMap(create_map(*_shape(layout)), layout) for name, layout in described.items()}
         made["layout"].update(0, text.ljust(_LAYOUT.value_size, b"\0"))
         made["secrets"].update(0, _TWO_NUMBERS.pack(secrets.first, secrets.second))
-        for each in (*made.values(), *(program.maps[name] for name in REUSED_MAPS)):
-            bind_map(program.public_fd, each.fd)
+        for bpf_map in (*made.values(), *(program.maps[name] for name in REUSED_MAPS)):
+            bind_map(program.public_fd, bpf_map.fd)
         return {**program.maps, **made}
 
-    # The steps of a start, in order. gale-lb may be killed between any two
+    # These are the steps of a start, in order. gale-lb may be killed between any two of them.
 
     def stage(self, maps: Mapping[str, BpfMap], program: Program) -> None:
         """Pin the new maps and their program beside the old ones."""
@@ -126,11 +138,11 @@ class Pins:
         _remove(self._next)
         (self._next / PROGRAMS).mkdir(parents=True)
         pin(program.public_fd, str(self._next / PROGRAMS / PUBLIC_PROGRAM))
-        for name, each in maps.items():
-            pin(each.fd, str(self._next / name))
+        for name, bpf_map in maps.items():
+            pin(bpf_map.fd, str(self._next / name))
 
     def publish(self) -> None:
-        """Exchange the folders of old and new maps in one step."""
+        """Swap the folders of the old and the new maps atomically."""
         if not self._maps.exists():
             self._next.rename(self._maps)
             return
@@ -166,20 +178,19 @@ class Pins:
         (self.folder / name).unlink(missing_ok=True)
 
     def are_pinned(self, maps: Mapping[str, BpfMap]) -> bool:
-        """Whether exactly these maps are pinned, and their program."""
-        descriptors = self._pinned_maps()
+        """Return whether exactly these maps, and the program that uses them, are pinned."""
         if not (self._maps / PROGRAMS / PUBLIC_PROGRAM).exists():
             return False
+        descriptors = self._pinned_maps()
         try:
-            return {name: map_info(each).id for name, each in descriptors.items()} == {
-                name: map_info(each.fd).id for name, each in maps.items()
-            }
+            pinned_ids = {name: map_info(descriptor).id for name, descriptor in descriptors.items()}
+            return pinned_ids == {name: map_info(bpf_map.fd).id for name, bpf_map in maps.items()}
         finally:
-            for each in descriptors.values():
-                os.close(each)
+            for descriptor in descriptors.values():
+                os.close(descriptor)
 
     def remove(self) -> None:
-        """Remove the folder, and a BPF file system that gale has mounted, if nobody else uses it."""
+        """Remove the folder. If gale has mounted the BPF file system and nothing else uses it, unmount it too."""
         _remove(self.folder)
         above = self.folder.parent
         mounted = (above / "mounted").is_symlink()
@@ -189,10 +200,10 @@ class Pins:
                 _LIBC.umount(str(self._root).encode())
 
     def mount(self) -> None:
-        """Mount a BPF file system if there is none. One may be mounted on gale's folder alone."""
+        """Mount a BPF file system if there is none. One that is mounted only on gale's own folder is enough."""
         with suppress(OSError):
-            self._root.mkdir(parents=True, exist_ok=True)  # some containers' sysfs lacks it
-        with _locked(self._root):  # several load balancers of a lab begin at once
+            self._root.mkdir(parents=True, exist_ok=True)  # The sysfs of some containers lacks this folder.
+        with _locked(self._root):  # In a lab, several load balancers start at the same time.
             self._mount_if_missing()
 
     def _mount_if_missing(self) -> None:
@@ -209,17 +220,17 @@ class Pins:
         log.info("mounted a BPF file system", at=str(self._root))
 
     def _maps_of_program(self, number: int) -> dict[str, int]:
-        """Name -> file descriptor of the maps of gale's program; none if it is another program."""
+        """Return file descriptors of a program's maps by name. The result is empty if the program is not gale's."""
         try:
             descriptor = program_by_id(number)
-        except PermissionError:  # gale could open its own
+        except PermissionError:  # gale would be allowed to open its own program.
             return {}
         try:
             info = program_info(descriptor)
         finally:
             os.close(descriptor)
-        descriptors = [map_by_id(each) for each in info.maps] if info.name == PUBLIC_PROGRAM else []
-        return {map_info(each).name: each for each in descriptors}
+        descriptors = [map_by_id(map_id) for map_id in info.maps] if info.name == PUBLIC_PROGRAM else []
+        return {map_info(map_fd).name: map_fd for map_fd in descriptors}
 
     def _pinned_maps(self) -> dict[str, int]:
         names = [entry.name for entry in self._maps.iterdir() if entry.is_file()] if self._maps.is_dir() else []
@@ -227,7 +238,10 @@ class Pins:
 
 
 def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
-    """The maps with their stored layouts. None if there are no layouts, or if they are of another network namespace."""
+    """Combine the file descriptors of maps with their stored layouts.
+
+    Return None if no layouts are stored, or if they belong to another network namespace.
+    """
     describing = {
         layout.name: BpfMap(descriptors[layout.name], layout)
         for layout in (_LAYOUT, _SECRETS)
@@ -235,12 +249,12 @@ def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
     }
     layouts: dict[str, Layout] = {}
     placement = 0
-    if len(describing) == 2:  # layouts and secrets
+    if len(describing) == 2:  # Both the layouts and the secrets are there.
         text = json.loads(bytes(describing["layout"].lookup(0) or b"").rstrip(b"\0") or b"{}")
         if text.get("netns") == cookie():
             placement = text.get("placement", 0)
             layouts = {values["name"]: Layout.of(values) for values in text["maps"]}
-            if text.get("verdicts") != _verdicts():  # another version counts them in other places
+            if text.get("verdicts") != _verdicts():  # Another version has its counters at other indexes.
                 layouts.pop("verdicts", None)
     maps = {name: BpfMap(descriptors[name], layouts[name]) for name in descriptors if name in layouts}
     for name, descriptor in descriptors.items():
@@ -262,7 +276,7 @@ def _shape(layout: Layout) -> tuple[str, int, int, int, int]:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Without a folder there is nothing to lock."""
+    """Hold an exclusive lock on a folder. If the folder does not exist, nothing is locked."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError:
@@ -276,7 +290,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _is_bpf_fs(path: Path) -> bool:
-    buffer = ctypes.create_string_buffer(256)  # struct statfs begins with the type, a long
+    buffer = ctypes.create_string_buffer(256)  # struct statfs begins with the type, which is a long.
     if _LIBC.statfs(str(path).encode(), buffer) < 0:
         raise HostError(f"{path}: {os.strerror(ctypes.get_errno())}: sysfs must be mounted, with BPF in the kernel")
     return ctypes.c_long.from_buffer(buffer).value & 0xFFFFFFFF == _BPF_FS_MAGIC

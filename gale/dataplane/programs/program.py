@@ -1,7 +1,6 @@
-"""Loads the BPF programs of bpf/ for the settings of this load balancer, and makes their maps.
+"""Loads the BPF programs of bpf/ for the settings of this load balancer, and creates their maps.
 
-program = load(settings)
-program.public_fd, program.maps["nodes"][7]
+`load(settings)` returns a Program, which has the file descriptors of the programs and gives access to the maps.
 """
 
 import hashlib
@@ -31,22 +30,25 @@ PRIVATE_PROGRAM = "gale_private"
 RESET_PROGRAM = "gale_reset"
 HAIRPIN_PROGRAM = "gale_hairpin"
 HANDOVER_PROGRAM = "gale_handover"
-"""Names of the programs that forward. By them gale recognises its programs in the kernel."""
+"""These programs forward packets. gale recognises its own programs in the kernel by their names."""
 EXPORT_PROGRAM = "gale_export"
 IMPORT_PROGRAM = "gale_import"
 EXPIRE_PROGRAM = "gale_expire"
 IMPORT_COOKIE_PROGRAM = "gale_cookie"
-"""Names of the programs in bpf/flow_sync.c, which are attached nowhere."""
+"""These programs, from bpf/flow_sync.c, are not attached to any interface. gale-lb runs them itself."""
 COUNT_FLOWS_PROGRAM = "gale_count_flows"
 KILL_PROGRAM = "gale_kill"
 
-FLOW_ENTRIES_PER_FLOW, RETURN_ENTRIES_PER_FLOW, FRAGMENTS = 8, 4, 16384
-"""Places in the tables for each flow that the settings allow. Tables need spare places, because a flow can only have a
-few of them. bench/capacity.py counts the flows that find none."""
+FLOW_ENTRIES_PER_FLOW = 8
+RETURN_ENTRIES_PER_FLOW = 4
+"""The tables have this many entries for each flow that the settings allow. They need spare entries, because each flow
+can only go into a few of them. bench/capacity.py counts the flows that find no free entry."""
+FRAGMENTS = 16384
 
 PINNED_CONNECTIONS = 1 << 17
-"""The most connections of l2 and l3 that are remembered in moved slots. A start with another number forgets those of
-the start before."""
+"""At most this many connections in modes l2 and l3 can be pinned to their node when their slot moves. A start with
+another number forgets the connections that the previous programs have pinned.
+"""
 
 _SIZES = {
     "flows": "FLOW_ENTRIES",
@@ -54,7 +56,7 @@ _SIZES = {
     "sequences": "RETURN_ENTRIES",
     "strays": "PINNED_CONNECTIONS",
 }
-"""Maps that are SIZED_AT_LOAD (bpf/maps.h), and their load constants."""
+"""These maps are SIZED_AT_LOAD (bpf/maps.h), each by the load-time constant that is named here."""
 
 _NO_MAPS: Mapping[str, BpfMap] = MappingProxyType({})
 _NO_PROGRAMS: Mapping[str, str] = MappingProxyType({})
@@ -63,15 +65,17 @@ _TWO_NUMBERS = struct.Struct("<2Q")
 
 
 PLACEMENT = 1
-"""The rule that places entries in the flow tables (bpf/flow.h). Builds that store none, such as 0.2.0, have 0."""
+"""This is the version of the rule that assigns entries their index in the flow tables (bpf/flow.h). Builds that store
+no version, such as 0.2.0, have version 0.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Secrets:
-    """Random numbers in the hash that places flows in their tables. Without them nobody can cause collisions.
+    """Secrets are the random keys of the hash that gives flows their index. Nobody can force collisions without them.
 
-    `placement`: the rule that goes with them. A start that takes over flows keeps both, unless its settings have a
-    secret that leads to others.
+    `placement` is the version of the indexing rule that goes with them. A start that takes over flows keeps both,
+    unless its settings have a shared secret that leads to other keys.
     """
 
     first: int = field(repr=False)
@@ -84,17 +88,19 @@ class Secrets:
 
     @staticmethod
     def shared(secret: bytes) -> "Secrets":
-        """The same on all load balancers that have this secret."""
+        """Derive keys that are the same on all load balancers that have this secret."""
         return Secrets(*_TWO_NUMBERS.unpack(hashlib.blake2s(secret, digest_size=16, person=b"places").digest()))
 
     @staticmethod
     def of(settings: DataplaneSettings, before: "Secrets | None" = None) -> "Secrets":
-        """Those of a start with these settings, after a start that had `before`."""
-        return Secrets.shared(settings.secret) if settings.secret else before or Secrets.new()
+        """Return the keys for a start with these settings. `before` holds the keys of the previous start, if any."""
+        if settings.secret:
+            return Secrets.shared(settings.secret)
+        return before or Secrets.new()
 
 
 class Program:
-    """Loaded programs and their maps. File descriptors are closed with this object."""
+    """A Program is a set of loaded BPF programs with their maps. The file descriptors are closed with this object."""
 
     def __init__(
         self,
@@ -106,16 +112,16 @@ class Program:
         file: Path | None,
     ) -> None:
         self.fds = fds
-        """Name of a program -> file descriptor."""
+        """This maps the name of each program to its file descriptor."""
         self.maps = maps
         self.adopted = adopted
-        """Names of the maps that an earlier start has made."""
+        """These are the names of the maps that were taken over from a previous start."""
         self.cflags = cflags
-        """Compile-time constants."""
+        """These flags define the compile-time constants."""
         self.load_constants = load_constants
-        """Load-time constants (bpf/load_constants.h)."""
+        """These are the values of the constants in bpf/load_constants.h."""
         self.file = file
-        """The cached file, if the programs were not compiled now."""
+        """This is the cache file that the programs were read from. It is None if they were compiled."""
         self.close = weakref.finalize(self, _close, tuple(fds.values()))
 
     @property
@@ -124,7 +130,7 @@ class Program:
 
     @property
     def private_fd(self) -> int | None:
-        """None if no service is of mode l4: then answers do not come back through this machine."""
+        """Return the program that translates replies, or None if no service is in mode l4 and replies bypass gale."""
         return self.fds.get(PRIVATE_PROGRAM)
 
 
@@ -138,11 +144,11 @@ def load(
 ) -> Program:
     """Load the packet path. Raises HostError if this machine cannot, and DataplaneError if the kernel refuses it.
 
-    text           another source than the packet path's
-    extra          more programs in it, for benchmarks: name -> "xdp" or "tc"
-    adopt          maps of an earlier start, which are reused where their layout is the same
-    secrets        those of the adopted maps
-    modes          modes that flows of earlier listeners need, beside those of the settings
+    - `text` replaces the source code of the packet path.
+    - `extra` names more programs in that text, for benchmarks, each with its hook: "xdp" or "tc".
+    - `adopt` holds maps of a previous start, which are reused if their layout is the same.
+    - `secrets` are the hash keys of those maps.
+    - `modes` are the modes that flows of previous listeners still need, in addition to those in the settings.
     """
     require_bpf()
     all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
@@ -155,13 +161,13 @@ def load(
 
 
 def compile_ahead(settings: DataplaneSettings) -> None:
-    """Compile the programs for a first start with these settings into the cache. Raises as `load` does."""
+    """Compile the programs for these settings into the cache. It raises the same errors as `load`."""
     require_bpf()
     program_cache.compiled(*_request(settings))
 
 
 def is_compiled(settings: DataplaneSettings) -> bool:
-    """Whether a start with these settings finds its programs, and need not compile them."""
+    """Return whether the programs for these settings are in the cache, so that a start need not compile them."""
     return program_cache.is_cached(*_request(settings))
 
 
@@ -170,7 +176,7 @@ def _request(settings: DataplaneSettings) -> tuple[bytes, list[str], dict[str, s
 
 
 def programs_of(settings: DataplaneSettings) -> dict[str, str]:
-    """The programs that are compiled: name -> where it runs."""
+    """Return the names of the programs to compile, each with its hook: "xdp" or "tc"."""
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
     programs[COUNT_FLOWS_PROGRAM] = "tc"
     programs[KILL_PROGRAM] = "xdp"
@@ -188,23 +194,22 @@ def load_source(
     load_constants: Mapping[str, int] = _NO_CONSTANTS,
     unused: Container[str] = (),
 ) -> Program:
-    """Load programs from any text, such as source("decap.c"). `programs`: name -> "xdp" or "tc".
+    """Load programs from any source text, such as source("decap.c"). `programs` maps their names to "xdp" or "tc".
 
-    `load_constants`: values of the load-time constants that it uses. `unused`: programs that are only compiled, so that
-    one
-    cached file serves starts with and without them.
+    `load_constants` has the values of the load-time constants that the text uses. The programs in `unused` are compiled
+    but not loaded, so one cache file serves starts with and without them.
     """
     require_bpf()
     compiled, file = program_cache.compiled(text, cflags, programs)
     layouts = {number: sized(layout, load_constants) for number, layout in compiled.maps.items()}
     adopted = frozenset(
-        each.name for each in layouts.values() if each.name in adopt and adopt[each.name].layout == each
+        layout.name for layout in layouts.values() if layout.name in adopt and adopt[layout.name].layout == layout
     )
     maps = {
         number: BpfMap(os.dup(adopt[layout.name].fd), layout) if layout.name in adopted else _new_map(layout)
         for number, layout in layouts.items()
     }
-    descriptors = {number: each.fd for number, each in maps.items()}
+    descriptors = {number: bpf_map.fd for number, bpf_map in maps.items()}
     fds: dict[str, int] = {}
     try:
         for name, kind in programs.items():
@@ -216,11 +221,13 @@ def load_source(
     except BaseException:
         _close(tuple(fds.values()))
         raise
-    return Program(fds, {each.name: each for each in maps.values()}, adopted, tuple(cflags), load_constants, file)
+    return Program(
+        fds, {bpf_map.name: bpf_map for bpf_map in maps.values()}, adopted, tuple(cflags), load_constants, file
+    )
 
 
 def sized(layout: Layout, load_constants: Mapping[str, int]) -> Layout:
-    """The layout with the size that a load constant gives it, if one does."""
+    """Return the layout with the size that a load-time constant gives it, if the map has such a constant."""
     return replace(layout, max_entries=load_constants[_SIZES[layout.name]]) if layout.name in _SIZES else layout
 
 
@@ -233,22 +240,22 @@ def _new_map(layout: Layout) -> BpfMap:
 
 
 def compile_time_constants(settings: DataplaneSettings) -> list[str]:
-    """The compile-time constants that bpf/abi.h lists."""
+    """Return the compiler flags for the compile-time constants that bpf/abi.h lists."""
     values = {
         "SLOTS": settings.slots,
         "FRAGMENTS": FRAGMENTS,
         "WITH_FLOATING": int(bool(settings.floating)),
-        "WITH_ROUTED": int(any(each.routed for each in settings.floating)),
+        "WITH_ROUTED": int(any(floating.routed for floating in settings.floating)),
         "JIFFIES_PER_S": jiffies.per_second(),
     }
     return [f"-D{name}={value}" for name, value in values.items()]
 
 
 def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Container[str] = MODES) -> dict[str, int]:
-    """The load-time constants of bpf/load_constants.h. `modes`: those that need their tables."""
+    """Return the values for bpf/load_constants.h. Only the tables that `modes` need get their full size."""
     flows = settings.flows if "l4" in modes else 1
     served = [listener.address for listener in settings.listeners]
-    served += [address for each in settings.floating for address in (*each.public, *each.source)]
+    served += [address for floating in settings.floating for address in (*floating.public, *floating.source)]
     own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
     return {
         "SECRET_0": secrets.first,
@@ -271,23 +278,23 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
 
 
 def _mark(secrets: Secrets) -> int:
-    """The mark of frames for bpf/handover.c, in the place of a MAC address.
+    """Return the value that replaces a MAC address to mark frames for bpf/handover.c.
 
-    It follows from the secrets, so the next start's programs know frames that are on their way.
+    It is derived from the secrets, so the next programs recognise the frames that are in flight during a takeover.
     """
     mark = bytearray(_digest(secrets, b"handover"))
-    mark[0] = (mark[0] & 0xFC) | 0x02  # a locally administered address of one station
+    mark[0] = (mark[0] & 0xFC) | 0x02  # This makes it a locally administered unicast address.
     return _native(bytes(mark))
 
 
 def _digest(secrets: Secrets, purpose: bytes) -> bytes:
-    """Eight bytes that follow from the secrets."""
+    """Derive eight bytes from the secrets."""
     text = purpose + secrets.first.to_bytes(8) + secrets.second.to_bytes(8)
     return hashlib.blake2s(text, digest_size=8).digest()
 
 
 def _native(packet_order: bytes) -> int:
-    """The number that this machine stores as these bytes."""
+    """Return the number that has these bytes in this machine's byte order."""
     return int.from_bytes(packet_order, sys.byteorder)
 
 

@@ -1,9 +1,9 @@
-"""Starts the data plane of a load balancer, and takes over the flows of an earlier gale-lb without losing a packet.
+"""Starts the data plane of a load balancer, and takes over the flows of the previous programs without losing a packet.
 
-1. `HotRestart(settings)` loads new programs and maps. It reuses the old flow tables where they have the same shape.
-2. The caller fills the new maps with the committed view, while the old programs forward by the old maps.
-3. `attach` replaces the old programs in the order of `steps`. gale-lb may be killed between any two steps: the next
-   start goes on from what forwards then (pins.py).
+1. `HotRestart(settings)` loads new programs and maps. It reuses the old flow tables if their layout is the same.
+2. The caller fills the new maps with the committed view, while the old programs keep forwarding with the old maps.
+3. `attach` replaces the old programs, in the order given by `steps`. gale-lb may be killed between any two steps: the
+   next start continues from whichever programs are forwarding then (programs/pins.py).
 """
 
 import time
@@ -35,28 +35,30 @@ from gale.linux.netlink.interfaces import interface_index
 log = structlog.get_logger()
 
 TABLES = ("returns", "flows")
-"""The flow tables, in the order of their migration: a flow is only copied if its return path has found room."""
+"""The flow tables are migrated in this order, because a flow is only copied if its return path could be copied."""
 
 CONVERTED_WITHIN_S = 5
-"""For this long at most, the packet path drops packets of unknown flows, which may still be missing in the new tables.
-To pass them to the kernel would reset their connections."""
-BUCKET_COLLISION = "by the new secret, flows would share a place in the table of return paths: both would not go on"
+"""While tables are migrated, the packet path drops packets of unknown flows, for at most this long. Those flows may not
+have been copied yet, and the kernel would reset their connections if it got the packets.
+"""
+BUCKET_COLLISION = "with the new secret, some flows would collide in the table of return paths and be cut off"
 _SLICE = 1 << 15
 
 
 class HotRestart:
-    """One start of the data plane. The constructor loads programs and maps, and changes nothing that forwards."""
+    """A HotRestart is one start of the data plane. Creating it loads programs and maps, but does not affect traffic."""
 
     def __init__(self, settings: DataplaneSettings) -> None:
-        """Raises HostError or DataplaneError."""
+        """Load the programs, and carry the state of the previous ones over. Raises HostError or DataplaneError."""
         self._public, self._private = settings.public_interface, settings.private_interface
         self.indexes = interface_index(self._public), interface_index(self._private)
-        """Of the public and the private interface."""
+        """These are the indexes that the public and the private interface had when the programs were loaded."""
         self.pins = Pins(self._public)
         old = self.pins.find()
         old_maps = old.maps if old else {}
         flows = [old_maps[name] for name in TABLES if name in old_maps]
-        self._numbered_at, learning = jiffies.now(), jiffies.ticks(settings.learning_s)
+        self._numbered_at = jiffies.now()
+        learning = jiffies.ticks(settings.learning_s)
         before = listeners.Directory({})
         if "directory" in old_maps:
             before = directory_map.read(old_maps["directory"][0], self._numbered_at)
@@ -73,10 +75,10 @@ class HotRestart:
         if max(directory.entries, default=0) > settings.last_listener:
             raise DataplaneError(
                 f'announce = "route" cannot take over programs that have had more than {settings.last_listener}'
-                " listeners: stop gale-lb and run gale-lb --detach first, which ends connections of l4"
+                " listeners: stop gale-lb and run gale-lb --detach first, which ends all connections in mode l4"
             )
         if directory.reclaimed:
-            log.warning("flows of listeners that are gone are given up", flows=sum(forget(flows, directory.reclaimed)))
+            log.warning("dropping the flows of removed listeners", flows=sum(forget(flows, directory.reclaimed)))
         self.secrets = Secrets.of(settings, old.secrets if old else None)
         self._new_secrets = old is not None and old.secrets != self.secrets
         adopt = {
@@ -87,17 +89,21 @@ class HotRestart:
         self.program = _loaded(settings, adopt, self.secrets, directory)
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
         self.replaces = mode is not None
-        """Programs of an earlier start forward meanwhile."""
+        """This is set if previous programs are forwarding until these ones are attached."""
         self.native = mode == "native"
-        """Those programs run in the driver, not in the kernel's generic hook."""
+        """This is set if the previous programs run in the driver rather than in the kernel's generic hook."""
         self.nodes_must_prepare = bool(directory.node_requirements() - before.node_requirements())
-        """Nodes must take new service addresses (l2, l3) before packets for these are sent to them."""
+        """This is set if nodes must configure new service addresses (l2, l3) before they get packets for them."""
         self.awaits_nodes = directory.awaits_nodes(before)
-        self._born = read_nodes(old_maps["nodes"]) if "nodes" in old_maps else {}
+        self._previous_nodes = read_nodes(old_maps["nodes"]) if "nodes" in old_maps else {}
         known = {entry.service for entry in before.entries.values() if entry.served}
-        direct = {name: at for name, at in directory.numbers.items() if at in known and name in directory.dsr_services}
-        tables = read_slot_tables(old_maps, direct)
-        self.maps = Maps(self.program, settings, directory, self._born, tables)
+        dsr_services = {
+            name: number
+            for name, number in directory.numbers.items()
+            if number in known and name in directory.dsr_services
+        }
+        tables = read_slot_tables(old_maps, dsr_services)
+        self.maps = Maps(self.program, settings, directory, self._previous_nodes, tables)
         for number in set(directory.numbers.values()) - known:
             self.maps.zero_service(number)
         if "sources" in self.program.maps:
@@ -106,16 +112,10 @@ class HotRestart:
         self._pinned = self.pins.describe(self.program, self.secrets)
         self._conversions = self._to_convert(old)
         self._fragments = None if "fragments" in self.adopted else old_maps.get("fragments")
-        """The old map, as long as entries have to be copied from it."""
-        if "load_balancers" in old_maps.keys() & self.program.maps.keys():
-            hints = self.program.maps["mac_hints"]
-            for mac, until in old_maps["load_balancers"].items():
-                self.program.maps["load_balancers"].update(mac, until)
-                hints.update(int.from_bytes(mac, "little") % hints.max_entries, 1)
-        if "uplink" in old_maps:
-            self.program.maps["uplink"].update(0, self.program.maps["uplink"].Leaf(ways=old_maps["uplink"][0].ways))
+        """This is the old map of fragments, for as long as entries have to be copied from it."""
+        self._copy_learned_neighbours(old_maps)
         self._lost: set[FlowKey] = set()
-        """Flows that were not copied to the new tables."""
+        """These flows could not be copied to the new tables."""
         self._host = HostSetup(settings, self.program, self.pins)
         self.hairpin = self._host.hairpin
         self.filters = self._host.filters
@@ -126,8 +126,19 @@ class HotRestart:
             self.release()
             raise
 
+    def _copy_learned_neighbours(self, old_maps: Mapping[str, BpfMap]) -> None:
+        """Carry over the MAC addresses of other load balancers, and the route back to clients."""
+        maps = self.program.maps
+        if "load_balancers" in old_maps and "load_balancers" in maps:
+            hints = maps["mac_hints"]
+            for mac, until in old_maps["load_balancers"].items():
+                maps["load_balancers"].update(mac, until)
+                hints.update(int.from_bytes(mac, "little") % hints.max_entries, 1)
+        if "uplink" in old_maps:
+            maps["uplink"].update(0, maps["uplink"].Leaf(ways=old_maps["uplink"][0].ways))
+
     def attach(self) -> Attachment:
-        """Put the new programs in the place of the old ones. Raises DataplaneError, and may be called again."""
+        """Replace the old programs with the new ones. If it raises DataplaneError, it may be called again."""
         for step in self.steps():
             step()
         if self._attachment is None:
@@ -135,7 +146,7 @@ class HotRestart:
         return self._attachment
 
     def steps(self) -> tuple[Callable[[], object], ...]:
-        """What `attach` does, in order. The swap of the XDP program decides which start forwards."""
+        """Return the steps of `attach` in order. The swap of the XDP program is the moment that traffic moves over."""
         return (
             self._stage,
             self._host.prepare,
@@ -150,19 +161,19 @@ class HotRestart:
         )
 
     def serve(self, settings: DataplaneSettings, directory: listeners.Directory) -> None:
-        """Change the listeners in place. Raises DataplaneError."""
+        """Change the listeners without loading new programs. Raises DataplaneError."""
         self.maps.load_lists(settings)
         self.maps.write_directory(directory)
         self._host.settings = settings
         if self._attachment:
-            with suppress(DataplaneError, HostError, OSError):  # `verify` tries again, and reports it
+            with suppress(DataplaneError, HostError, OSError):  # `verify` tries again, and reports it.
                 self._host.update_listeners()
 
     def left_behind(self) -> dict[int, NodeIncarnation]:
-        """Return the nodes that the earlier programs had and these lack, by number."""
+        """Return, by number, the nodes that the previous programs had and these ones do not."""
         return {
             number: node
-            for number, node in self._born.items()
+            for number, node in self._previous_nodes.items()
             if any(node.address) and not self.maps.has_node(number, node.generation)
         }
 
@@ -170,27 +181,27 @@ class HotRestart:
         """Close programs and maps. The kernel keeps those that are attached, pinned or in use elsewhere."""
         self.program.close()
         self.maps.release()
-        for each in self._pinned.values():
-            each.close()
+        for bpf_map in self._pinned.values():
+            bpf_map.close()
 
     def verify(self) -> tuple[str, ...]:
-        """Compare maps, programs and pins with what they should be, and repair them. A line for each difference."""
+        """Repair the maps, programs, pins and host settings that are not as expected. Return a line for each."""
         differences = list(self.maps.verify())
         if self._attachment is not None:
             try:
                 differences += self.repair_attachment()
                 differences += self._host.reconcile()
             except (DataplaneError, HostError, OSError) as error:
-                differences.append(f"not mended: {error}")
+                differences.append(f"could not be repaired: {error}")
         return tuple(differences)
 
     def repair_attachment(self) -> list[str]:
-        """Put back programs and pins that somebody has removed, and return a line for each.
+        """Restore the programs and pins that someone has removed, and return a line for each.
 
-        Raises DataplaneError where there is another XDP program, and HostError for an interface that is gone.
+        Raises DataplaneError if another XDP program is attached, and HostError if an interface is gone.
         """
         if interface_index(self._public) != self.indexes[0]:
-            raise DataplaneError(f"{self._public} was made anew: it gets new programs")
+            raise DataplaneError(f"{self._public} was recreated, so it needs new programs")
         repairs = []
         if attach.xdp_program_id(self._public) != program_info(self.program.public_fd).id:
             attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
@@ -206,7 +217,7 @@ class HotRestart:
         return repairs
 
     def is_pinned(self) -> bool:
-        """The maps in use are pinned in the BPF file system."""
+        """Return whether the maps in use are pinned in the BPF file system."""
         return self.pins.are_pinned(self._pinned)
 
     # The steps of `attach`
@@ -217,14 +228,14 @@ class HotRestart:
     def _convert_most(self) -> None:
         """Copy flows while the old programs forward, so that little is left to do after the swap.
 
-        Raises DataplaneError if new secrets would break flows: ports of two nodes can meet in one place.
+        Raises DataplaneError if new secrets would break flows, because the ports of two nodes hash to the same entry.
         """
         self._carry_fragments()
         if self._conversions:
             self._drop_unknown_flows(CONVERTED_WITHIN_S)
         for name, conversion in self._conversions.items():
             log.info(
-                "converting a table of an earlier version",
+                "converting a table of the previous programs",
                 table=name,
                 entries=conversion.run(self._lost),
             )
@@ -232,6 +243,7 @@ class HotRestart:
                 raise DataplaneError(BUCKET_COLLISION)
 
     def _swap(self) -> None:
+        """Swap the XDP program. If that fails, the new filters are withdrawn and the old programs keep forwarding."""
         self.maps.date_changes_to_now(self._numbered_at)
         try:
             mode = attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
@@ -251,13 +263,15 @@ class HotRestart:
             copy_fragments(self._fragments, self.program.maps["fragments"])
 
     def _convert_rest(self) -> None:
+        """Copy the flows that the old programs have opened or changed since `_convert_most`."""
         self._carry_fragments()
         self._fragments = None
         if self._conversions:
             for conversion in self._conversions.values():
                 conversion.run(self._lost)
             self._drop_unknown_flows(0)
-            if broken := set[FlowKey]().union(*(conversion.broken for conversion in self._conversions.values())):
+            broken = {flow for conversion in self._conversions.values() for flow in conversion.broken}
+            if broken:
                 log.warning("flows found no room in the new tables", flows=len(broken))
             self._conversions = {}
 
@@ -277,22 +291,25 @@ class HotRestart:
             if interface == self._public or is_far_end(interface) or is_interface_locked(interface):
                 continue
             self._host.absorb(interface)
-            log.warning("removing programs and maps from an earlier public interface", interface=interface)
+            log.warning("removed the programs and maps from a previous public interface", interface=interface)
 
     def _drop_unknown_flows(self, seconds: int) -> None:
-        """Let the packet path drop packets of unknown flows for this long. 0: it passes them to the kernel again."""
+        """Make the packet path drop packets of unknown flows for this long. With 0, they go to the kernel again."""
         until = 0
         if seconds:
-            until = max(1, (jiffies.now() + seconds * jiffies.per_second()) % (1 << 32))  # 0 means never
+            until = max(1, (jiffies.now() + seconds * jiffies.per_second()) % (1 << 32))  # In the map, 0 means off.
         self.program.maps["takeover"].update(0, until)
 
     def _to_convert(self, old: PreviousInstance | None) -> dict[str, TableMigration]:
+        """Return a migration for each flow table that could not be reused."""
         if old is None or self.program.private_fd is None:
             return {}
         changes = None
         if self._new_secrets:
             nodes = {
-                (number, node.generation): node.address6 for number, node in self._born.items() if any(node.address6)
+                (number, node.generation): node.address6
+                for number, node in self._previous_nodes.items()
+                if any(node.address6)
             }
             changes = fingerprint_changes(nodes, old.secrets, self.program)
         return {
@@ -305,14 +322,15 @@ class HotRestart:
 def _loaded(
     settings: DataplaneSettings, adopt: Mapping[str, BpfMap], secrets: Secrets, directory: listeners.Directory
 ) -> Program:
-    begin_s = time.monotonic()
+    """Load the programs, and log how long that took and whether they had to be compiled."""
+    started_s = time.monotonic()
     program = load(
         settings,
         adopt=adopt,
         secrets=secrets,
         modes=directory.modes,
     )
-    seconds = round(time.monotonic() - begin_s, 2)
+    seconds = round(time.monotonic() - started_s, 2)
     if program.file is None:
         log.info("packet path compiled and loaded", seconds=seconds)
     else:
@@ -321,10 +339,10 @@ def _loaded(
 
 
 def _listeners_in_use(tables: list[BpfMap]) -> set[int]:
-    """The numbers of listeners in flow entries. Ended flows count too: a packet may still match one."""
+    """Return the listener numbers that flow entries refer to. Ended flows count too, since a packet may match one."""
     numbers: set[int] = set()
     for table in tables:
         column = table.mapped().column("listener")
-        for begin in range(0, len(column), _SLICE):  # in slices, so that other threads get their turns
+        for begin in range(0, len(column), _SLICE):  # Slices let other threads run in between.
             numbers.update(column[begin : begin + _SLICE].tolist())
     return numbers

@@ -1,7 +1,7 @@
-"""A BPF map: reads and writes single entries, or all of them in a few system calls.
+"""Reads and writes the entries of a BPF map, either one at a time or all of them in a few system calls.
 
-Keys and values are bytes, numbers or ctypes (`Key`, `Leaf`). A value of a per-CPU map holds one value for each possible
-processor, each rounded up to eight bytes.
+Keys and values are bytes, numbers or ctypes objects (`Key` and `Leaf`). In a per-CPU map, a value consists of one copy
+for each possible processor, and each copy is rounded up to eight bytes.
 """
 
 import ctypes
@@ -30,25 +30,27 @@ from gale.linux.bpf.syscall import (
 )
 
 _ELEMENT = struct.Struct("=I4x3Q")
-"""The part of union bpf_attr for one entry: map_fd, key, value, flags."""
+"""This is the part of union bpf_attr for one entry: map_fd, key, value and flags."""
 _BATCH = struct.Struct("=4Q2I2Q")
-"""The part for many entries: in_batch, out_batch, keys, values, count, map_fd, flags of elements, flags."""
+"""This is the part for a batch: in_batch, out_batch, keys, values, count, map_fd, elem_flags and flags."""
 _WORD = 8
 _BATCH_BYTES = 4 << 20
 _BATCH_ENTRIES = 1 << 16
 
 
 class BpfMap:
-    """Owns the file descriptor. Raises DataplaneError when the kernel refuses."""
+    """A BpfMap owns the file descriptor of one map. Its methods raise DataplaneError when the kernel refuses."""
 
     def __init__(self, descriptor: int, layout: Layout) -> None:
         self.fd = descriptor
         self.layout = layout
-        self.name, self.key_size, self.max_entries = layout.name, layout.key_size, layout.max_entries
+        self.name = layout.name
+        self.key_size = layout.key_size
+        self.max_entries = layout.max_entries
         self.is_array = layout.kind in (ARRAY, PERCPU_ARRAY, DEVMAP)
         self.copies = possible_cpus() if layout.kind == PERCPU_ARRAY else 1
         self.stride = _round_up(layout.value_size)
-        """Bytes from one value to the next, in an array's memory and among the copies of a per-CPU value."""
+        """This is the distance in bytes between values in an array, and between the copies of a per-CPU value."""
         self.value_size = self.stride * self.copies if self.copies > 1 else layout.value_size
         self.close = weakref.finalize(self, os.close, descriptor)
 
@@ -61,12 +63,13 @@ class BpfMap:
         return self.layout.Leaf
 
     def __len__(self) -> int:
-        """An array always has all its entries; another map has those that were written."""
+        """Return the number of entries. An array always has all of them, other maps only those that were written."""
         return self.max_entries if self.is_array else len(self.items())
 
     def lookup(self, key: object) -> bytes | None:
-        """None if there is no such entry."""
-        raw_key, value = self._key(key), ctypes.create_string_buffer(self.value_size)
+        """Return the raw value of an entry, or None if there is no such entry."""
+        raw_key = self._key(key)
+        value = ctypes.create_string_buffer(self.value_size)
         try:
             bpf(MAP_LOOKUP_ELEM, self._element(raw_key, value))
         except FileNotFoundError:
@@ -76,7 +79,7 @@ class BpfMap:
         return value.raw
 
     def update(self, key: object, value: object) -> None:
-        """Write one entry, whole. `value`: bytes, ctypes or a number."""
+        """Write a whole entry. The value may be bytes, a ctypes object or a number."""
         raw_key, raw_value = self._key(key), self._value(value)
         try:
             bpf(MAP_UPDATE_ELEM, self._element(raw_key, raw_value))
@@ -84,7 +87,7 @@ class BpfMap:
             raise self._refused(key, error) from error
 
     def delete(self, key: object) -> bool:
-        """False if there was no such entry. Entries of an array cannot be deleted."""
+        """Delete an entry, and return whether it existed. Entries of an array cannot be deleted."""
         raw_key = self._key(key)
         try:
             bpf(MAP_DELETE_ELEM, self._element(raw_key, None))
@@ -95,7 +98,7 @@ class BpfMap:
         return True
 
     def __getitem__(self, key: object) -> Any:
-        """A `Leaf`; of a per-CPU map a list of them. Raises KeyError."""
+        """Return a value as a `Leaf`, or as a list of them for a per-CPU map. Raises KeyError."""
         value = self.lookup(key)
         if value is None:
             raise KeyError(key)
@@ -105,14 +108,14 @@ class BpfMap:
         self.update(key, leaf)
 
     def items(self) -> list[tuple[bytes, bytes]]:
-        """The key and the value of every entry."""
-        if self.layout.kind == DEVMAP:  # the kernel reads it only entry by entry
-            keys = (place.to_bytes(self.key_size, sys.byteorder) for place in range(self.max_entries))
+        """Return the raw key and value of every entry."""
+        if self.layout.kind == DEVMAP:  # The kernel cannot read this kind of map in batches.
+            keys = (index.to_bytes(self.key_size, sys.byteorder) for index in range(self.max_entries))
             return [(key, value) for key in keys if (value := self.lookup(key)) is not None]
         return [entry for keys, values in self._batches(0, None) for entry in self._pairs(keys, values)]
 
     def entries(self) -> list[tuple[Any, Any]]:
-        """Every entry, as `Key` (a number, for an array) and `Leaf`."""
+        """Return every entry as a `Key` and a `Leaf`. The keys of an array are plain numbers."""
         has_numbers = self.key_size == 4 and self.is_array
         return [
             (int.from_bytes(key, sys.byteorder) if has_numbers else self.Key.from_buffer_copy(key), self._leaf(value))
@@ -120,11 +123,11 @@ class BpfMap:
         ]
 
     def read(self, first: int = 0, count: int | None = None) -> bytes:
-        """The values of an array, one after the other: `count` from `first` on, or all of these."""
+        """Return `count` values of an array from index `first` on, or all of them, as one block of bytes."""
         return b"".join(values for _, values in self._batches(first, count))
 
     def totals(self, numbers: Iterable[int] | None = None) -> dict[int, tuple[int, ...]]:
-        """The counters of these entries of a per-CPU array, or of all, each added up over the processors."""
+        """Return the counters in these entries of a per-CPU array, or in all, each summed over the processors."""
         wanted = range(self.max_entries) if numbers is None else sorted(numbers)
         if not wanted:
             return {}
@@ -133,22 +136,23 @@ class BpfMap:
         columns = [values.column(name) for name, *_ in getattr(self.Leaf, "_fields_", [("",)])]
         totals = {}
         for number in wanted:
-            begin = (number - first) * self.copies  # the values of one entry, one for each processor, are neighbours
+            begin = (number - first) * self.copies  # The copies of one entry are adjacent.
             totals[number] = tuple(sum(column[begin : begin + self.copies]) for column in columns)
         return totals
 
     def update_many(self, entries: Mapping[Any, object]) -> None:
         """Write many entries in few system calls. If it raises DataplaneError, some may have been written."""
-        keys, values = [self._key(key).raw for key in entries], [self._value(value).raw for value in entries.values()]
+        keys = [self._key(key).raw for key in entries]
+        values = [self._value(value).raw for value in entries.values()]
         self._update_all(keys, values)
 
     def _update_all(self, keys: list[bytes], values: list[bytes]) -> None:
-        most = self._batch_size()
-        for first in range(0, len(keys), most):
-            part = keys[first : first + most]
+        batch_size = self._batch_size()
+        for first in range(0, len(keys), batch_size):
+            part = keys[first : first + batch_size]
             key_buffer = ctypes.create_string_buffer(b"".join(part), len(part) * self.key_size)
             value_buffer = ctypes.create_string_buffer(
-                b"".join(values[first : first + most]), len(part) * self.value_size
+                b"".join(values[first : first + batch_size]), len(part) * self.value_size
             )
             pointers = ctypes.addressof(key_buffer), ctypes.addressof(value_buffer)
             try:
@@ -157,18 +161,18 @@ class BpfMap:
                 raise self._refused(f"{first} and following", error) from error
 
     def clear(self) -> None:
-        """Delete all entries; in an array, write zeroes."""
+        """Delete all entries. In an array, they are filled with zeroes instead."""
         if self.is_array and self.layout.kind != DEVMAP:
-            keys = [place.to_bytes(self.key_size, sys.byteorder) for place in range(self.max_entries)]
+            keys = [index.to_bytes(self.key_size, sys.byteorder) for index in range(self.max_entries)]
             self._update_all(keys, [bytes(self.value_size)] * self.max_entries)
         else:
             for key, _ in self.items():
                 self.delete(key)
 
     def mmap(self, first: int = 0, count: int | None = None) -> mmap.mmap:
-        """The memory of an array with the flag BPF_F_MMAPABLE: `count` values from `first` on, or all of these.
+        """Map `count` values of an array into memory, from index `first` on. The array must have BPF_F_MMAPABLE.
 
-        `first` must begin a page. The end is rounded up to whole pages.
+        The value at `first` must begin at a page boundary. The end is rounded up to a whole page.
         """
         values = self.max_entries if count is None else count
         pages = -(-self.stride * values // mmap.PAGESIZE)
@@ -179,24 +183,26 @@ class BpfMap:
             raise DataplaneError(f"map {self.name}: its memory cannot be mapped: {error.strerror}") from error
 
     def mapped(self, first: int = 0, count: int | None = None) -> StructArray:
-        """The live values of such an array. What the packet path writes shows at once."""
+        """Return a live view of a mappable array, in which the packet path's writes show at once."""
         count = self.max_entries if count is None else count
         return StructArray(memoryview(self.mmap(first, count))[: count * self.stride], self.Leaf)
 
     def batches(self, most: int) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values of all entries, at most `most` in each batch. Each batch is one system call."""
+        """Yield the keys and values of all entries, at most `most` at a time. Each batch takes one system call."""
         yield from self._batches(0, None, most)
 
     def _batches(self, first: int, count: int | None, most: int | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values, batch by batch. `first` is for arrays only."""
+        """Yield blocks of keys and of values. `first` is only meaningful for arrays."""
         left = self.max_entries if count is None else count
         most = min(left, most or self._batch_size())
         keys = ctypes.create_string_buffer(most * self.key_size)
         values = ctypes.create_string_buffer(most * self.value_size)
-        # The kernel continues after the entry that `position` names, and updates it. Without one it starts anew.
+        # The kernel continues after the entry that `position` names, and updates it. Without one, it starts at the
+        # beginning.
         last_key = (first - 1).to_bytes(self.key_size, sys.byteorder) if first else b""
         position = ctypes.create_string_buffer(last_key, max(self.key_size, _WORD))
-        out_position, in_position = ctypes.addressof(position), ctypes.addressof(position) if first else 0
+        out_position = ctypes.addressof(position)
+        in_position = out_position if first else 0
         pointers = ctypes.addressof(keys), ctypes.addressof(values)
         while True:
             request = _BATCH.pack(in_position, out_position, *pointers, min(most, left), self.fd, 0, 0)
@@ -206,7 +212,7 @@ class BpfMap:
             count_read = _BATCH.unpack_from(answer)[4]
             yield keys.raw[: count_read * self.key_size], values.raw[: count_read * self.value_size]
             left -= count_read
-            if code or not left:  # ENOENT: that was the last entry
+            if code or not left:  # ENOENT means that this batch held the last entry.
                 return
             in_position = out_position
 
@@ -250,5 +256,5 @@ def _round_up(size: int) -> int:
 
 @cache
 def possible_cpus() -> int:
-    """The number of values that the kernel keeps in each entry of a per-CPU map. The file says "0-3"."""
+    """Return how many copies the kernel keeps of each per-CPU value. The file holds a list such as "0-3"."""
     return int(Path("/sys/devices/system/cpu/possible").read_text().replace(",", "-").split("-")[-1]) + 1

@@ -1,7 +1,7 @@
-"""Compiled BPF programs, before they are loaded: instructions, and the layouts of their maps.
+"""Holds compiled BPF programs before they are loaded: their instructions, and the layouts of their maps.
 
-At load time `linked` puts two things into the instructions: file descriptors of maps, and the values of constants that
-differ between starts (bpf/load_constants.h). So a compiled program can be cached.
+At load time, `linked` patches two things into the instructions: the file descriptors of maps, and the values of
+constants that differ between starts (bpf/load_constants.h). That is what makes a compiled program cacheable.
 """
 
 import hashlib
@@ -21,8 +21,8 @@ _MARK = re.compile(r"#define LATE_MARK (0x[0-9a-f]+)ULL")
 _LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_(?:CONST|CONST32|SWITCH)\((?P<number>\d+)\)")
 _LOAD_VALUE = re.compile(r"LOAD_VALUE\((?P<number>\d+), (?P<name>\w+)\)")
 
-# linux/bpf.h: an instruction has a code, registers, an offset and a number of 32 bits. The one that loads 64 bits has
-# the upper half of its number in the next instruction. Its source register says what the number is.
+# An instruction (linux/bpf.h) has an opcode, registers, an offset and a 32-bit immediate. The instruction that loads 64
+# bits keeps the upper half in the next instruction, and its source register says what kind of number it is.
 _SIZE = 8
 _LOAD_WIDE = 0x18  # BPF_LD | BPF_IMM | BPF_DW
 _NUMBER, _MAP, _MAP_VALUE = 0, 1, 2  # a plain number; BPF_PSEUDO_MAP_FD; BPF_PSEUDO_MAP_VALUE
@@ -32,7 +32,7 @@ _HALF = struct.Struct("=I")
 
 @cache
 def placeholders(kind: re.Pattern[str] = _LOAD_CONST) -> dict[str, int]:
-    """Name of a load-time constant -> the number that stands for it in compiled instructions."""
+    """Return, for each load-time constant, the number that stands for it in compiled instructions."""
     text = (BPF_DIRECTORY / "load_constants.h").read_text()
     mark = next(int(match[1], 16) for match in _MARK.finditer(text))
     return {match["name"]: mark + int(match["number"]) for match in kind.finditer(text)}
@@ -40,27 +40,29 @@ def placeholders(kind: re.Pattern[str] = _LOAD_CONST) -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Compiled:
+    """Compiled is the output of the compiler, in a form that can be stored and loaded any number of times."""
+
     maps: Mapping[int, Layout]
-    """By the number that stands for the map in the instructions: its file descriptor in the compiler."""
+    """The key is the number that stands for the map in the instructions: its file descriptor in the compiler."""
     programs: Mapping[str, bytes]
-    """Name -> instructions."""
+    """This holds the instructions of each program by its name."""
     functions: Mapping[str, Sequence[Function]] = field(default_factory=dict)
-    """Name of a program -> the global functions among its instructions."""
+    """This lists, for each program, the global functions that are appended to its instructions."""
 
     def linked(self, program: str, maps: Mapping[int, int], load_constants: Mapping[str, int]) -> bytes:
-        """The instructions, ready to load. `maps`: number -> file descriptor. `load_constants`: load-time constant ->
-        value.
+        """Return a program's instructions, ready to load. `maps` gives the file descriptor for each map's number.
 
-        Raises DataplaneError for a constant without a value.
+        Raises DataplaneError if the program uses a load-time constant that has no value.
         """
         names = {placeholder: name for name, placeholder in placeholders().items()}
         direct = placeholders(_LOAD_VALUE)
-        values = {direct[each.name]: number for number, each in self.maps.items() if each.name in direct}
+        values = {direct[layout.name]: number for number, layout in self.maps.items() if layout.name in direct}
         linked = bytearray(self.programs[program])
         for at in range(0, len(linked), _SIZE):
             if linked[at] != _LOAD_WIDE:
                 continue
-            kind, number = linked[at + 1] >> 4, _number(linked, at)
+            kind = linked[at + 1] >> 4
+            number = _number(linked, at)
             if kind == _MAP:
                 _put(linked, at, maps[number])
             elif kind == _NUMBER and number in values:
@@ -75,7 +77,7 @@ class Compiled:
         return bytes(linked)
 
     def as_bytes(self) -> bytes:
-        """One line with the checksum of the rest, which is JSON."""
+        """Serialise it as JSON, preceded by a line with the checksum."""
         values = {
             "maps": {number: layout.as_json() for number, layout in self.maps.items()},
             "programs": {name: code.hex() for name, code in self.programs.items()},
@@ -86,7 +88,7 @@ class Compiled:
 
     @staticmethod
     def of(data: bytes) -> "Compiled":
-        """Raises ValueError for anything but what `as_bytes` has made."""
+        """Parse the output of `as_bytes`. Raises ValueError for anything else."""
         checksum, _, text = data.partition(b"\n")
         if checksum != hashlib.sha256(text).hexdigest().encode():
             raise ValueError("its checksum is wrong")
@@ -94,7 +96,7 @@ class Compiled:
         return Compiled(
             {int(number): Layout.of(layout) for number, layout in values["maps"].items()},
             {name: bytes.fromhex(code) for name, code in values["programs"].items()},
-            {name: [Function(*each) for each in linked] for name, linked in values["functions"].items()},
+            {name: [Function(*fields) for fields in linked] for name, linked in values["functions"].items()},
         )
 
 

@@ -1,6 +1,7 @@
 """Opens BPF programs and maps by their IDs.
 
-The kernel allows that only with CAP_SYS_ADMIN. Without it, gale looks for the ID among the objects that it has pinned.
+The kernel only allows that with CAP_SYS_ADMIN. Without it, gale searches for the ID among the objects that it has
+pinned.
 """
 
 import os
@@ -14,29 +15,29 @@ from gale.linux.bpf.syscall import MAP_GET_FD_BY_ID, PROG_GET_FD_BY_ID, bpf, map
 BPF_FS = Path("/sys/fs/bpf")
 OWN = BPF_FS / "gale"
 PROGRAMS = "programs"
-"""The folder of pinned programs, beside the maps that they use."""
+"""Programs are pinned in a folder with this name, beside the maps that they use."""
 
 
 def folder_name(interface: str) -> str:
-    """The folder for an interface of the calling thread's network namespace. The BPF file system allows no dots."""
+    """Return the folder name for an interface in this thread's network namespace. Names there cannot have dots."""
     name = interface.replace("%", "%25").replace(".", "%2e")
     return f"{name}-{os.stat('/proc/thread-self/ns/net').st_ino}"
 
 
 def program_by_id(number: int) -> int:
-    """A file descriptor of a loaded program. Raises OSError: PermissionError if it may not be opened."""
+    """Open a loaded program. Raises OSError, which is a PermissionError if it may not be opened."""
     return _by_id(
         PROG_GET_FD_BY_ID, number, OWN.glob(f"*/*/{PROGRAMS}/*"), lambda descriptor: program_info(descriptor).id
     )
 
 
 def map_by_id(number: int) -> int:
-    """A file descriptor of a map. Raises OSError: PermissionError if it may not be opened."""
+    """Open a map. Raises OSError, which is a PermissionError if it may not be opened."""
     return _by_id(MAP_GET_FD_BY_ID, number, OWN.glob("*/*/[!.]*"), lambda descriptor: map_info(descriptor).id)
 
 
 def program_name(number: int) -> str:
-    """The name of the program with this ID; empty if it may not be opened. Raises OSError if there is none."""
+    """Return a program's name, or an empty string if it may not be opened. Raises OSError if it does not exist."""
     try:
         descriptor = program_by_id(number)
     except PermissionError:
@@ -54,10 +55,10 @@ def _by_id(command: int, number: int, pins: Iterable[Path], identify: Callable[[
         if path.is_dir():
             continue
         descriptor = -1
-        with suppress(OSError):  # unpinned meanwhile, or not ours to open
+        with suppress(OSError):  # It may have been unpinned, or belong to another user.
             descriptor = pinned(str(path))
             if identify(descriptor) == number:
                 return descriptor
         if descriptor >= 0:
             os.close(descriptor)
-    raise PermissionError(f"number {number}: not opened without CAP_SYS_ADMIN, and not pinned below {OWN}")
+    raise PermissionError(f"ID {number} cannot be opened without CAP_SYS_ADMIN, and is not pinned below {OWN}")

@@ -1,7 +1,8 @@
-"""The C types of map keys and values, as ctypes. BCC derives them from bpf/abi.h.
+"""Builds ctypes classes for the keys and values of maps, from the descriptions that BCC derives from bpf/abi.h.
 
 BCC describes a type as nested lists, such as ["flow", [["client", ["address", [...], "union"]], ["node", "unsigned
-short"], ["macs", "unsigned char", [12]]], "struct"]. Such a description also tells the fields of an older build's maps.
+short"], ["macs", "unsigned char", [12]]], "struct"]. These descriptions are stored with the pinned maps, so a new build
+can also read the fields of an older build's maps.
 """
 
 import ctypes
@@ -13,7 +14,7 @@ from typing import Any
 from gale.errors import DataplaneError
 
 Description = Any
-"""A C type as BCC describes it."""
+"""A Description is a C type in BCC's notation."""
 
 _NUMBERS: Mapping[str, Any] = {
     "_Bool": ctypes.c_bool,
@@ -33,24 +34,23 @@ ENUM = "enum"
 
 # linux/bpf.h, enum bpf_map_type
 ARRAY, PERCPU_ARRAY, DEVMAP = 2, 6, 14
-MMAPABLE = 1 << 10
-"""linux/bpf.h, BPF_F_MMAPABLE"""
+MMAPABLE = 1 << 10  # BPF_F_MMAPABLE in linux/bpf.h
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The shape of one map."""
+    """A Layout describes one map. It is stored as JSON for later releases, so its fields must keep their names."""
 
     name: str
     kind: int
-    """enum bpf_map_type."""
+    """This is a value of enum bpf_map_type."""
     key_size: int
     value_size: int
     max_entries: int
     flags: int
     key: Description
     leaf: Description
-    """The type of the values."""
+    """This is the type of the map's values."""
 
     @staticmethod
     def of(values: Mapping[str, Any]) -> "Layout":
@@ -69,10 +69,10 @@ class Layout:
 
 
 def ctype(description: Description) -> Any:
-    """The ctypes class for a description."""
+    """Return the ctypes class for a description."""
     if isinstance(description, str):
         if description not in _NUMBERS:
-            raise DataplaneError(f"bpf/abi.h: {description!r} is no type that gale reads from a map")
+            raise DataplaneError(f"bpf/abi.h: gale cannot read the type {description!r} from a map")
         return _NUMBERS[description]
     name, members, *kind = description
     if kind == [ENUM]:
@@ -85,7 +85,10 @@ def ctype(description: Description) -> Any:
 
 
 def _field(index: int, member: list[Any]) -> tuple[Any, ...]:
-    """A member is [name, type], [name, type, [length]], [name, type, bits], or a nameless struct, as a description."""
+    """Return the ctypes field for a member of a struct or union.
+
+    A member is [name, type], [name, type, [length]], [name, type, bits], or the description of an anonymous struct.
+    """
     name = member[0] or f"nameless{index}"
     if len(member) == 2:
         return name, ctype(member[1])
@@ -98,5 +101,5 @@ def _field(index: int, member: list[Any]) -> tuple[Any, ...]:
 
 
 def fields(kind: Any) -> dict[str, tuple[int, int]]:
-    """Name -> offset and size in bytes of every field of a struct."""
+    """Return the offset and the size in bytes of every field of a struct, by name."""
     return {name: (getattr(kind, name).offset, getattr(kind, name).size) for name, *_ in kind._fields_}

@@ -6,17 +6,17 @@ from gale.errors import HostError
 from gale.linux.bpf.syscall import require_bpf
 
 NEEDED = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13, "CAP_PERFMON": 38, "CAP_BPF": 39}
-"""Name -> bit in linux/capability.h.
+"""gale-lb needs these capabilities. The numbers are their bits in linux/capability.h.
 
-CAP_BPF and CAP_PERFMON load programs that read packets. CAP_NET_ADMIN attaches them, follows routes and changes
-neighbour settings. CAP_NET_RAW sends the packets of client_resets.py and server_resets.py.
+CAP_BPF and CAP_PERFMON let it load programs that read packets. CAP_NET_ADMIN lets it attach them, follow routes and
+change neighbour settings. CAP_NET_RAW lets it send the packets of client_resets.py and server_resets.py.
 """
 
-_ALL_USERS = ["0", "0", "4294967295"]  # the uid_map of the machine itself
+_ALL_USERS = ["0", "0", "4294967295"]  # This is the uid_map outside any user namespace.
 
 
 def require_capabilities(status: Path = Path("/proc/self/status")) -> None:
-    """Raises HostError with the names of missing capabilities, or with what else keeps BPF from this process."""
+    """Raise HostError that names the missing capabilities, or whatever else keeps this process from using BPF."""
     (effective,) = (line.split()[1] for line in status.read_text().splitlines() if line.startswith("CapEff:"))
     missing = [name for name, bit in NEEDED.items() if not int(effective, 16) >> bit & 1]
     if missing:

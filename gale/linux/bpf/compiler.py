@@ -1,7 +1,7 @@
 """Compiles BPF programs with BCC, in a child process.
 
-BCC and LLVM need more memory than all of gale-lb, and only for a second. So `compile_text` starts this module as a
-child, and gets the compiled program back (bpf_object.py).
+BCC and LLVM need more memory than all the rest of gale-lb, but only for a second. `compile_text` therefore runs this
+module as a child process, which returns the compiled programs (bpf_object.py).
 """
 
 import ctypes
@@ -60,35 +60,35 @@ PARTS = (
     "reset.c",
     "hairpin.c",
 )
-"""The files of the packet path, in order. They become one text, because BCC handles maps in the main file only."""
+"""These files make up the packet path. They are joined in this order, because BCC only finds maps in the main file."""
 
-WITHIN_S = 300.0  # an emulated machine takes more than a minute
+WITHIN_S = 300.0  # An emulated machine takes more than a minute.
 
 NO_BCC = (
     "bcc is missing: apt-get install python3-bpfcc, and make the virtual environment from the distribution's Python "
     "with --system-site-packages; for pipx, add --system-site-packages --python /usr/bin/python3"
 )
 _AS_NEWER_CLANG = "-Werror=implicit-function-declaration"
-"""Debian 13's compiler refuses such code by default."""
+"""The compiler of Debian 13 rejects implicit declarations by default, so older compilers are made to as well."""
 
 _MISSING, _REFUSED = 3, 4
-"""Exit codes of the child: BCC is missing, or refuses the text. Then its standard output is the reason."""
+"""The child exits with these codes if BCC is missing or rejects the text. Its output then gives the reason."""
 
 
 def source(*parts: str) -> bytes:
-    """The text of these files of bpf/, or of the packet path. Errors name the file and line that they come from."""
+    """Join these files of bpf/, or those of the packet path, so that errors still name the original file and line."""
     return b"\n".join(
         b'#line 1 "bpf/%s"\n%s' % (part.encode(), (BPF_DIRECTORY / part).read_bytes()) for part in parts or PARTS
     )
 
 
 def headers() -> list[tuple[str, bytes]]:
-    """Name and content of each header file in bpf/."""
+    """Return the name and the content of each header file in bpf/."""
     return [(str(path.relative_to(BPF_DIRECTORY)), path.read_bytes()) for path in sorted(BPF_DIRECTORY.rglob("*.h"))]
 
 
 def compile_text(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> Compiled:
-    """Raises HostError without BCC, DataplaneError for a text that is refused."""
+    """Compile these programs. Raises HostError if BCC is missing, and DataplaneError if it rejects the text."""
     user_api = ["/usr/include", f"/usr/include/{sysconfig.get_config_var('MULTIARCH')}"]
     request = {
         "text": text.decode(),
@@ -135,18 +135,19 @@ def why_no_bcc() -> str:
 
 
 def _serve() -> int:
-    answer = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # what BCC prints goes to standard error
-    with answer:
+    """Compile the request on standard input, write the result to standard output, and return the exit code."""
+    output = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # Whatever BCC prints goes to standard error.
+    with output:
         try:
             import bcc
 
-            answer.write(_compiled(bcc, json.load(sys.stdin)).as_bytes())
+            output.write(_compiled(bcc, json.load(sys.stdin)).as_bytes())
         except ImportError as error:
-            answer.write(str(error).encode())
+            output.write(str(error).encode())
             return _MISSING
-        except Exception as error:  # BCC raises nothing more specific
-            answer.write(str(error).encode())
+        except Exception as error:  # BCC raises nothing more specific.
+            output.write(str(error).encode())
             return _REFUSED
     return 0
 
@@ -155,7 +156,7 @@ def _compiled(bcc: Any, request: Mapping[str, Any]) -> Compiled:
     names = names_in(request["text"])
     numbers = [f"-DFUNCTION_{name}={number}" for number, name in enumerate(names)]
     module = bcc.BPF(text=request["text"].encode(), cflags=[*request["cflags"], *numbers])
-    linked = {name: link(name, names, lambda each: _code(module, each)) for name in request["programs"]}
+    linked = {name: link(name, names, lambda function: _code(module, function)) for name in request["programs"]}
     return Compiled(
         _maps(bcc.lib, module.module),
         {name: code for name, (code, _) in linked.items()},
@@ -166,12 +167,12 @@ def _compiled(bcc: Any, request: Mapping[str, Any]) -> Compiled:
 def _code(module: Any, name: str) -> bytes:
     try:
         return bytes(module.dump_func(name.encode()))
-    except Exception as error:  # likewise
+    except Exception as error:  # BCC raises nothing more specific.
         raise RuntimeError(f"{name}: no such program in the text") from error
 
 
 def _maps(lib: Any, module: Any) -> dict[int, Layout]:
-    """The layouts of the text's maps, by the file descriptors that BCC put into the instructions."""
+    """Return the layouts of the maps, keyed by the file descriptors that BCC has put into the instructions."""
     lib.bpf_num_tables.argtypes, lib.bpf_num_tables.restype = [ctypes.c_void_p], ctypes.c_size_t
     lib.bpf_table_name.argtypes, lib.bpf_table_name.restype = [ctypes.c_void_p, ctypes.c_size_t], ctypes.c_char_p
     for ask in (lib.bpf_table_key_size_id, lib.bpf_table_leaf_size_id):
@@ -195,4 +196,4 @@ def _maps(lib: Any, module: Any) -> dict[int, Layout]:
 
 if __name__ == "__main__":
     code = _serve()
-    os._exit(code)  # LLVM's own clean-up takes long
+    os._exit(code)  # A normal exit would wait for LLVM's slow cleanup.

@@ -1,4 +1,4 @@
-"""Links the global functions of bpf/functions.h behind a program, and describes them to the kernel in BTF."""
+"""Appends the global functions of bpf/functions.h to a program, and describes them to the kernel in BTF."""
 
 import re
 import struct
@@ -8,29 +8,34 @@ from typing import NamedTuple
 _DEFINITION = re.compile(r"^long (\w+)\(", re.MULTILINE)
 _INSTRUCTION = struct.Struct("=BBhi")
 _CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
-_IF_R2_IS = 0x15, 2  # BPF_JMP | BPF_JEQ. The verifier would refuse what stands behind a plain jump as unreachable.
+# The opcode is BPF_JMP | BPF_JEQ. After an unconditional jump, the verifier would reject the code as unreachable.
+_IF_R2_IS = 0x15, 2
 _MARK, _JUMP, _WITH_CONTEXT = 0x40000000, 0x20000000, 0x8000
 _INT, _POINTER, _STRUCT, _FUNCTION, _PROTOTYPE, _GLOBAL = 1, 2, 4, 12, 13, 1  # linux/btf.h
 _CONTEXTS = {"xdp": "xdp_md", "tc": "__sk_buff"}
 
 
 class Function(NamedTuple):
+    """A Function is a global function within a linked program. The verifier checks it once, by its prototype."""
+
     name: str
     start: int
-    """Its first instruction."""
+    """This is the index of its first instruction."""
     context: bool
     size: int
-    """Of its values; 0: it has none."""
+    """This is the size of the struct that it gets a pointer to, or 0 if it gets none."""
 
 
 def names_in(text: str) -> list[str]:
-    """The global functions that a text defines. Calls name a function by its place here."""
+    """Return the global functions that a text defines. A call refers to a function by its index in this list."""
     return list(dict.fromkeys(_DEFINITION.findall(text)))
 
 
 def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:
-    """The program, and behind it each function that it reaches. `names`: from `names_in`."""
-    code, at, size = _with_jumps(code_of(program), names, code_of), 0, _INSTRUCTION.size
+    """Return the program followed by every function that it can reach, and their list. `names` is from `names_in`."""
+    code = _with_jumps(code_of(program), names, code_of)
+    size = _INSTRUCTION.size
+    at = 0
     linked: dict[int, Function] = {}
     while at * size < len(code):
         opcode, registers, _, number = _INSTRUCTION.unpack_from(code, at * size)
@@ -45,8 +50,10 @@ def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) ->
 
 
 def _with_jumps(program: bytes, names: Sequence[str], code_of: Callable[[str], bytes]) -> bytearray:
-    """The program and the functions that it jumps to. To the kernel they are one function."""
-    code, size, starts = bytearray(program), _INSTRUCTION.size, dict[int, int]()
+    """Append the functions that the program jumps to instead of calling. The kernel sees them as part of it."""
+    code = bytearray(program)
+    size = _INSTRUCTION.size
+    starts: dict[int, int] = {}
     for at, (opcode, registers, _, number) in enumerate(_INSTRUCTION.iter_unpack(program)):
         if opcode == _CALL and not registers and number & _JUMP:
             if number not in starts:
@@ -57,9 +64,10 @@ def _with_jumps(program: bytes, names: Sequence[str], code_of: Callable[[str], b
 
 
 def describe(program: str, kind: str, functions: Sequence[Function]) -> tuple[bytes, bytes]:
-    """BTF, and an array of struct bpf_func_info."""
+    """Return the BTF for a program and its functions, and the matching array of struct bpf_func_info."""
     types: list[bytes] = []
-    texts, infos = bytearray(1), bytearray()
+    texts = bytearray(1)
+    infos = bytearray()
 
     def text(name: str) -> int:
         texts.extend(name.encode() + b"\0")

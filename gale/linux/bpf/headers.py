@@ -9,13 +9,13 @@ from pathlib import Path
 import gale
 
 BPF_DIRECTORY = Path(gale.__file__).parent / "bpf"
-"""The C sources: a link in a checkout, a folder of the package where a wheel was installed."""
+"""This folder has the C sources. It is a symbolic link in a checkout, and a real folder in an installed wheel."""
 
 _VERDICT = re.compile(r'VERDICT\((?P<name>[A-Z0-9_]+), (?P<action>[A-Z]+), "(?P<meaning>[^"]+)"\)')
 
 
 class Action(Enum):
-    """What becomes of a packet: sent on, left to this machine's kernel, dropped, or answered with an ICMP error."""
+    """An Action says whether a packet is forwarded, passed to the kernel, dropped, or answered with an ICMP error."""
 
     REDIRECT = "redirect"
     PASS = "pass"
@@ -25,7 +25,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A line of bpf/verdict.h or bpf/decap.c: `name` in lower case, as counters show it."""
+    """A Verdict is one entry of bpf/verdict.h or bpf/decap.c. Its name is in lower case, as the counters show it."""
 
     name: str
     action: Action
@@ -34,7 +34,7 @@ class Verdict:
 
 @cache
 def verdicts(source: str = "verdict.h") -> tuple[Verdict, ...]:
-    """Every verdict that this file of bpf/ lists; its place is its index in the map of counters."""
+    """Return the verdicts that this file of bpf/ lists, in the order of their indexes in the map of counters."""
     text = (BPF_DIRECTORY / source).read_text()
     return tuple(
         Verdict(match["name"].lower(), Action[match["action"]], match["meaning"]) for match in _VERDICT.finditer(text)

@@ -1,4 +1,4 @@
-"""The kernel's clock tick, in which the packet path measures time."""
+"""Reads the kernel's tick counter (jiffies), which the packet path uses as its clock."""
 
 import os
 import struct
@@ -15,7 +15,7 @@ _CLOCK_MONOTONIC_COARSE = 6  # linux/time.h; the time module has no name for it
 
 
 def per_second() -> int:
-    """Ticks per second. One tick is the resolution of the kernel's coarse clock."""
+    """Return the number of ticks per second. One tick is the resolution of the kernel's coarse clock."""
     return round(1 / time.clock_getres(_CLOCK_MONOTONIC_COARSE))
 
 
@@ -24,9 +24,9 @@ def ticks(seconds: float) -> int:
 
 
 def now() -> int:
-    """The low 32 bits of the kernel's counter. Raises DataplaneError.
+    """Return the low 32 bits of the kernel's counter. Raises DataplaneError.
 
-    User space can only get them from a BPF program, here one of two instructions.
+    User space can only get the counter from a BPF program, so this runs one with two instructions.
     """
     try:
         descriptor = load_program("jiffies", "xdp", _CODE)
@@ -35,4 +35,4 @@ def now() -> int:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise DataplaneError(f"the kernel does not tell its time: {error.strerror}") from error
+        raise DataplaneError(f"the kernel's tick counter cannot be read: {error.strerror}") from error

@@ -28,14 +28,14 @@ FILES_MAX = 256
 LOCK_WAIT_S = 20.0
 
 _FORM = b"2"
-"""The version of the file format."""
+"""This is the version of the file format."""
 _SUFFIX = ".bpf"
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _USER_API_VERSION = Path("/usr/include/linux/version.h")
 
 
 def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tuple[Compiled, Path | None]:
-    """The compiled program, and the file that it was read from, if any. Raises what `compile_text` raises."""
+    """Return the compiled programs, and the cache file if they came from one. Raises what `compile_text` raises."""
     names = list(programs)
     with _directory() as folder:
         if folder is None:
@@ -51,11 +51,12 @@ def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tup
 
 
 def is_cached(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
-    """Whether the compiled program is in the cache."""
+    """Return whether the compiled programs are in the cache."""
     return (DIRECTORY / (key(text, cflags, programs) + _SUFFIX)).exists()
 
 
 def key(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> str:
+    """Return a hash of everything that the compiler's output depends on."""
     parts = [
         _FORM,
         text,
@@ -74,7 +75,7 @@ def key(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> str:
 
 
 def _bcc() -> Iterator[tuple[Path, os.stat_result]]:
-    """BCC's files, which differ between its versions. To import BCC would take too long."""
+    """Yield BCC's files, whose sizes and times identify its version. Importing BCC would take too long."""
     binding = find_spec("bcc")
     folders = (f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}", "/usr/lib", "/usr/lib64", "/usr/local/lib")
     libraries = [Path(folder, "libbcc.so.0") for folder in folders]
@@ -86,15 +87,15 @@ def _bcc() -> Iterator[tuple[Path, os.stat_result]]:
 
 @contextmanager
 def _directory() -> Iterator[int | None]:
-    """The open directory; None if it cannot be used. Only the user that gale runs as may write there.
+    """Open the cache directory, or yield None if it cannot be used. Only gale's own user may have write access.
 
-    It stays open, so that the directory that was checked is the one that is used.
+    It is kept open, so the directory that was checked is the one that is used.
     """
     try:
         DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
         folder = os.open(DIRECTORY, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError as error:
-        log.info("compiled programs are not kept", directory=str(DIRECTORY), why=error.strerror)
+        log.info("compiled programs are not cached", directory=str(DIRECTORY), why=error.strerror)
         yield None
         return
     try:
@@ -102,7 +103,7 @@ def _directory() -> Iterator[int | None]:
         foreign = about.st_uid != os.geteuid() or about.st_mode & _OTHERS_WRITE
         if foreign:
             why = f"it must belong to user {os.geteuid()}, and nobody else may write there"
-            log.warning("compiled programs are not kept", directory=str(DIRECTORY), why=why)
+            log.warning("compiled programs are not cached", directory=str(DIRECTORY), why=why)
         yield None if foreign else folder
     finally:
         os.close(folder)
@@ -110,10 +111,14 @@ def _directory() -> Iterator[int | None]:
 
 @contextmanager
 def _compile_lock(folder: int, name: str) -> Iterator[None]:
-    """Wait while another process compiles the same, as in a lab. This only saves work, so it gives up in time."""
-    lock, end_s = f"{name}.lock", time.monotonic() + LOCK_WAIT_S
+    """Wait while another process compiles the same programs, as happens in a lab.
+
+    This only saves work, so it stops waiting after LOCK_WAIT_S.
+    """
+    lock = f"{name}.lock"
+    end_s = time.monotonic() + LOCK_WAIT_S
     with ExitStack() as stack:
-        with suppress(OSError):  # a disk that is read only
+        with suppress(OSError):  # The disk may be read-only.
             descriptor = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder)
             stack.callback(os.close, descriptor)
             while time.monotonic() < end_s:
@@ -132,37 +137,37 @@ def _read(folder: int, name: str) -> Compiled | None:
     try:
         with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=folder), "rb") as file:
             cached = Compiled.of(file.read())
-            with suppress(OSError):  # a disk that is read only
+            with suppress(OSError):  # The disk may be read-only.
                 os.utime(file.fileno())
             return cached
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        log.warning("compiled anew, because the kept file is no good", file=str(DIRECTORY / name), why=str(error))
+        log.warning("compiling again, because the cached file is unusable", file=str(DIRECTORY / name), why=str(error))
         return None
 
 
 def _write(folder: int, name: str, program: Compiled) -> None:
     """Write to a temporary file and rename it, so that readers never see half a file."""
-    aside = f"{name.removesuffix(_SUFFIX)}.{os.getpid()}{_SUFFIX}"
+    temporary = f"{name.removesuffix(_SUFFIX)}.{os.getpid()}{_SUFFIX}"
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
-        with open(os.open(aside, flags, 0o600, dir_fd=folder), "wb") as file:
+        with open(os.open(temporary, flags, 0o600, dir_fd=folder), "wb") as file:
             file.write(program.as_bytes())
-        os.rename(aside, name, src_dir_fd=folder, dst_dir_fd=folder)
+        os.rename(temporary, name, src_dir_fd=folder, dst_dir_fd=folder)
         _prune(folder)
     except OSError as error:
-        log.warning("a compiled program is not kept", file=str(DIRECTORY / name), why=error.strerror)
+        log.warning("a compiled program cannot be cached", file=str(DIRECTORY / name), why=error.strerror)
         with suppress(OSError):
-            os.unlink(aside, dir_fd=folder)
+            os.unlink(temporary, dir_fd=folder)
 
 
 def _prune(folder: int) -> None:
-    """Delete all but the files that were used last. Temporary files of killed starts go in the same way."""
+    """Delete all but the most recently used files. That also removes the temporary files of killed processes."""
     used: list[tuple[int, str]] = []
     for name in os.listdir(folder):
         if name.endswith(_SUFFIX):
-            with suppress(FileNotFoundError):  # another process deletes, too
+            with suppress(FileNotFoundError):  # Another process may be pruning too.
                 used.append((os.stat(name, dir_fd=folder, follow_symlinks=False).st_mtime_ns, name))
     for _, name in sorted(used, reverse=True)[FILES_MAX:]:
         with suppress(FileNotFoundError):

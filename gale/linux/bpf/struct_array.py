@@ -1,7 +1,7 @@
-"""An array of C structs in memory, such as the values of a BPF array map, mapped or copied.
+"""Reads an array of C structs in memory, such as the values of a BPF array map, whether mapped or copied.
 
-Tables have millions of entries. A caller therefore reads the one field that it needs as a column, and makes Python
-objects only of the entries that it wants.
+Tables have millions of entries. A caller therefore reads the one field that it needs as a column, and only creates
+Python objects for the entries that it wants.
 """
 
 import ctypes
@@ -11,11 +11,11 @@ from itertools import compress, count
 from typing import Any
 
 _FORMATS = {1: "B", 2: "H", 4: "I", 8: "Q"}
-"""Size in bytes -> format character of an unsigned number, for memoryview.cast."""
+"""These are the formats for memoryview.cast of unsigned numbers, by their size in bytes."""
 
 
 class StructArray:
-    """Structs of the ctypes class `leaf`, one right after the other. The memory is shared, not copied."""
+    """A StructArray views memory as consecutive structs of the ctypes class `leaf`, without copying it."""
 
     def __init__(self, memory: Any, leaf: Any) -> None:
         self.memory = memoryview(memory).cast("B")
@@ -26,19 +26,23 @@ class StructArray:
         return len(self.memory) // self.size
 
     def column(self, name: str = "") -> memoryview:
-        """One field of every struct, as unsigned numbers. Without a name: the values of an array of plain numbers.
+        """Return one field of every struct as unsigned numbers. Leave out the name for an array of plain numbers.
 
-        Raises ValueError for a field that is no number of 1, 2, 4 or 8 bytes, or that is not aligned.
+        Raises ValueError if the field is not an aligned number of 1, 2, 4 or 8 bytes.
         """
         field = getattr(self.leaf, name) if name else None
         offset, size = (field.offset, field.size) if field else (0, self.size)
         if size not in _FORMATS or offset % size or self.size % size:
-            raise ValueError(f"{self.leaf.__name__}.{name}: {size} bytes at offset {offset} are no aligned number")
+            raise ValueError(f"{self.leaf.__name__}.{name}: {size} bytes at offset {offset} are not an aligned number")
         return self.memory.cast(_FORMATS[size])[offset // size :: self.size // size]  # type: ignore[call-overload, no-any-return]
 
     def find(self, name: str, wanted: Collection[int]) -> list[int]:
-        """The indexes of the structs whose field has one of these values. C code first sifts by the lowest byte."""
-        column, lowest = self.column(name), bytearray(256)
+        """Return the indexes of the structs whose field has one of these values.
+
+        Candidates are first selected by their lowest byte, which bytes.translate does at the speed of C.
+        """
+        column = self.column(name)
+        lowest = bytearray(256)
         for value in wanted:
             lowest[value & 0xFF] = 1
         offset = getattr(self.leaf, name).offset + (column.itemsize - 1 if sys.byteorder == "big" else 0)
@@ -46,9 +50,9 @@ class StructArray:
         return [index for index in compress(count(), sifted) if column[index] in wanted] if 1 in sifted else []
 
     def entry(self, index: int) -> Any:
-        """A copy of one struct, as a `leaf`."""
+        """Return a copy of one struct, as a `leaf`."""
         return self.leaf.from_buffer_copy(self.memory, index * self.size)
 
     def raw(self, index: int) -> memoryview:
-        """The memory of one struct."""
+        """Return the memory of one struct."""
         return self.memory[index * self.size : (index + 1) * self.size]

@@ -1,4 +1,4 @@
-"""The bpf(2) system call: makes, pins and describes programs and maps."""
+"""Wraps the bpf(2) system call, which creates, pins and describes programs and maps."""
 
 import ctypes
 import errno
@@ -35,47 +35,48 @@ PROG_BIND_MAP = 35
 
 _MAP_TYPE_ARRAY = 2
 _MAP_INFO = struct.Struct("=6I16s")
-"""The start of struct bpf_map_info: type, id, sizes of key and value, max_entries, flags, name."""
+"""This is the start of struct bpf_map_info: type, id, key size, value size, max_entries, flags and name."""
 _PROG_INFO = struct.Struct("=II8s2I3Q2IQ16s")
-"""The start of struct bpf_prog_info: type, id, ..., nr_map_ids, map_ids, name."""
+"""This is the start of struct bpf_prog_info: type, id, some unused fields, nr_map_ids, map_ids and name."""
 _NEW_MAP = struct.Struct("=7I16s")
-"""Of MAP_CREATE: type, sizes of key and value, max_entries, flags, inner map, NUMA node, name."""
+"""MAP_CREATE takes the type, key size, value size, max_entries, flags, inner map, NUMA node and name."""
 _NEW_PROGRAM = struct.Struct("=2I2Q2IQ2I16s")
-"""Of PROG_LOAD: type, number of instructions, instructions, licence, the log's level, size and place, version of the
-kernel, flags, name."""
+"""PROG_LOAD takes the type, the count and address of the instructions, the licence, the level, size and address of the
+log, the kernel version, flags and the name.
+"""
 _FUNCTIONS = struct.Struct("=4IQI")
-"""Behind that: interface, kind of attachment, BTF, and size, place and number of struct bpf_func_info."""
+"""These fields follow: interface, attach type, BTF, and the size, address and count of struct bpf_func_info."""
 _PROGRAM_TYPES = {"xdp": 6, "tc": 3}
 _INSTRUCTION_SIZE = 8
 _LICENCE = ctypes.create_string_buffer(b"GPL")
-"""The kernel offers many of its functions to GPL programs only (bpf/LICENSE.GPL-2.0)."""
+"""The kernel offers many of its helper functions only to GPL programs (bpf/LICENSE.GPL-2.0)."""
 _INTERRUPTIONS_MAX = 4
 _NAME_MAX = 15
 _OBJECT = struct.Struct("=Q2I")
-"""Of OBJ_PIN and OBJ_GET: path, file descriptor, flags."""
+"""OBJ_PIN and OBJ_GET take a path, a file descriptor and flags."""
 _MAPS_MAX = 64
-"""The most maps of a program that gale asks for."""
+"""gale asks for at most this many map IDs of a program."""
 
 
 def bpf(command: int, attribute: bytes) -> tuple[int, bytes]:
-    """The call's result, and the attribute as the kernel left it. Raises OSError."""
-    result, code, answer = try_bpf(command, attribute)
+    """Call bpf(2), and return its result and the attribute as the kernel has left it. Raises OSError."""
+    result, code, updated = try_bpf(command, attribute)
     if code:
         raise OSError(code, os.strerror(code))
-    return result, answer
+    return result, updated
 
 
 def try_bpf(command: int, attribute: bytes) -> tuple[int, int, bytes]:
-    """The result, the error's number (0: none), and the attribute. Some failed calls still fill in the attribute."""
+    """Call bpf(2), and return its result, the errno or 0, and the attribute, which some failed calls also fill in."""
     if platform.machine() not in _NUMBERS:
-        raise HostError(f"processor {platform.machine()}: gale knows bpf(2) on {' and '.join(_NUMBERS)}")
+        raise HostError(f"processor {platform.machine()}: gale supports bpf(2) only on {' and '.join(_NUMBERS)}")
     buffer = ctypes.create_string_buffer(attribute, _ATTRIBUTE_SIZE)
     result = _LIBC.syscall(_NUMBERS[platform.machine()], command, buffer, _ATTRIBUTE_SIZE)
     return result, ctypes.get_errno() if result < 0 else 0, buffer.raw
 
 
 def require_bpf() -> None:
-    """Raises HostError unless this process may use BPF here: it makes the smallest map there is, and closes it."""
+    """Raise HostError unless this process may use BPF. To find out, it creates the smallest possible map."""
     try:
         descriptor, _ = bpf(MAP_CREATE, struct.pack("=4I", _MAP_TYPE_ARRAY, 4, 4, 1))
     except OSError as error:
@@ -89,6 +90,8 @@ def require_bpf() -> None:
 
 @dataclass(frozen=True, slots=True)
 class MapInfo:
+    """MapInfo is the kernel's description of a map."""
+
     type: int
     id: int
     key_size: int
@@ -96,16 +99,18 @@ class MapInfo:
     max_entries: int
     flags: int
     name: str
-    """At most 15 characters."""
+    """The kernel keeps at most 15 characters of it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProgramInfo:
+    """ProgramInfo is the kernel's description of a program."""
+
     id: int
     name: str
-    """At most 15 characters."""
+    """The kernel keeps at most 15 characters of it."""
     maps: tuple[int, ...]
-    """IDs of the maps that the program uses, or is bound to."""
+    """These are the IDs of the maps that the program uses or is bound to."""
 
 
 def map_info(descriptor: int) -> MapInfo:
@@ -121,7 +126,7 @@ def program_info(descriptor: int) -> ProgramInfo:
 
 
 def create_map(name: str, kind: int, key_size: int, value_size: int, max_entries: int, flags: int = 0) -> int:
-    """A file descriptor of a new map. Raises OSError."""
+    """Create a map, and return its file descriptor. Raises OSError."""
     shape = kind, key_size, value_size, max_entries, flags
     return bpf(MAP_CREATE, _NEW_MAP.pack(*shape, 0, 0, _name(name)))[0]
 
@@ -133,7 +138,7 @@ def load_program(
     log: "ctypes.Array[ctypes.c_char] | None" = None,
     functions: Sequence[Function] = (),
 ) -> int:
-    """A file descriptor of a new program. `kind`: "xdp" or "tc". `log`: for the verifier. Raises OSError."""
+    """Load an "xdp" or "tc" program, and return its file descriptor. The verifier fills `log`. Raises OSError."""
     code = ctypes.create_string_buffer(instructions, len(instructions))
     where = ctypes.addressof(code), ctypes.addressof(_LICENCE)
     log_fields = (1, len(log), ctypes.addressof(log)) if log else (0, 0, 0)
@@ -141,24 +146,24 @@ def load_program(
     attribute = _NEW_PROGRAM.pack(_PROGRAM_TYPES[kind], count, *where, *log_fields, 0, 0, _name(name))
     with ExitStack() as stack:
         if functions:
-            btf, infos = (ctypes.create_string_buffer(each, len(each)) for each in describe(name, kind, functions))
+            btf, infos = (ctypes.create_string_buffer(data, len(data)) for data in describe(name, kind, functions))
             types, _ = bpf(BTF_LOAD, struct.pack("=2QI", ctypes.addressof(btf), 0, len(btf)))
             stack.callback(os.close, types)
             attribute += _FUNCTIONS.pack(0, 0, types, 8, ctypes.addressof(infos), len(functions) + 1)
         for _ in range(_INTERRUPTIONS_MAX):
-            with suppress(BlockingIOError):  # a signal came while it was verified
+            with suppress(BlockingIOError):  # A signal has interrupted the verifier.
                 return bpf(PROG_LOAD, attribute)[0]
         return bpf(PROG_LOAD, attribute)[0]
 
 
 def pin(descriptor: int, path: str) -> None:
-    """Give a map or program a name in a BPF file system. Raises OSError: FileExistsError if the name is taken."""
+    """Give a map or program a name in a BPF file system. Raises OSError, such as FileExistsError."""
     text = ctypes.create_string_buffer(path.encode())
     bpf(OBJ_PIN, _OBJECT.pack(ctypes.addressof(text), descriptor, 0))
 
 
 def pinned(path: str) -> int:
-    """A file descriptor of the object pinned at this path. Raises OSError: FileNotFoundError if there is none."""
+    """Open the object that is pinned at this path. Raises OSError, such as FileNotFoundError."""
     text = ctypes.create_string_buffer(path.encode())
     return bpf(OBJ_GET, _OBJECT.pack(ctypes.addressof(text), 0, 0))[0]
 
@@ -169,14 +174,14 @@ def bind_map(program: int, descriptor: int) -> None:
 
 
 def object_info(descriptor: int, asked: bytes) -> bytes:
-    """As much of a map's or program's description as `asked` is long."""
+    """Return the start of the description of a map or program. `asked` gives its length and its input fields."""
     info = ctypes.create_string_buffer(asked, len(asked))
     bpf(OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", descriptor, len(info), ctypes.addressof(info)))
     return info.raw
 
 
 def _name(name: str) -> bytes:
-    """The kernel keeps no more than 15 characters."""
+    """Shorten a name to the 15 characters that the kernel keeps."""
     return name.encode()[:_NAME_MAX]
 
 

@@ -1,6 +1,6 @@
 """Runs a loaded BPF program on a packet without a network (BPF_PROG_TEST_RUN).
 
-The kernel sends nothing, but maps and counters change as for a real packet.
+The kernel sends nothing, but maps and counters change as they would for a real packet.
 """
 
 import ctypes
@@ -10,32 +10,35 @@ from dataclasses import dataclass
 from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
 
 _ATTRIBUTE = struct.Struct("=IIIIQQII24xI")
-"""The start of union bpf_attr: prog_fd, retval, data_size_in, data_size_out, data_in, data_out, repeat, duration, and
-flags behind what is not used."""
+"""This is the start of union bpf_attr: prog_fd, retval, data_size_in, data_size_out, data_in, data_out, repeat,
+duration, some unused fields, and flags.
+"""
 
 _ROOM_TO_GROW = 256
 
 
 @dataclass(frozen=True, slots=True)
 class ProgramRun:
+    """A ProgramRun is the outcome of running a program on one packet."""
+
     returned: int
-    """XDP_* or TC_ACT_*."""
+    """This is the program's return value: one of XDP_* or TC_ACT_*."""
     packet: bytes
-    """The packet after the last run."""
+    """This is the packet after the last run."""
     duration_ns: int
-    """Mean of one run."""
+    """This is the mean duration of one run."""
 
 
 def run_program(program_fd: int, packet: bytes, repeat: int = 1, flags: int = 0) -> ProgramRun:
-    """Run an XDP or TC program on a frame. Raises OSError: EINVAL for a frame shorter than 14 bytes.
+    """Run an XDP or TC program on a frame. Raises OSError, with EINVAL for a frame shorter than 14 bytes.
 
-    With `repeat`, each run gets the packet as the one before has left it. `flags`: BPF_F_TEST_* of linux/bpf.h.
+    With `repeat`, each run gets the packet as the previous run has left it. `flags` are BPF_F_TEST_* of linux/bpf.h.
     """
     data = ctypes.create_string_buffer(packet, len(packet))
     out = ctypes.create_string_buffer(len(packet) + _ROOM_TO_GROW)
     request = _ATTRIBUTE.pack(
         program_fd, 0, len(packet), len(out), ctypes.addressof(data), ctypes.addressof(out), repeat, 0, flags
     )
-    _, answer = bpf(PROG_TEST_RUN, request)
-    _, returned, _, size, _, _, _, duration_ns, _ = _ATTRIBUTE.unpack_from(answer)
+    _, updated = bpf(PROG_TEST_RUN, request)
+    _, returned, _, size, _, _, _, duration_ns, _ = _ATTRIBUTE.unpack_from(updated)
     return ProgramRun(returned, out.raw[:size], duration_ns)

@@ -1,4 +1,4 @@
-"""Loads a program past the kernel's verifier, and tells what the verifier thinks of it."""
+"""Loads a program, and explains in one line why the kernel's verifier has rejected it if it does."""
 
 import ctypes
 import errno
@@ -18,11 +18,11 @@ _INSTRUCTION = re.compile(r"(\d+): \([0-9a-f]{2}\) ([^;]*)")
 _NO_REASON = re.compile(
     r"\d+: |from \d+ to |processed \d+ insns|verification time|stack depth|Validating |[Ff]unc#\d+ |$"
 )
-"""States of registers, progress and statistics."""
+"""This matches the lines of the verifier's log that only show register states, progress or statistics."""
 
 
 def load_verified(name: str, kind: str, instructions: bytes, functions: Sequence[Function]) -> int:
-    """A file descriptor of the program. Raises DataplaneError with the verifier's reason, and what to do."""
+    """Load a program, and return its file descriptor. Raises DataplaneError with the verifier's reason and advice."""
     try:
         return load_program(name, kind, instructions, None, functions)
     except OSError as error:
@@ -37,12 +37,15 @@ def load_verified(name: str, kind: str, instructions: bytes, functions: Sequence
 
 
 def reason(log: str, functions: Sequence[Function] = ()) -> str:
-    """The verifier's messages behind the last instruction of its log, and where that is. Empty if it has none."""
+    """Return the verifier's messages after the last instruction in its log, and say which instruction that is.
+
+    The result is empty if the log has no such messages.
+    """
     messages: list[str] = []
     where = ""
     for line in map(str.strip, reversed(log.splitlines())):
         if last := _INSTRUCTION.match(line):
-            inside = [f" in {each.name}" for each in functions if each.start <= int(last[1])][-1:]
+            inside = [f" in {function.name}" for function in functions if function.start <= int(last[1])][-1:]
             where = f" (instruction {last[1]}{''.join(inside)}: {last[2].strip()})"
             break
         if not _NO_REASON.match(line):
@@ -51,7 +54,7 @@ def reason(log: str, functions: Sequence[Function] = ()) -> str:
 
 
 def advice(code: int | None, why: str, release: str) -> str:
-    """What an operator can do. `code`: the error's number. `release`: of the kernel."""
+    """Return what an operator can do about a rejection. `code` is the errno, and `release` is the kernel's version."""
     if tuple(map(int, re.findall(r"\d+", release)[:2])) < OLDEST_KERNEL:
         return f"This is Linux {release}: boot {'.'.join(map(str, OLDEST_KERNEL))} or later"
     if code == errno.EPERM or "prohibited for !root" in why or "pointer comparison prohibited" in why:

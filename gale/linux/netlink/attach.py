@@ -1,7 +1,7 @@
-"""Attaches gale's XDP and TC programs to interfaces, and detaches them. Programs of others are never touched.
+"""Attaches gale's XDP and TC programs to interfaces, and detaches them. Other people's programs are never touched.
 
-Programs stay attached when gale-lb ends. A new start replaces them without a gap: the kernel swaps an XDP program in
-one step, and a new TC filter is added before the old one is removed.
+Programs stay attached when gale-lb exits. A new start replaces them without a gap: the kernel swaps an XDP program
+atomically, and a new TC filter is added before the old one is removed.
 """
 
 import errno
@@ -45,28 +45,29 @@ _PRIORITIES = {
     "gale_reset": 7071,
     "gale_hairpin": 7072,
 }
-"""Priority of gale's filters; the kernel asks a lower number first. Packets that a filter does not handle go on to the
-next one."""
+"""These filters have another priority than _PRIORITY. The kernel runs lower numbers first, and a packet that one filter
+does not handle goes on to the next.
+"""
 _HANDLES = range(1, 100)
 
 
 class NoEgressError(DataplaneError):
-    """Another qdisc on the interface leaves no place for TC programs on outgoing packets."""
+    """A NoEgressError says that an ingress qdisc is in the way of attaching TC programs for outgoing packets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """The interfaces with the packet path's programs."""
+    """An Attachment says where and how the programs of the packet path are attached."""
 
     public_interface: str
     public_mode: str
-    """ "native" (in the driver) or "generic" (in the kernel, which is slower)."""
+    """This is "native" if XDP runs in the driver, or "generic" if it runs later in the kernel, which is slower."""
     private_interface: str | None
-    """It has a TC filter for the nodes' answers; None if no service is of mode l4."""
+    """This interface has the TC filter for the nodes' replies. It is None if no service is in mode l4."""
 
     @property
     def interfaces(self) -> dict[str, str]:
-        """Interface -> "native", "generic", "tc", or one of the first two with "tc"."""
+        """Return the mode of each interface: "native", "generic" or "tc". An interface may have XDP and "tc"."""
         modes = {self.public_interface: self.public_mode}
         if self.private_interface:
             modes[self.private_interface] = ", ".join(filter(None, [modes.get(self.private_interface), "tc"]))
@@ -79,30 +80,30 @@ def xdp_program_id(interface: str) -> int | None:
 
 
 def xdp_mode(interface: str, own: str) -> str | None:
-    """How the program of this name is attached: "native" or "generic"; None if it is not."""
+    """Return "native" or "generic" if an XDP program with the name `own` is attached, and None otherwise."""
     index = interface_index(interface)
     programs = ask(lambda ipr: _xdp_programs(ipr, index))
     return next((mode for mode, number in programs.items() if program_name(number) == own), None)
 
 
 def interfaces_with(own: str) -> list[str]:
-    """Interfaces in this network namespace that have an XDP program of this name."""
+    """Return the interfaces in this network namespace that have an XDP program with this name."""
     listed = dumps.interfaces().values()
-    return [each.name for each in listed if any(program_name(number) == own for number in each.xdp.values())]
+    return [link.name for link in listed if any(program_name(number) == own for number in link.xdp.values())]
 
 
 def attach_xdp(interface: str, descriptor: int, own: str, modes: Collection[str] = tuple(_MODES)) -> str:
     """Attach an XDP program, and return the mode: "native" or "generic".
 
-    A program with the name `own` is replaced in one step. Raises DataplaneError if there is another one. `modes`: those
-    to try, in order, where there is no program yet.
+    A program with the name `own` is replaced atomically. Raises DataplaneError if another program is attached. If there
+    is no program yet, `modes` are tried in order.
     """
     index = interface_index(interface)
     return ask(lambda ipr: _attach_xdp(ipr, interface, index, descriptor, own, modes))
 
 
 def detach_xdp(interface: str, own: str) -> bool:
-    """Detach the program of this name. False if there is none."""
+    """Detach the XDP program with this name, and return whether it was attached."""
     index = interface_index(interface)
 
     def request(ipr: Any) -> bool:
@@ -116,20 +117,20 @@ def detach_xdp(interface: str, own: str) -> bool:
 
 
 def attach_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> None:
-    """Replace the filters of this name. At any moment packets meet the new filter or the old one."""
+    """Replace the filters with this name. At any moment, packets pass through the new filter or the old one."""
     handle = add_filter(interface, descriptor, name, direction)
     remove_filters(interface, name, direction, but=handle)
 
 
 def add_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> int:
-    """Add a filter before the present ones, and return its handle."""
+    """Add a filter in front of the existing ones, and return its handle."""
     if not has_clsact(interface):
         add_clsact(interface)
     index = interface_index(interface)
     if direction == "egress" and not has_clsact(interface):
         raise NoEgressError(
-            f"{interface} has an ingress qdisc, which runs no program for packets that leave: put a clsact in"
-            f" its place (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
+            f"{interface} has an ingress qdisc, which cannot run programs on outgoing packets: replace it with clsact"
+            f" (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
         )
     try:
         return ask(lambda ipr: _add_filter(ipr, index, descriptor, name, direction))
@@ -140,7 +141,10 @@ def add_filter(interface: str, descriptor: int, name: str, direction: str = "ing
 def remove_filters(
     interface: str, name: str, direction: str = "ingress", *, but: int | None = None, only: int | None = None
 ) -> int:
-    """Remove the filters of this name: all, all but one handle, or only one. Returns how many these were."""
+    """Remove the filters with this name, and return how many there were.
+
+    `but` is the handle of a filter to keep, and `only` is the handle of the only filter to remove.
+    """
     index = interface_index(interface)
 
     def request(ipr: Any) -> int:
@@ -194,19 +198,20 @@ def filters_named(index: int, name: str, direction: str = "ingress") -> list[dum
 
 
 def filter_names(interface: str, direction: str = "ingress") -> list[str]:
-    """The names of all programs in TC filters, also of others."""
+    """Return the names of the programs in all TC filters, including those that are not gale's."""
     return [entry.name for entry in dumps.filters(interface_index(interface), _PARENTS[direction]) if entry.name]
 
 
 def _attach_xdp(
     ipr: Any, interface: str, index: int, descriptor: int, own: str, modes: Collection[str] = tuple(_MODES)
 ) -> str:
+    """Attach the program in the first mode that the kernel accepts, and warn if that is not the first one tried."""
     attached = _xdp_programs(ipr, index)
     for number in attached.values():
         if (name := program_name(number)) not in (own, PASS_PROGRAM):
-            raise DataplaneError(f"{interface}: another XDP program is attached, {name or number!r}: take it off first")
+            raise DataplaneError(f"{interface}: another XDP program is attached, {name or number!r}: detach it first")
     reasons: dict[str, str] = {}
-    for mode in attached or modes:  # a program can only be replaced in its own mode
+    for mode in attached or modes:  # A program can only be replaced in the mode that it is attached in.
         with _opened(attached.get(mode)) as present:
             condition = _XDP_IF_NONE if present is None else _XDP_IF_SAME
             try:
@@ -215,7 +220,7 @@ def _attach_xdp(
                 reasons[mode] = str(error.args[-1])
             else:
                 for reason in reasons.values():
-                    log.warning(f"{interface}: packets take the kernel's generic way, which is slower: {reason}")
+                    log.warning(f"{interface}: falling back to generic XDP, which is slower: {reason}")
                 return mode
     refused = "; ".join(f"{mode}: {reason}" for mode, reason in reasons.items())
     raise DataplaneError(f"{interface}: XDP program refused, {refused}")
@@ -223,7 +228,7 @@ def _attach_xdp(
 
 @contextmanager
 def _opened(number: int | None) -> Iterator[int | None]:
-    """A file descriptor of the program with this ID; None for None."""
+    """Open the program with this ID for the duration of the block. None is passed through."""
     descriptor = None if number is None else program_by_id(number)
     try:
         yield descriptor
@@ -238,7 +243,7 @@ def _xdp(descriptor: int, flags: int, present: int | None) -> dict[str, list[tup
 
 
 def _xdp_programs(ipr: Any, index: int) -> dict[str, int]:
-    """Mode -> ID of the program that is attached in it."""
+    """Return the IDs of the XDP programs on an interface, by mode."""
     return _xdp_of(ipr.get_links(index)[0])
 
 
@@ -250,7 +255,7 @@ def _xdp_of(link: Any) -> dict[str, int]:
 
 
 def _add_filter(ipr: Any, index: int, descriptor: int, name: str, direction: str) -> int:
-    """Use the first free handle. The kernel asks the filter first that was added last."""
+    """Add a filter with the first free handle. Among equal priorities, the kernel runs the newest filter first."""
     taken = {entry.handle for entry in dumps.filters(index, _PARENTS[direction])}
     handle = next(handle for handle in _HANDLES if handle not in taken)
     ipr.tc(

@@ -1,6 +1,6 @@
-"""A netlink client for requests that gale-lb makes all the time, such as the route to each of thousands of nodes.
+"""Sends the netlink requests that gale-lb makes all the time, such as route lookups for thousands of nodes.
 
-A request takes some microseconds here; through pyroute2 (pyroute.py) it takes a third of a millisecond and a thread.
+A request takes a few microseconds here. Through pyroute2 (pyroute.py), it takes a third of a millisecond and a thread.
 """
 
 import errno
@@ -31,26 +31,30 @@ _ERROR_CODE = struct.Struct("=i")
 _DUMP_MAX = 1 << 16
 _REPLY_MAX = 32_768
 _BATCH = 32
-"""Requests that are sent together: the socket's buffer has room for their replies."""
+"""This many requests are sent together. The socket's buffer is large enough for their replies."""
 _BUFFER = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class NetlinkRequest:
+    """A NetlinkRequest is one message to the kernel."""
+
     kind: int
-    """Such as RTM_GETLINK."""
+    """This is the message type, such as RTM_GETLINK."""
     head: bytes
-    """The struct that the kernel expects before the attributes, such as IFINFOMSG."""
+    """This is the struct that the kernel expects before the attributes, such as IFINFOMSG."""
     attributes: Mapping[int, bytes]
     flags: int = 0
     reply_size: int = 0
-    """The size of the struct that begins the reply, if it is not that of `head`."""
+    """This is the size of the struct at the start of the reply, if it differs from the size of `head`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetlinkReply:
+    """A NetlinkReply is the kernel's reply to one request, or one entry of a dump."""
+
     error: int
-    """0, or an errno. Then the rest is empty."""
+    """This is 0 on success. Otherwise it is an errno, and the other fields are empty."""
     head: bytes = b""
     attributes: Mapping[int, bytes] = field(default_factory=dict)
 
@@ -69,7 +73,7 @@ def open_socket(protocol: int = NETLINK_ROUTE, groups: Iterable[int] = ()) -> so
 
 
 class NetlinkSocket:
-    """Stays in the network namespace in which it was opened. `protocol`: NETLINK_ROUTE or NETLINK_GENERIC."""
+    """A NetlinkSocket sends requests in the network namespace where it was opened, by default for NETLINK_ROUTE."""
 
     def __init__(self, protocol: int = NETLINK_ROUTE) -> None:
         self._kernel = open_socket(protocol)  # It need not block, because the kernel replies before `send` returns.
@@ -83,22 +87,23 @@ class NetlinkSocket:
         return self.ask_all(requests)
 
     def ask_all(self, requests: Sequence[NetlinkRequest]) -> list[NetlinkReply]:
-        """One reply to each request, in order. Raises OSError when the socket fails."""
+        """Return one reply for each request, in order. Raises OSError if the socket fails."""
         replies = []
         for begin in range(0, len(requests), _BATCH):
             batch = [(self._next_sequence(), request) for request in requests[begin : begin + _BATCH]]
             self._kernel.sendto(b"".join(_pack(request, sequence) for sequence, request in batch), (0, 0))
-            replies += [self._reply(sequence, each.reply_size or len(each.head)) for sequence, each in batch]
+            replies += [self._reply(sequence, request.reply_size or len(request.head)) for sequence, request in batch]
         return replies
 
     def dump(self, request: NetlinkRequest, head_size: int, most: int | None = None) -> list[NetlinkReply] | None:
-        """A whole list; None if it has more than `most` entries. `head_size`: of the struct that begins each entry.
+        """Return all entries of a dump, or None if there are more than `most`. Each begins with `head_size` bytes.
 
-        Raises OSError, also when the list changed while it was read.
+        Raises OSError, also if the list changed while it was being read.
         """
         sequence = self._next_sequence()
         self._kernel.sendto(_pack(request, sequence, NLM_F_DUMP), (0, 0))
-        entries, changed = list[NetlinkReply](), False
+        entries: list[NetlinkReply] = []
+        changed = False
         while True:
             datagram = self._kernel.recv(_DUMP_MAX)
             for message in messages(datagram):
@@ -125,7 +130,7 @@ class NetlinkSocket:
         while True:
             datagram = self._kernel.recv(_REPLY_MAX)
             _, kind, _, number, _ = NLMSGHDR.unpack_from(datagram)
-            if number == sequence:  # others answer requests that were given up after an error
+            if number == sequence:  # Other replies belong to requests that were abandoned after an error.
                 break
         if kind == NLMSG_ERROR:
             (code,) = _ERROR_CODE.unpack_from(datagram, NLMSGHDR.size)

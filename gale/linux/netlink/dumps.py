@@ -45,28 +45,32 @@ _TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Interface:
+    """An Interface is a network interface as the kernel lists it."""
+
     index: int
     name: str
     flags: int
     mtu: int
     kind: str = ""
-    """Such as "vlan" or "veth"; empty for a network card."""
+    """This is the kind of a virtual interface, such as "vlan" or "veth". It is empty for a NIC."""
     below: int = 0
-    """Index of the interface that it is stacked on; 0 if there is none in this network namespace."""
+    """This is the index of the interface that it is stacked on, or 0 if there is none in this network namespace."""
     xdp: Mapping[str, int] = field(default_factory=dict)
-    """Mode ("native" or "generic") -> id of the XDP program that is attached in it."""
+    """This holds the ID of the attached XDP program for each mode: "native" or "generic"."""
     alias: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
+    """An Address is an IP address on the interface with the index `interface`."""
+
     interface: int
     address: str
     scope: int
     flags: int
-    """IFA_F_* of linux/if_addr.h."""
+    """These are the IFA_F_* flags of linux/if_addr.h."""
     prefix: int = 0
-    """The length of its network's prefix."""
+    """This is the prefix length of its network."""
 
     @property
     def version(self) -> int:
@@ -74,52 +78,52 @@ class Address:
 
     @property
     def is_stable(self) -> bool:
-        """Other machines can rely on it. An IPv6 address may be temporary (RFC 8981), deprecated or tentative."""
+        """Return whether other machines can rely on it: it is not temporary (RFC 8981), deprecated or tentative."""
         return self.version == 4 or not self.flags & (_TEMPORARY | _DEPRECATED | _TENTATIVE | _TAKEN)
 
     @property
     def taken(self) -> bool:
-        """Another machine has this IPv6 address."""
+        """Return whether duplicate address detection has found this IPv6 address on another machine."""
         return self.version == 6 and bool(self.flags & _TAKEN)
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """A TC filter."""
+    """A Filter is a TC filter as the kernel lists it."""
 
     handle: int
     priority: int
     kind: str
-    """ "bpf" for a program."""
+    """This is "bpf" if the filter runs a program."""
     name: str
-    """The name that its owner gave the program."""
+    """This is the name that the filter's owner has given to the program."""
     program: int
-    """The program's id."""
+    """This is the ID of the program."""
 
 
 def interfaces() -> dict[int, Interface]:
-    """Index -> interface. Raises HostError."""
+    """Return all interfaces by index. Raises HostError."""
     options = attribute(_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
     bodies = dump(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0) + options)
     listed = (_interface(body[: IFINFOMSG.size], attributes(body, IFINFOMSG.size)) for body in bodies)
-    return {each.index: each for each in listed}
+    return {link.index: link for link in listed}
 
 
 def interface(name: str, kernel: NetlinkSocket) -> Interface | None:
-    """The interface with this name; None if there is none."""
+    """Return the interface with this name, or None if there is none."""
     options = {_IFNAME: name.encode() + b"\0", _EXT_MASK: struct.pack("=I", _SKIP_STATISTICS)}
-    (answer,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0), options))
-    return None if answer.error else _interface(answer.head, answer.attributes)
+    (reply,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0), options))
+    return None if reply.error else _interface(reply.head, reply.attributes)
 
 
 def addresses() -> list[Address]:
-    """In the order in which they were added to their interfaces. Raises HostError."""
+    """Return all addresses, in the order in which they were added to their interfaces. Raises HostError."""
     listed = (_address(body) for body in dump(RTM_GETADDR, IFADDRMSG.pack(0, 0, 0, 0, 0)))
-    return list(dict.fromkeys(each for each in listed if each))
+    return list(dict.fromkeys(address for address in listed if address))
 
 
 def qdiscs() -> set[tuple[int, str]]:
-    """Index of the interface and kind of each qdisc, such as "clsact". Raises HostError."""
+    """Return the interface index and the kind, such as "clsact", of each qdisc. Raises HostError."""
     listed = set()
     for body in dump(RTM_GETQDISC, TCMSG.pack(0, 0, 0, 0, 0)):
         _, index, *_ = TCMSG.unpack_from(body)
@@ -129,17 +133,17 @@ def qdiscs() -> set[tuple[int, str]]:
 
 
 def filters(index: int, parent: int) -> list[Filter]:
-    """The TC filters of one direction of an interface, in the order in which packets meet them. Raises HostError."""
+    """Return an interface's TC filters for one direction, in the order in which they run. Raises HostError."""
     entries = (_filter(body) for body in dump(RTM_GETTFILTER, TCMSG.pack(0, index, 0, parent, 0)))
     return [entry for entry in entries if entry]
 
 
 def dump(kind: int, request: bytes, kernel: socket.socket | None = None) -> list[bytes]:
-    """Every entry of a list, without its header. `kernel`: an open socket to use. Raises HostError.
+    """Return the body of every entry of a dump. `kernel` is an open socket to use. Raises HostError.
 
-    The kernel sends a long list in several parts, and marks it if something came or went between two of them. Then
-    entries may be missing that were there all the time, so the list is requested again. If every try is marked, the
-    lists of all tries are taken together.
+    The kernel sends a long list in several parts, and marks it as interrupted if something was added or removed between
+    two of them. Such a list may lack entries that were there all the time, so it is requested again. If every attempt
+    is interrupted, the entries of all attempts are returned together.
     """
     if kernel is None:
         with open_socket() as own:
@@ -156,13 +160,14 @@ def dump(kind: int, request: bytes, kernel: socket.socket | None = None) -> list
 
 
 def _read_list(kernel: socket.socket) -> tuple[list[bytes], bool]:
-    """The entries up to the message that ends the list, and whether it is marked as interrupted."""
-    entries, interrupted = list[bytes](), False
+    """Read one dump to its end, and return its entries and whether it was interrupted."""
+    entries: list[bytes] = []
+    interrupted = False
     while True:
         datagram = kernel.recv(_DATAGRAM_MAX)
         for message in messages(datagram):
             if message.kind == NLMSG_ERROR:
-                raise HostError("the kernel does not list its interfaces, addresses, qdiscs or filters")
+                raise HostError("the kernel refuses to list its interfaces, addresses, qdiscs or filters")
             interrupted |= bool(message.flags & NLM_F_DUMP_INTR)
             if message.kind == NLMSG_DONE:
                 return entries, interrupted
@@ -186,7 +191,7 @@ def _interface(head: bytes, own: Mapping[int, bytes]) -> Interface:
 
 
 def _address(body: bytes) -> Address | None:
-    """None for what is no IP address."""
+    """Parse an address message. Return None if it is not about an IP address."""
     family, prefix, flags, scope, index = IFADDRMSG.unpack_from(body)
     own = attributes(body, IFADDRMSG.size)
     raw = own.get(_IFA_LOCAL) or own.get(_IFA_ADDRESS, b"")
@@ -196,7 +201,7 @@ def _address(body: bytes) -> Address | None:
 
 
 def _filter(body: bytes) -> Filter | None:
-    """None for the head of a chain of filters, which has no options."""
+    """Parse a filter message. Return None for the head of a chain of filters, which has no options."""
     _, _, handle, _, priority_and_protocol = TCMSG.unpack_from(body)
     values = attributes(body, TCMSG.size)
     if _TCA_OPTIONS not in values or not handle:

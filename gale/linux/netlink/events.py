@@ -1,4 +1,4 @@
-"""Follows changes of neighbours, routes, interfaces and addresses, which the kernel sends to multicast groups."""
+"""Receives the kernel's notifications about changes of neighbours, routes, interfaces and addresses."""
 
 import errno
 import socket
@@ -12,14 +12,14 @@ from gale.linux.netlink.messages import IFINFOMSG, MAC_KNOWN, NDMSG, RTMSG, Neig
 _NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 24, 25
 _NEWNEIGH, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP = 28, 32, 33, 104, 105
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
-"""Links, neighbours; IPv4 addresses, routes, rules; the same of IPv6; next hops."""
+"""These groups report links and neighbours, the addresses, routes and rules of both IP versions, and next hops."""
 _ALARM_GROUPS = (1, 4, 5, 9)
 """These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
 _ALARM_DATAGRAMS_MAX = 1000
 
 _DST, _LLADDR = 1, 2  # RTA_DST and NDA_DST; NDA_LLADDR
 
-_LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # of an address
+_LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # These are the lengths of an address in bytes.
 _SO_RCVBUFFORCE = 33
 BUFFER = 4 << 20
 _DATAGRAM_MAX = 1 << 16
@@ -27,13 +27,15 @@ _DATAGRAM_MAX = 1 << 16
 
 @dataclass(frozen=True, slots=True)
 class NeighbourLearned:
+    """NeighbourLearned says that the kernel knows the MAC address of a neighbour."""
+
     neighbour: Neighbour
     mac: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class RouteChanged:
-    """The route to the addresses that begin with the first `bits` bits of `prefix`."""
+    """RouteChanged says that the route for the first `bits` bits of `prefix` was added, changed or removed."""
 
     prefix: bytes
     bits: int
@@ -41,12 +43,14 @@ class RouteChanged:
 
 @dataclass(frozen=True, slots=True)
 class LinkChanged:
+    """LinkChanged says that the interface with this index was added, changed or removed."""
+
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class EverythingChanged:
-    """Anything may have changed. Events were lost, or the kernel does not say more."""
+    """EverythingChanged says that events were lost, or that a change may affect any route."""
 
 
 Event = NeighbourLearned | RouteChanged | LinkChanged | EverythingChanged
@@ -105,7 +109,7 @@ def _receive(kernel: socket.socket, limit: int) -> Iterator[bytes | None]:
 
 
 def _event(kind: int, data: bytes, begin: int, end: int) -> Event | None:
-    """None for a message that changes no next hop. A lost neighbour is one: its MAC address stays valid."""
+    """Parse a message. Return None if it changes no next hop: a neighbour that expires keeps its MAC address."""
     if kind == _NEWNEIGH:
         return _neighbour(data, begin, end)
     if kind in (_NEWROUTE, _DELROUTE):
@@ -122,8 +126,8 @@ def _neighbour(data: bytes, begin: int, end: int) -> NeighbourLearned | None:
     family, index, state, _ = NDMSG.unpack_from(data, begin)
     if family not in _LENGTHS or not state & MAC_KNOWN:
         return None
-    found = attributes(data, begin + NDMSG.size, end)
-    return NeighbourLearned((index, found.get(_DST, b"")), found.get(_LLADDR, b""))
+    values = attributes(data, begin + NDMSG.size, end)
+    return NeighbourLearned((index, values.get(_DST, b"")), values.get(_LLADDR, b""))
 
 
 def _route(data: bytes, begin: int, end: int) -> RouteChanged | None:

@@ -16,7 +16,10 @@ _DROP = bytes(4)
 
 
 def find_input_filter() -> str:
-    """Where the machine filters; empty if it does not, or if this user may not know."""
+    """Describe the first firewall chain or table that filters incoming packets.
+
+    Return an empty string if there is none, or if this user is not allowed to find out.
+    """
     with suppress(OSError), closing(NetlinkSocket(_NETLINK_NETFILTER)) as kernel:
         for chain in kernel.dump(NetlinkRequest(_GET_CHAINS, _ALL_FAMILIES, {}), len(_ALL_FAMILIES)) or ():
             if _filters(chain):
@@ -29,6 +32,7 @@ def find_input_filter() -> str:
 
 
 def _filters(chain: NetlinkReply) -> bool:
+    """Return whether this nftables chain filters incoming packets: it has rules, or its policy is to drop."""
     values = chain.attributes
     hook = int.from_bytes(attributes(values.get(_HOOK, b"")).get(_HOOK_NUMBER, b""))
     in_use = values.get(_POLICY) == _DROP or any(values.get(_RULES, b""))

@@ -1,4 +1,4 @@
-"""The interfaces of this machine: indexes, addresses, and what is needed to send frames out of them."""
+"""Looks up this machine's interfaces: their indexes, their addresses, and what is needed to send frames on them."""
 
 import struct
 from collections.abc import Iterable
@@ -19,7 +19,9 @@ _ETHER = 1
 _UP, _LOWER_UP = 1 << 0, 1 << 16
 _IFLA_XDP, _XDP_ATTACHED, _XDP_NATIVE = 43, 2, (1, 4)
 _WITHOUT_ETHERNET = {512, 519, 768, 769, 776, 778, 823, 65534, 65535}
-"""The kernel's dev_is_mac_header_xmit: PPP, WWAN, tunnels of IP in IP and GRE, WireGuard and TUN."""
+"""These hardware types have no Ethernet header: PPP, WWAN, IP-in-IP and GRE tunnels, WireGuard and TUN. The kernel has
+the same list in dev_is_mac_header_xmit.
+"""
 _ETH_P_8021Q = b"\x81\x00"
 
 # linux/genetlink.h, netdev.h
@@ -31,63 +33,62 @@ _BASIC, _NDO_XMIT = 1 << 0, 1 << 2
 
 @dataclass(frozen=True, slots=True)
 class EgressInterface:
-    """An interface that frames for nodes may leave by."""
+    """An EgressInterface is an interface that frames for nodes may leave through."""
 
     index: int
     name: str
     mac: bytes
-    """Six bytes; empty if it is no Ethernet interface."""
+    """It has six bytes, and is empty if this is not an Ethernet interface."""
     mtu: int
     up: bool
-    """It is up and has a carrier."""
+    """This is set if the interface is up and has a carrier."""
     parent: int = 0
-    """Index of the interface below a VLAN interface; else 0."""
+    """For a VLAN interface, this is the index of the interface below it. Otherwise it is 0."""
     vlan: int = 0
-    """VLAN ID of a VLAN interface; -1 if it is not of 802.1Q."""
+    """For a VLAN interface, this is its VLAN ID, or -1 if it does not use 802.1Q."""
     accepts_redirects: bool | None = None
-    """Its driver accepts frames that XDP redirects to it (ndo_xdp_xmit). None before Linux 6.3, which does not say."""
+    """This says whether XDP can redirect frames to the driver (ndo_xdp_xmit). It is unknown before Linux 6.3."""
     native: bool | None = None
-    """Its driver can run XDP programs. None as above."""
+    """This says whether the driver can run XDP programs. It is also unknown before Linux 6.3."""
     program: bool = False
-    """Its driver runs an XDP program, of gale or of others."""
+    """This is set if the driver runs an XDP program, whether gale's or someone else's."""
     kind: str = ""
-    """Of a virtual interface, such as "veth"."""
+    """This is the kind of a virtual interface, such as "veth"."""
     without_ethernet: bool = False
-    """Packets leave it without an Ethernet header."""
+    """This is set if packets leave without an Ethernet header."""
 
 
 def read_egress_interfaces(
     kernel: NetlinkSocket, features: "XdpFeatures", indexes: Iterable[int]
 ) -> dict[int, EgressInterface]:
-    """Index -> interface. One that is gone is missing."""
+    """Return the interfaces with these indexes, by index. Those that no longer exist are left out."""
     wanted = list(indexes)
-    answers = kernel.ask_all([NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {}) for index in wanted])
+    replies = kernel.ask_all([NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {}) for index in wanted])
     return {
-        index: _link(answer, features.of(index))
-        for index, answer in zip(wanted, answers, strict=True)
-        if not answer.error
+        index: _link(reply, features.of(index)) for index, reply in zip(wanted, replies, strict=True) if not reply.error
     }
 
 
-def _link(answer: NetlinkReply, features: int | None) -> EgressInterface:
-    _, kind, index, flags, _ = IFINFOMSG.unpack(answer.head)
-    found = answer.attributes
+def _link(reply: NetlinkReply, features: int | None) -> EgressInterface:
+    """Parse the kernel's description of a link. `features` are its XDP feature bits, if they are known."""
+    _, kind, index, flags, _ = IFINFOMSG.unpack(reply.head)
+    values = reply.attributes
     parent, vlan = 0, 0
-    info = attributes(found.get(_IFLA_LINKINFO, b""))
+    info = attributes(values.get(_IFLA_LINKINFO, b""))
     virtual = info.get(_INFO_KIND, b"").rstrip(b"\0").decode(errors="replace")
     if virtual == "vlan":
-        parent = number(found.get(_IFLA_LINK, b""))
+        parent = number(values.get(_IFLA_LINK, b""))
         data = attributes(info.get(_INFO_DATA, b""))
         vlan = number(data.get(_VLAN_ID, b"")) if data.get(_VLAN_PROTOCOL, _ETH_P_8021Q) == _ETH_P_8021Q else -1
-    mac = found.get(_IFLA_ADDRESS, b"") if kind == _ETHER else b""
-    name = found.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
+    mac = values.get(_IFLA_ADDRESS, b"") if kind == _ETHER else b""
+    name = values.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
     up = flags & (_UP | _LOWER_UP) == _UP | _LOWER_UP
-    attached = number(attributes(found.get(_IFLA_XDP, b"")).get(_XDP_ATTACHED, b""))
+    attached = number(attributes(values.get(_IFLA_XDP, b"")).get(_XDP_ATTACHED, b""))
     return EgressInterface(
         index,
         name,
         mac,
-        number(found.get(_IFLA_MTU, b"")),
+        number(values.get(_IFLA_MTU, b"")),
         up,
         parent,
         vlan,
@@ -100,7 +101,7 @@ def _link(answer: NetlinkReply, features: int | None) -> EgressInterface:
 
 
 class XdpFeatures:
-    """The XDP features of drivers, from the kernel's netdev family of generic netlink."""
+    """XdpFeatures asks which XDP features a driver has, using the netdev family of generic netlink."""
 
     def __init__(self) -> None:
         self._kernel = NetlinkSocket(NETLINK_GENERIC)
@@ -110,7 +111,7 @@ class XdpFeatures:
         self._family = number(answer.attributes.get(_FAMILY_ID, b""))
 
     def of(self, index: int) -> int | None:
-        """The feature bits of an interface; None where the kernel does not tell them."""
+        """Return the feature bits of an interface, or None if the kernel does not report them."""
         if not self._family:
             return None
         ifindex = {_DEVICE_IFINDEX: struct.pack("=I", index)}
@@ -123,12 +124,12 @@ class XdpFeatures:
 
 
 def interfaces() -> dict[str, int]:
-    """Interface name -> index."""
-    return {each.name: index for index, each in dumps.interfaces().items()}
+    """Return the index of each interface by its name."""
+    return {link.name: index for index, link in dumps.interfaces().items()}
 
 
 def interface_index(name: str) -> int:
-    """Raises HostError if there is none with this name."""
+    """Return the index of an interface. Raises HostError if there is none with this name."""
     indexes = interfaces()
     if name not in indexes:
         raise HostError(f"there is no interface {name!r} on this machine; there are {', '.join(sorted(indexes))}")
@@ -136,7 +137,7 @@ def interface_index(name: str) -> int:
 
 
 def has_ethernet(name: str) -> bool:
-    """Whether the interface's packets have an Ethernet header. True also if there is no such interface."""
+    """Return whether the interface's packets have an Ethernet header. It is also True for an unknown interface."""
     kernel = NetlinkSocket()
     (answer,) = kernel.ask(
         NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0), {_IFLA_IFNAME: name.encode() + b"\0"})
@@ -146,11 +147,11 @@ def has_ethernet(name: str) -> bool:
 
 
 def local_addresses(version: int = 4) -> dict[str, tuple[str, ...]]:
-    """Interface -> its addresses of one IP version, in the order in which they were added.
+    """Return each interface's addresses of one IP version, in the order in which they were added.
 
-    IPv6: without link-local addresses, and with lasting addresses before temporary ones.
+    For IPv6, link-local addresses are left out, and stable addresses come before temporary ones.
     """
-    names = {index: each.name for index, each in dumps.interfaces().items()}
+    names = {index: link.name for index, link in dumps.interfaces().items()}
     by_interface: dict[str, tuple[str, ...]] = dict.fromkeys(names.values(), ())
     for entry in sorted(dumps.addresses(), key=lambda entry: not entry.is_stable):
         usable = entry.scope < _SCOPE_LINK and not entry.taken
@@ -160,6 +161,6 @@ def local_addresses(version: int = 4) -> dict[str, tuple[str, ...]]:
 
 
 def interface_addresses(name: str, version: int = 4) -> tuple[str, ...]:
-    """The addresses of one interface. Raises HostError if it does not exist."""
+    """Return the addresses of one interface. Raises HostError if it does not exist."""
     interface_index(name)
     return local_addresses(version).get(name, ())

@@ -1,6 +1,6 @@
-"""Keeps a WireGuard interface as gale needs it, and leaves those of others alone.
+"""Keeps a WireGuard interface configured as gale needs it, and refuses to touch one that belongs to someone else.
 
-gale marks its interface with an alias, which `ip link` shows.
+gale marks its own interface with an alias, which `ip link` shows.
 """
 
 import socket
@@ -19,23 +19,27 @@ log = structlog.get_logger()
 
 
 class ManagedTunnel:
-    """Methods raise HostError."""
+    """A ManagedTunnel is a WireGuard interface that one of gale's programs owns. Its methods raise HostError."""
 
     def __init__(self, interface: TunnelInterface, program: str, key: str, addresses: Collection[str]) -> None:
-        """`key`: of the configuration, which names the interface. `addresses`: the IPv4 addresses that it may have."""
+        """Describe the interface that `program` owns.
+
+        `key` is the configuration key that names the interface, for use in errors. `addresses` are the IPv4 addresses
+        that the interface may have.
+        """
         self._interface = interface
         self._alias = f"made by {program}"
         self._key = key
         self._addresses = addresses
         self._mtu = 0
-        self._outside = frozenset[str]()  # this machine's addresses in encrypted packets
+        self._outside = frozenset[str]()  # The encrypted packets are sent from these addresses.
         self._configured: object = None
         self.address6 = ""
-        """Empty if IPv6 is off here."""
+        """This is the interface's IPv6 address. It is empty if IPv6 is off here."""
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """One program at a time may change the interface. The lock is an abstract Unix socket."""
+        """Keep other programs of gale from changing the interface. The lock is an abstract Unix socket."""
         name = self._interface.name
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as lock:
             try:
@@ -47,7 +51,7 @@ class ManagedTunnel:
             yield
 
     def refusal(self) -> str:
-        """Why the interface is not this program's to change; empty if it is, or if there is none."""
+        """Return why this program must not change the interface. It is empty if it may, or if there is no interface."""
         link = self._interface.link()
         if link is None or link.alias == self._alias:
             return ""
@@ -59,7 +63,11 @@ class ManagedTunnel:
         )
 
     def _may_adopt(self) -> bool:
-        """Unused, as gale-wireguard@ makes it; or made by gale 0.3.0, which set no alias."""
+        """Return whether an interface without gale's alias may be taken over.
+
+        That is the case if it is unused, as gale-wireguard@ creates it, or if it comes from gale 0.3.0, which set no
+        alias.
+        """
         present = self._interface.addresses()
         if any(address6(address) in present for address in self._addresses):
             return True
@@ -71,12 +79,12 @@ class ManagedTunnel:
             return False
         if not present:
             return not state.private_key and not state.peers
-        # Without IPv6, only its peers have gale's IPv6 addresses.
-        allowed = {network.partition("/")[0] for each in state.peers.values() for network in each.peer.allowed}
+        # If IPv6 is off here, only the peers' allowed addresses show that gale has configured the interface.
+        allowed = {network.partition("/")[0] for known in state.peers.values() for network in known.peer.allowed}
         return all(address6(address) in allowed for address in allowed if ":" not in address)
 
     def open(self) -> WireGuardDevice:
-        """Make the interface if it does not exist."""
+        """Return the device, after creating the interface if it does not exist."""
         if refusal := self.refusal():
             raise HostError(refusal)
         try:
@@ -88,22 +96,28 @@ class ManagedTunnel:
         return device
 
     def configure(self, address: IPv4Interface, endpoints: Sequence[str]) -> None:
-        """`endpoints`: the routes to them give the MTU."""
-        mtu, outside = path_mtu(endpoints), source_addresses(endpoints)
+        """Give the interface its addresses, and an MTU that fits the routes to `endpoints`."""
+        mtu = path_mtu(endpoints)
+        outside = source_addresses(endpoints)
         self.address6 = self._interface.configure(address, mtu)
-        self._mtu, self._outside, self._configured = mtu, outside, self._observed(address)
+        self._mtu = mtu
+        self._outside = outside
+        self._configured = self._observed(address)
 
     def repair(self, state: DeviceState, address: IPv4Interface, endpoints: Sequence[str]) -> None:
-        """Restore addresses and routes, and follow the way out. On the same way, the MTU only shrinks."""
+        """Restore the addresses and routes, and follow changes of the path to the endpoints.
+
+        As long as the path stays the same, the MTU is only ever lowered.
+        """
         outside = source_addresses(endpoints)
         if outside and self._outside - outside:
             reason = "this machine has another address"
-            # wireguard-go would try to send from the earlier one for 15 seconds.
+            # wireguard-go would keep trying to send from the previous address for 15 seconds.
             self.open().change(PeerChanges(written=tuple(known.peer for known in state.peers.values())))
         elif self._observed(address) != self._configured:
             reason = "its addresses or routes had changed"
         elif path_mtu(endpoints) < self._mtu:
-            reason = "the way out has a smaller MTU"
+            reason = "the path to its peers has a smaller MTU"
         else:
             self._outside |= outside
             return
@@ -111,11 +125,12 @@ class ManagedTunnel:
         log.warning("WireGuard interface configured again", interface=self._interface.name, reason=reason)
 
     def _observed(self, address: IPv4Interface) -> object:
-        """Its addresses, and those that the routes choose for packets to another member."""
+        """Return the interface's addresses, and the source addresses that the routes pick for another peer."""
         other = str(next((host for host in address.network.hosts() if host != address.ip), address.ip))
         return self._interface.addresses(), source_addresses([f"{other}:1", f"[{address6(other)}]:1"])
 
     def remove(self) -> None:
+        """Delete the interface, unless it belongs to someone else."""
         with self.locked():
             if self.refusal():
                 log.warning(f"the interface stays: it was not {self._alias}", interface=self._interface.name)

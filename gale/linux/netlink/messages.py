@@ -1,5 +1,6 @@
-"""The format of netlink messages: headers, attributes, and the kernel's structs for links, addresses, routes,
-neighbours and TC. The names are those of linux/netlink.h and linux/rtnetlink.h.
+"""Packs and parses netlink messages, and defines the kernel's structs for links, addresses, routes and TC.
+
+The names are those of linux/netlink.h and linux/rtnetlink.h.
 """
 
 import struct
@@ -9,9 +10,9 @@ from typing import NamedTuple
 
 NLM_F_REQUEST, NLM_F_ACK, NLM_F_REPLACE, NLM_F_CREATE = 0x1, 0x4, 0x100, 0x400
 NLM_F_DUMP = 0x300
-"""In a request: the whole list is wanted."""
+"""In a request, this flag asks for the whole list."""
 NLM_F_DUMP_INTR = 0x10
-"""In an answer: the list changed while it was read, and may lack entries."""
+"""In a reply, this flag says that the list changed while it was being read, and may lack entries."""
 NLMSG_ERROR, NLMSG_DONE = 2, 3
 
 RTM_GETLINK, RTM_GETADDR, RTM_GETROUTE = 18, 22, 26
@@ -28,28 +29,30 @@ NUD_PERMANENT = 0x80
 MAC_KNOWN = NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE | NUD_PERMANENT
 
 Neighbour = tuple[int, bytes]
-"""Interface of the route and address of the next hop: the kernel's key of a neighbour."""
+"""The kernel identifies a neighbour by the index of its interface and by its IP address."""
 
 NLMSGHDR = struct.Struct("=IHHII")
-"""The header of every message: length, type, flags, sequence, port."""
+"""Every message begins with this header: length, type, flags, sequence number and port."""
 IFINFOMSG = struct.Struct("=BxHiII")
-"""Of a link: family, hardware type, interface, flags, changed flags."""
+"""A link message begins with the family, hardware type, interface index, flags and mask of changed flags."""
 IFADDRMSG = struct.Struct("=BBBBI")
-"""Of an address: family, length of the prefix, flags, scope, interface."""
+"""An address message begins with the family, prefix length, flags, scope and interface index."""
 RTMSG = struct.Struct("=BBxxBxxB4x")
-"""Of a route: family, length of the destination in bits, table, type."""
+"""A route message begins with the family, prefix length of the destination, table and type."""
 NDMSG = struct.Struct("=BxxxiHBx")
-"""Of a neighbour: family, interface, state, flags."""
+"""A neighbour message begins with the family, interface index, state and flags."""
 TCMSG = struct.Struct("=BxxxiIII")
-"""Of a qdisc or a filter: family, interface, handle, parent, and priority and protocol of a filter."""
+"""A qdisc or filter message begins with the family, interface index, handle and parent. For a filter, the last field
+holds its priority and protocol.
+"""
 
 _ATTRIBUTE = struct.Struct("=HH")  # struct nlattr: length, type
-_TYPE_MASK = 0x3FFF  # of an attribute's type; the other bits say how it is packed
+_TYPE_MASK = 0x3FFF  # The other bits of an attribute's type say how it is packed.
 _ALIGN = 4
 
 
 class NetlinkMessage(NamedTuple):
-    """One message of a datagram. Its body is `datagram[begin:end]`."""
+    """A NetlinkMessage is one message within a datagram. Its body is `datagram[begin:end]`."""
 
     kind: int
     flags: int
@@ -63,6 +66,7 @@ def pack_message(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
 
 
 def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
+    """Split a datagram into its messages."""
     offset = 0
     while offset + NLMSGHDR.size <= len(datagram):
         size, kind, flags, sequence, _ = NLMSGHDR.unpack_from(datagram, offset)
@@ -73,13 +77,15 @@ def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
 
 
 def attribute(kind: int, value: bytes) -> bytes:
-    """An attribute as it stands in a message. `value` may be other attributes."""
+    """Pack an attribute, with its padding. `value` may itself consist of attributes."""
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % _ALIGN)
 
 
 def attributes(data: bytes, offset: int = 0, end: int | None = None) -> dict[int, bytes]:
-    """Type -> value of the attributes between `offset` and `end`."""
-    values, end = dict[int, bytes](), len(data) if end is None else end
+    """Parse the attributes between `offset` and `end`, and return their values by type."""
+    values: dict[int, bytes] = {}
+    if end is None:
+        end = len(data)
     while offset + _ATTRIBUTE.size <= end:
         size, kind = _ATTRIBUTE.unpack_from(data, offset)
         values[kind & _TYPE_MASK] = data[offset + _ATTRIBUTE.size : offset + size]
@@ -88,5 +94,5 @@ def attributes(data: bytes, offset: int = 0, end: int | None = None) -> dict[int
 
 
 def number(value: bytes) -> int:
-    """The value of a numeric attribute; 0 for a missing one, which is empty."""
+    """Return the value of a numeric attribute. An empty value, which stands for a missing attribute, gives 0."""
     return int.from_bytes(value, sys.byteorder)

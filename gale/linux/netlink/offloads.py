@@ -26,21 +26,22 @@ _ETHER, _LOOPBACK = 1, 772
 
 
 def read_interface_stack(name: str) -> Interfaces:
-    """Every interface of this network namespace. Only `name` and the interfaces below it come with their features."""
+    """Return every interface of this network namespace. Features are only read for `name` and those below it."""
     interfaces = ask(lambda ipr: _interfaces(list(ipr.get_links())))
     if name not in interfaces:
         return interfaces
     stack = (interfaces[name], *interfaces_below(interfaces[name], interfaces))
-    return {**interfaces, **{each.name: replace(each, features=features(each.name)) for each in stack}}
+    return {**interfaces, **{link.name: replace(link, features=features(link.name)) for link in stack}}
 
 
 def check_interfaces(
     public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """Warnings about the public interface; none if it does not exist.
+    """Return warnings about the public interface. There are none if it does not exist.
 
-    `bridged`: services of mode l2. `sources`: private addresses that move between load balancers. Raises ConfigError if
-    XDP cannot read packets on the public interface, or if the private one does not fit those two.
+    `bridged` names the services in mode l2, and `sources` are the private addresses that move between load balancers.
+    Raises ConfigError if XDP cannot parse packets on the public interface, or if the private interface cannot support
+    those services or addresses.
     """
     interfaces = read_interface_stack(public)
     if private in interfaces:
@@ -55,13 +56,13 @@ def check_interfaces(
 
 
 def features(name: str) -> frozenset[str]:
-    """The offload features that are on; none where the driver does not tell."""
+    """Return the offload features that are on. The set is empty if the driver does not report them."""
     with suppress(EthtoolError, OSError):
-        card = IoctlEthtool(name)
+        nic = IoctlEthtool(name)
         try:
-            return frozenset(feature for feature, on, *_ in card.get_features() if on)
+            return frozenset(feature for feature, on, *_ in nic.get_features() if on)
         finally:
-            card.close()
+            nic.close()
     return frozenset()
 
 
@@ -84,13 +85,16 @@ def set_feature(name: str, feature: str, *, enabled: bool) -> None:
 
 
 def _interfaces(links: Iterable[Any]) -> dict[str, LayeredInterface]:
+    """Describe pyroute2's links by name, each with the interfaces below it and the VLANs on it."""
     names = {link["index"]: str(link.get_attr("IFLA_IFNAME")) for link in links}
     below: dict[str, tuple[str, ...]] = dict.fromkeys(names.values(), ())
     vlans = dict(below)
     for link in links:
-        name, here = names[link["index"]], link.get_attr("IFLA_LINK_NETNSID") is None
-        parent, master = names.get(link.get_attr("IFLA_LINK")), names.get(link.get_attr("IFLA_MASTER"))
-        if here and parent and _kind(link) in STACKED:  # of a veth it is the peer
+        name = names[link["index"]]
+        parent = names.get(link.get_attr("IFLA_LINK"))
+        master = names.get(link.get_attr("IFLA_MASTER"))
+        is_parent_local = link.get_attr("IFLA_LINK_NETNSID") is None
+        if is_parent_local and parent and _kind(link) in STACKED:  # For a veth, IFLA_LINK is the peer instead.
             below[name] += (parent,)
             if _kind(link) == "vlan":
                 vlans[parent] += (name,)

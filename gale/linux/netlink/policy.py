@@ -1,7 +1,8 @@
-"""The kernel's routing rules and tables, merged into one table for each source address.
+"""Reads the kernel's routing rules and tables, and merges them into one table for each source address.
 
-A BPF map needs the routes to all destinations at once, and the kernel only answers for one (routes.py). Packets count
-as this machine's own, without a mark. Rules that ask for ports, a protocol, a TOS or a user do not match.
+A BPF map needs the routes to all destinations at once, but the kernel only resolves one destination at a time
+(routes.py). Packets are treated as locally generated and without a mark. Rules that select on ports, a protocol, a TOS
+or a user never match.
 """
 
 import errno
@@ -16,7 +17,7 @@ from gale.linux.netlink.messages import IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, Ne
 
 # linux/rtnetlink.h, fib_rules.h, if_link.h
 _RTM_GETRULE = 34
-_DST, _SRC, _PRIORITY, _TABLE = 1, 2, 6, 15  # of routes and rules
+_DST, _SRC, _PRIORITY, _TABLE = 1, 2, 6, 15  # Routes and rules share these attributes.
 _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_VIA = 4, 5, 9, 18
 _FRA_IIFNAME, _FRA_GOTO, _FRA_FWMARK, _FRA_SUPPRESS_PREFIXLEN, _FRA_L3MDEV = 3, 4, 10, 14, 19
 _OTHER_SELECTORS = frozenset((12, 17, 20, 22, 23, 24, 25, 26))  # tunnel, oif, user, protocol, ports, DSCP, flow label
@@ -26,21 +27,25 @@ _MAIN, _LOCAL = 254, 255
 _IFLA_LINKINFO, _SLAVE_KIND, _SLAVE_DATA, _VRF_TABLE = 18, 4, 5, 1
 _SIZES: Mapping[int, int] = {AF_INET: 4, AF_INET6: 16}
 _HEAD = struct.Struct("=5B2xBI")
-"""struct rtmsg and fib_rule_hdr: family, bits of destination and source, TOS, table, type or action, flags."""
+"""This is the layout of both struct rtmsg and struct fib_rule_hdr: family, prefix lengths of destination and source,
+TOS, table, type or action, and flags.
+"""
 _NEXT_HOP = struct.Struct("=HBxi")
-"""struct rtnexthop: length, flags, interface."""
+"""This is struct rtnexthop: length, flags and interface index."""
 
 Prefix = tuple[bytes, int]
-"""Network address and length of the prefix in bits."""
+"""A Prefix is a network address and the length of its prefix in bits."""
 Hops = tuple[Neighbour, ...]
-"""A route's next hops. One without an address leads to the link itself."""
+"""Hops are the next hops of a route. One without an address means that the destination is on the link."""
 SourceClass = tuple[int, frozenset[Prefix]]
-"""The size of an address, and the source prefixes that it matches. Sources of one class have the same routes."""
+"""A SourceClass is the size of an address and the source prefixes that it matches. All sources in one class have the
+same routes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """A rule or a route."""
+    """An _Entry is one rule or one route."""
 
     destination: Prefix
     source: Prefix
@@ -53,6 +58,8 @@ class _Entry:
 
 
 class _Table:
+    """A _Table is one routing table, reduced to the best route for each destination."""
+
     def __init__(self, routes: Iterable[_Entry]) -> None:
         self.best: dict[Prefix, _Entry] = {}
         for route in sorted(routes, key=lambda route: (-route.source[1], route.priority)):
@@ -60,34 +67,44 @@ class _Table:
         self._lengths = sorted({bits for _, bits in self.best}, reverse=True)
 
     def lookup(self, prefix: Prefix) -> _Entry | None:
-        found = (self.best.get(_shortened(prefix, bits)) for bits in self._lengths if bits <= prefix[1])
-        return next(filter(None, found), None)
+        """Return the route with the longest prefix that covers this one."""
+        candidates = (self.best.get(_shortened(prefix, bits)) for bits in self._lengths if bits <= prefix[1])
+        return next(filter(None, candidates), None)
 
 
 class RoutingPolicy:
-    """`vrf_table`: of the VRF that packets are in, or 0."""
+    """A RoutingPolicy is a snapshot of all rules and routes. `vrf_table` is the table of the packets' VRF, or 0."""
 
     def __init__(self, rules: Iterable[NetlinkReply], routes: Iterable[NetlinkReply], vrf_table: int) -> None:
-        self._rules, self._vrf_table = list(_entries(rules)), vrf_table
-        self._routes = [r for r in _entries(routes) if r.table != _LOCAL and not (r.tos or r.flags & (_DEAD | _CLONED))]
-        self._sources = {each.source for each in (*self._rules, *self._routes)}
+        self._rules = list(_entries(rules))
+        self._vrf_table = vrf_table
+        self._routes = [
+            route
+            for route in _entries(routes)
+            if route.table != _LOCAL and not route.tos and not route.flags & (_DEAD | _CLONED)
+        ]
+        self._sources = {entry.source for entry in (*self._rules, *self._routes)}
 
     def class_of(self, source: bytes) -> SourceClass:
-        return len(source), frozenset(each for each in self._sources if _covers(each, (source, 8 * len(source))))
+        return len(source), frozenset(prefix for prefix in self._sources if _covers(prefix, (source, 8 * len(source))))
 
     def routes(self, of: SourceClass) -> dict[Prefix, Hops]:
-        """The longest prefix decides. There is always a default; it has no hops if it leads nowhere."""
+        """Return the merged table for a class of sources, to be searched by longest prefix.
+
+        It always has a default route, which has no hops if it leads nowhere.
+        """
         size, sources = of
         everything = bytes(size), 0
         rules = [rule for rule in self._rules if len(rule.source[0]) == size]
-        rules = rules or [_Entry(everything, everything, 0, _MAIN, _TO_TABLE, 0, 0, {})]  # a kernel without rules
+        # The kernel may have no rules.
+        rules = rules or [_Entry(everything, everything, 0, _MAIN, _TO_TABLE, 0, 0, {})]
         rules = [rule for rule in rules if rule.source in sources or rule.flags & _INVERT]
         by_table = defaultdict[int, list[_Entry]](list)
         for route in self._routes:
             if route.source in sources:
                 by_table[route.table].append(route)
         tables = {table: _Table(by_table[table]) for table in set(map(self._table_of, rules))}
-        prefixes = {everything, *(rule.destination for rule in rules)}.union(*(each.best for each in tables.values()))
+        prefixes = {everything, *(rule.destination for rule in rules)}.union(*(table.best for table in tables.values()))
         return {prefix: self._resolve(prefix, sources, rules, tables) for prefix in prefixes}
 
     def _table_of(self, rule: _Entry) -> int:
@@ -96,12 +113,13 @@ class RoutingPolicy:
     def _resolve(
         self, prefix: Prefix, sources: frozenset[Prefix], rules: Iterable[_Entry], tables: Mapping[int, _Table]
     ) -> Hops:
-        least = 0
+        """Follow the rules as the kernel would, and return the next hops for a destination."""
+        skip_to_priority = 0
         for rule in rules:
-            if rule.priority < least or rule.kind == _NOP or not _matches(rule, sources, prefix):
+            if rule.priority < skip_to_priority or rule.kind == _NOP or not _matches(rule, sources, prefix):
                 continue
             if rule.kind == _GOTO:
-                least = number(rule.values[_FRA_GOTO])
+                skip_to_priority = number(rule.values[_FRA_GOTO])
             elif rule.kind != _TO_TABLE:
                 break
             elif (route := tables[self._table_of(rule)].lookup(prefix)) and route.kind != _RTN_THROW:
@@ -114,7 +132,10 @@ class RoutingPolicy:
 
 
 def read_policy(kernel: NetlinkSocket, interface: int, routes_max: int) -> RoutingPolicy | None:
-    """For packets in the VRF of this interface. None if there are more routes. Raises OSError."""
+    """Read the routing policy for packets in this interface's VRF. Raises OSError.
+
+    Return None if there are more than `routes_max` routes.
+    """
     routes = kernel.dump(NetlinkRequest(RTM_GETROUTE, bytes(_HEAD.size), {}), _HEAD.size, routes_max)
     if routes is None:
         return None
@@ -154,9 +175,11 @@ def _matches(rule: _Entry, sources: frozenset[Prefix], destination: Prefix) -> b
 
 
 def _hops(values: Mapping[int, bytes]) -> Iterator[Neighbour]:
+    """Yield the next hops of a route, leaving out the dead ones of a multipath route."""
     if _RTA_OIF in values:
         yield number(values[_RTA_OIF]), _gateway(values)
-    several, at = values.get(_RTA_MULTIPATH, b""), 0
+    several = values.get(_RTA_MULTIPATH, b"")
+    at = 0
     while at < len(several):
         size, flags, index = _NEXT_HOP.unpack_from(several, at)
         if not flags & _DEAD:
@@ -165,11 +188,13 @@ def _hops(values: Mapping[int, bytes]) -> Iterator[Neighbour]:
 
 
 def _gateway(values: Mapping[int, bytes]) -> bytes:
-    return values.get(_RTA_GATEWAY) or values.get(_RTA_VIA, b"")[2:]  # of the other IP version, after its family
+    """Return the gateway's address. One of the other IP version is in RTA_VIA, after two bytes for its family."""
+    return values.get(_RTA_GATEWAY) or values.get(_RTA_VIA, b"")[2:]
 
 
 def _shortened(prefix: Prefix, bits: int) -> Prefix:
-    address, rest = prefix[0], 8 * len(prefix[0]) - bits
+    address = prefix[0]
+    rest = 8 * len(address) - bits
     return (int.from_bytes(address) >> rest << rest).to_bytes(len(address)), bits
 
 

@@ -1,6 +1,6 @@
-"""Runs pyroute2 requests, which change interfaces, addresses and qdiscs at start-up.
+"""Runs requests through pyroute2, which gale uses for rare changes to interfaces, addresses and qdiscs.
 
-Each takes a thread and a millisecond or two. Frequent requests go through client.py.
+Each request takes a thread and a millisecond or two, so frequent requests go through client.py instead.
 """
 
 from collections.abc import Callable
@@ -14,10 +14,10 @@ Answer = TypeVar("Answer")
 
 
 def ask(question: Callable[[Any], Answer]) -> Answer:
-    """Call `question(ipr)` with an IPRoute. Its exceptions come through.
+    """Call `question` with an IPRoute, and return its result or raise its exception.
 
-    pyroute2 runs an event loop of its own, and a thread can run only one. So the call gets its own thread, which is in
-    the caller's network namespace.
+    pyroute2 runs an event loop of its own, and a thread can only run one. The call therefore gets a new thread, which
+    inherits the caller's network namespace.
     """
 
     def answer() -> Answer:

@@ -10,12 +10,12 @@ from gale.linux.netlink.messages import IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, at
 _RTA_DST, _RTA_SRC, _RTA_OIF = 1, 2, 4
 _IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO = 3, 10, 18
 _INFO_SLAVE_KIND = 4
-_HEAD = struct.Struct("=BBB9x")  # struct rtmsg: family, bits of the destination, bits of the source
-_FAMILIES = {4: AF_INET, 16: AF_INET6}  # by the length of an address
+_HEAD = struct.Struct("=BBB9x")  # struct rtmsg: family, and prefix lengths of destination and source
+_FAMILIES = {4: AF_INET, 16: AF_INET6}  # The key is the length of an address.
 
 
 def route_request(destination: bytes, source: bytes = b"", vrf: int = 0) -> NetlinkRequest:
-    """The kernel refuses an IPv4 source that this machine does not have. `vrf`: from `vrf_of`."""
+    """Build a route lookup. `vrf` comes from `vrf_of`. The kernel refuses an IPv4 source that is not local."""
     values = {_RTA_DST: destination}
     if source:
         values[_RTA_SRC] = source
@@ -26,7 +26,7 @@ def route_request(destination: bytes, source: bytes = b"", vrf: int = 0) -> Netl
 
 
 def vrf_of(kernel: NetlinkSocket, interface: str) -> int:
-    """The index of the VRF that an interface belongs to; 0 if there is none."""
+    """Return the index of the VRF that an interface belongs to, or 0 if there is none."""
     name = {_IFLA_IFNAME: interface.encode() + b"\0"}
     (link,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0), name))
     master = attributes(link.attributes.get(_IFLA_LINKINFO, b"")).get(_INFO_SLAVE_KIND, b"")

@@ -9,7 +9,7 @@ from gale.linux.netlink.messages import RTMSG
 from gale.linux.netlink.routes import route_request
 
 Endpoint = tuple[str, int]
-"""An IPv4 address and a port."""
+"""An Endpoint is an IPv4 address and a port."""
 
 # linux/netlink.h, sock_diag.h, inet_diag.h, rtnetlink.h and net/tcp_states.h
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
@@ -42,7 +42,7 @@ def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:
 
 
 def _owner_by_netlink(source: Endpoint, destination: Endpoint) -> int | None:
-    """Raises OSError if the kernel does not find the socket. This also finds IPv6 sockets that use IPv4."""
+    """Ask sock_diag, which also finds IPv6 sockets that use IPv4. Raises OSError if it does not find the socket."""
     addresses = socket.inet_aton(source[0]), socket.inet_aton(destination[0])
     head = _REQUEST.pack(socket.AF_INET, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
     head += _SOCKET_ID.pack(source[1], destination[1], *addresses, _NO_COOKIE)
@@ -66,6 +66,6 @@ def _owner_by_proc(source: Endpoint, destination: Endpoint) -> int | None:
 
 
 def _as_in_proc(endpoint: Endpoint, prefix: bytes) -> str:
-    """The kernel prints an address as words of 32 bits in the machine's byte order."""
+    """Format an endpoint as /proc/net/tcp does, with the address as 32-bit words in the machine's byte order."""
     words = struct.iter_unpack("=I", prefix + socket.inet_aton(endpoint[0]))
     return "".join(f"{word:08X}" for (word,) in words) + f":{endpoint[1]:04X}"

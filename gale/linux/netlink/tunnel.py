@@ -1,4 +1,4 @@
-"""The WireGuard interface that gale makes: by the kernel's module, or by wireguard-go where the kernel has none."""
+"""Creates and configures a WireGuard interface, using the kernel's module or, if there is none, wireguard-go."""
 
 import errno
 import os
@@ -24,33 +24,34 @@ from gale.linux.netlink.wireguard import GoDevice, KernelDevice, WireGuardDevice
 log = structlog.get_logger()
 
 OVERHEAD = 80
-"""Bytes that WireGuard adds to a packet: over IPv6, and 20 fewer over IPv4."""
+"""WireGuard adds this many bytes to a packet over IPv6, and 20 fewer over IPv4."""
 SETTINGS = Path("/sys/class/net")
 _MTU_MAX, _MTU_MIN = 1500, 1280
 _IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, in6.h
 _AS_THE_KERNEL_DOES = {"proto": 2, "scope": 253}  # linux/rtnetlink.h: RTPROT_KERNEL, RT_SCOPE_LINK
 _STARTS_WITHIN_S = 10.0
 UNIT = "gale-wireguard@{}"
-"""Runs wireguard-go for services that may not (systemd/gale-wireguard@.service)."""
+"""This unit runs wireguard-go for services that lack the privileges to (systemd/gale-wireguard@.service)."""
 SOCKETS = Path("/run/wireguard")
-"""Where wireguard-go puts its sockets by itself."""
+"""wireguard-go puts its sockets here by default."""
 _POLL_S = 0.02
 _START = 'mkdir -p /run/wireguard && mount --bind "$0" /run/wireguard && exec wireguard-go --foreground "$1"'
 
 
 def go_command(interface: str, folder: Path) -> list[str]:
-    """Runs wireguard-go with its socket in this folder.
+    """Return the command that runs wireguard-go with its socket in this folder.
 
-    It names sockets by the interface alone, so two network namespaces with interfaces of one name need two folders.
+    wireguard-go names a socket only after its interface, so interfaces with the same name in different network
+    namespaces need different folders.
     """
     return ["unshare", "--mount", "sh", "-c", _START, str(folder), interface]
 
 
 class TunnelInterface:
-    """Methods raise HostError."""
+    """A TunnelInterface is a WireGuard interface, which may not exist yet. Its methods raise HostError."""
 
     def __init__(self, name: str, folder: Path) -> None:
-        """`folder`: for the socket of wireguard-go."""
+        """Name the interface. If wireguard-go has to be started for it, its socket goes into `folder`."""
         self.name = name
         self._folder = folder
 
@@ -58,20 +59,23 @@ class TunnelInterface:
         return self.name in interfaces()
 
     def open(self) -> WireGuardDevice:
-        """Make the interface if it does not exist."""
+        """Return the device, after creating the interface if it does not exist."""
         if not self.exists():
             self._make()
         if (own := self._folder / f"{self.name}.sock").exists():
             return GoDevice(own)
-        # A socket of this name may be of an interface in another network namespace.
+        # A socket with this name in the default folder may belong to an interface in another network namespace.
         return GoDevice(SOCKETS / f"{self.name}.sock") if self._is_tun() else KernelDevice(self.name)
 
     def configure(self, address: IPv4Interface, mtu: int) -> str:
-        """Give the interface its addresses, and set it up. Returns its IPv6 address; empty if IPv6 is off here.
+        """Give the interface its addresses and bring it up. Return its IPv6 address, which is empty if IPv6 is off.
 
-        IPv6 needs an MTU of 1280. On a narrower way WireGuard's packets are fragmented then, but not those with IPv4.
+        IPv6 needs an MTU of at least 1280. If the path allows less, WireGuard's packets get fragmented when they carry
+        IPv6. IPv4 avoids that through a lower MTU on its route.
         """
-        index, own, own6 = interface_index(self.name), str(address.ip), address6(str(address.ip))
+        index = interface_index(self.name)
+        own = str(address.ip)
+        own6 = address6(own)
         length = address.network.prefixlen
         narrow = {"metrics": {"mtu": mtu}} if mtu < _MTU_MIN else {}
         route = {"dst": str(address.network), "oif": index, "prefsrc": own, **_AS_THE_KERNEL_DOES, **narrow}
@@ -91,7 +95,7 @@ class TunnelInterface:
         return own6
 
     def addresses(self) -> frozenset[str]:
-        """Without link-local ones."""
+        """Return the interface's addresses, except for link-local ones."""
         return frozenset(address for version in (4, 6) for address in local_addresses(version).get(self.name, ()))
 
     def has_ipv6(self) -> bool:
@@ -100,7 +104,7 @@ class TunnelInterface:
         return False
 
     def link(self) -> dumps.Interface | None:
-        return next((each for each in dumps.interfaces().values() if each.name == self.name), None)
+        return next((link for link in dumps.interfaces().values() if link.name == self.name), None)
 
     def set_alias(self, alias: str) -> None:
         try:
@@ -109,14 +113,16 @@ class TunnelInterface:
             raise HostError(f"{self.name}: cannot be changed: {os.strerror(error.code)}") from error
 
     def _receive_in_threads(self) -> None:
-        """Without threads, one core hands on all received packets when there are many. An interface has none before it
-        has a peer. Only root may set it: gale's units do so, too."""
-        with suppress(OSError):  # also where wireguard-go receives
+        """Turn on threaded NAPI, because otherwise one core handles all received packets under load.
+
+        An interface only supports it once it has a peer. Only root may set it, so gale's systemd units set it too.
+        """
+        with suppress(OSError):  # It also fails for an interface of wireguard-go.
             (SETTINGS / self.name / "threaded").write_text("1")
 
     def remove(self) -> None:
         if index := interfaces().get(self.name):
-            with suppress(NetlinkError):  # it is gone by now
+            with suppress(NetlinkError):  # It may have disappeared in the meantime.
                 ask(lambda kernel: kernel.link("del", index=index))
 
     def _is_tun(self) -> bool:
@@ -129,11 +135,11 @@ class TunnelInterface:
             ask(lambda kernel: kernel.link("add", ifname=self.name, kind="wireguard"))
         except NetlinkError as error:
             if error.code != errno.EOPNOTSUPP:
-                raise HostError(f"{self.name}: the interface cannot be made: {os.strerror(error.code)}") from error
+                raise HostError(f"{self.name}: the interface cannot be created: {os.strerror(error.code)}") from error
             self._start_go()
 
     def _start_go(self) -> None:
-        """It goes on when gale ends, and ends with its interface."""
+        """Start wireguard-go in the background. It outlives gale, and exits when its interface is deleted."""
         if shutil.which("wireguard-go") is None:
             raise HostError(
                 f"{self.name}: this kernel has no WireGuard: use one that has it, or apt-get install wireguard-go"
@@ -152,34 +158,38 @@ class TunnelInterface:
             if time.monotonic() > deadline:
                 lines = (self._folder / "wireguard-go.log").read_text(errors="replace").strip().splitlines()
                 raise HostError(
-                    f"{self.name}: wireguard-go does not start: {lines[-1] if lines else 'it says nothing'}"
+                    f"{self.name}: wireguard-go does not start: {lines[-1] if lines else 'it printed nothing'}"
                 )
             time.sleep(_POLL_S)
 
 
 def path_mtu(endpoints: Iterable[str]) -> int:
-    """The MTU that a tunnel to all these endpoints can have, by the routes to them."""
+    """Return the largest MTU for a tunnel that fits the routes to all these endpoints."""
     routes = set(_routes(endpoints))
-    # The route to this machine's own endpoint is by loopback: the interface with that address counts.
-    sources, links = {source for source, _ in routes}, dumps.interfaces()
-    cards = [
-        links[each.interface].mtu for each in dumps.addresses() if each.address in sources and each.interface in links
+    # The route to this machine's own endpoint uses loopback, so the interface that has the address counts as well.
+    sources = {source for source, _ in routes}
+    links = dumps.interfaces()
+    link_mtus = [
+        links[entry.interface].mtu
+        for entry in dumps.addresses()
+        if entry.address in sources and entry.interface in links
     ]
-    return max(min([_MTU_MAX, *cards, *(mtu for _, mtu in routes)]), _MTU_MIN) - OVERHEAD
+    smallest = min([_MTU_MAX, *link_mtus, *(mtu for _, mtu in routes)])
+    return max(smallest, _MTU_MIN) - OVERHEAD
 
 
 def source_addresses(endpoints: Iterable[str]) -> frozenset[str]:
-    """This machine's addresses in packets to these endpoints."""
+    """Return the addresses from which this machine sends packets to these endpoints."""
     return frozenset(address for address, _ in _routes(endpoints))
 
 
 def _routes(endpoints: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """This machine's address and the MTU, for each endpoint with a route."""
+    """Yield the source address and the MTU for each endpoint that there is a route to."""
     for endpoint in endpoints:
         host, _, port = endpoint.rpartition(":")
         family, level, option = socket.AF_INET, socket.IPPROTO_IP, _IP_MTU
         if ":" in host:
             family, level, option = socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_MTU
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host.strip("[]"), int(port)))  # sends nothing: the kernel only looks the route up
+            probe.connect((host.strip("[]"), int(port)))  # This sends nothing. The kernel only looks up the route.
             yield probe.getsockname()[0], probe.getsockopt(level, option)

@@ -1,4 +1,4 @@
-"""Keys and peers of WireGuard interfaces, by netlink for those of the kernel, and by its socket for wireguard-go's."""
+"""Reads and sets the keys and peers of WireGuard interfaces, through netlink or the socket of wireguard-go."""
 
 import errno
 import os
@@ -22,38 +22,41 @@ Reply = TypeVar("Reply")
 
 @dataclass(frozen=True, slots=True)
 class DeviceState:
+    """A DeviceState is the current configuration of a WireGuard interface."""
+
     private_key: str = field(default="", repr=False)
     port: int = 0
     peers: Mapping[str, PeerState] = field(default_factory=dict)
-    """By public key."""
+    """The peers are listed by their public key."""
 
 
 class WireGuardDevice(Protocol):
-    """Methods raise HostError when the interface does not answer."""
+    """A WireGuardDevice configures one interface. Its methods raise HostError if the interface does not respond."""
 
     def read(self) -> DeviceState: ...
 
     def set_key(self, private_key: str, port: int = 0) -> None:
-        """`port`: of UDP, for the packets of peers; 0: the present one, or any."""
+        """Set the private key, and the UDP port to listen on. Port 0 keeps the current port, or picks any."""
 
     def change(self, changes: PeerChanges) -> None: ...
 
 
 class GoDevice:
-    """An interface of wireguard-go, by its cross-platform configuration protocol. Methods raise HostError when it does
-    not answer."""
+    """A GoDevice is an interface of wireguard-go, configured through WireGuard's cross-platform text protocol."""
 
     def __init__(self, path: Path) -> None:
-        """`path`: of its socket."""
+        """Use the Unix socket at `path`."""
         self._path = path
 
     def answers(self) -> bool:
-        """Its socket exists a moment before it does."""
+        """Return whether wireguard-go accepts connections. Its socket appears a moment before it does."""
         with socket.socket(socket.AF_UNIX) as connection:
             return connection.connect_ex(str(self._path)) == 0
 
     def read(self) -> DeviceState:
-        private_key, port, peers = "", 0, dict[str, PeerState]()
+        private_key = ""
+        port = 0
+        peers: dict[str, PeerState] = {}
         for name, value in self._ask("get=1\n"):
             match name:
                 case "private_key":
@@ -68,7 +71,8 @@ class GoDevice:
         return DeviceState(private_key, port, peers)
 
     def set_key(self, private_key: str, port: int = 0) -> None:
-        self._ask(f"set=1\nprivate_key={_hex(private_key)}\n{f'listen_port={port}' if port else ''}\n")
+        port_line = f"listen_port={port}" if port else ""
+        self._ask(f"set=1\nprivate_key={_hex(private_key)}\n{port_line}\n")
 
     def change(self, changes: PeerChanges) -> None:
         lines = [f"public_key={_hex(key)}\nremove=true\n" for key in changes.removed]
@@ -82,18 +86,18 @@ class GoDevice:
             self._ask("set=1\n" + "".join(lines))
 
     def _ask(self, request: str) -> list[tuple[str, str]]:
-        """Names and values of the answer."""
+        """Send a request, and return the names and values in the reply."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(_TIMEOUT_S)
                 connection.connect(str(self._path))
                 connection.sendall(request.encode() + b"\n")
-                answer = b""
-                while not answer.endswith(b"\n\n") and (received := connection.recv(1 << 16)):
-                    answer += received
+                reply = b""
+                while not reply.endswith(b"\n\n") and (received := connection.recv(1 << 16)):
+                    reply += received
         except OSError as error:
             raise HostError(f"{self._path}: wireguard-go does not answer: {error}") from error
-        pairs = [(name, value) for name, _, value in (line.partition("=") for line in answer.decode().split()) if name]
+        pairs = [(name, value) for name, _, value in (line.partition("=") for line in reply.decode().split()) if name]
         code = int(dict(pairs).get("errno", "0"))
         if code:
             raise HostError(f"{self._path}: wireguard-go refuses it: {os.strerror(abs(code))}")
@@ -101,7 +105,7 @@ class GoDevice:
 
 
 def _with(state: PeerState, name: str, value: str) -> PeerState:
-    """The peer, with one more line of the answer."""
+    """Return the state of a peer, updated with one more line of the reply."""
     peer = state.peer
     match name:
         case "endpoint":
@@ -128,7 +132,7 @@ def _base64(key: str) -> str:
 
 
 class KernelDevice:
-    """An interface of the kernel's module."""
+    """A KernelDevice is an interface of the kernel's WireGuard module."""
 
     def __init__(self, interface: str) -> None:
         self._interface = interface
@@ -139,11 +143,11 @@ class KernelDevice:
         for message in messages:
             for entry in message.get_attr("WGDEVICE_A_PEERS") or ():
                 state = _kernel_peer(entry)
-                earlier = peers.get(state.peer.key)  # one with many addresses comes in several messages
-                if earlier:
-                    allowed = earlier.peer.allowed | state.peer.allowed
-                    peer = WireGuardPeer(state.peer.key, allowed, earlier.peer.endpoint, earlier.peer.keepalive_s)
-                    state = replace(earlier, peer=peer)
+                previous = peers.get(state.peer.key)  # A peer with many addresses is split over several messages.
+                if previous:
+                    allowed = previous.peer.allowed | state.peer.allowed
+                    peer = WireGuardPeer(state.peer.key, allowed, previous.peer.endpoint, previous.peer.keepalive_s)
+                    state = replace(previous, peer=peer)
                 peers[state.peer.key] = state
         key = messages[0].get_attr("WGDEVICE_A_PRIVATE_KEY")
         return DeviceState(_text(key), int(messages[0].get_attr("WGDEVICE_A_LISTEN_PORT") or 0), peers)
@@ -157,7 +161,7 @@ class KernelDevice:
             self._ask(lambda kernel: [kernel.set(self._interface, peer=entry) for entry in entries])
 
     def _ask(self, question: Callable[[Any], Reply]) -> Reply:
-        """In a thread of its own, as `pyroute.ask`."""
+        """Run a request in a thread of its own, for the same reason as `pyroute.ask`."""
 
         def answer() -> Reply:
             with WireGuard() as kernel:
@@ -168,8 +172,8 @@ class KernelDevice:
                 return thread.submit(answer).result()
         except (NetlinkError, OSError) as error:
             code = getattr(error, "code", None) or getattr(error, "errno", None) or errno.EIO
-            why = "it is no WireGuard interface" if code == errno.EOPNOTSUPP else os.strerror(code)
-            raise HostError(f"{self._interface}: the kernel does not let WireGuard be configured: {why}") from error
+            why = "it is not a WireGuard interface" if code == errno.EOPNOTSUPP else os.strerror(code)
+            raise HostError(f"{self._interface}: the kernel refuses to configure WireGuard: {why}") from error
 
 
 def _kernel_peer(entry: Any) -> PeerState:
@@ -199,7 +203,7 @@ def _endpoint(address: str, port: int) -> str:
 
 
 def _entry(peer: WireGuardPeer) -> dict[str, object]:
-    """As pyroute2 takes a peer."""
+    """Describe a peer in the form that pyroute2 expects."""
     entry: dict[str, object] = {
         "public_key": peer.key,
         "persistent_keepalive": peer.keepalive_s,
@@ -213,6 +217,6 @@ def _entry(peer: WireGuardPeer) -> dict[str, object]:
 
 
 def _text(key: Any) -> str:
-    """pyroute2 gives a key as an attribute with the value in it, in bytes or text."""
+    """Return a key as text. pyroute2 gives it as bytes or text, sometimes wrapped in an attribute."""
     value = key["value"] if isinstance(key, dict) else key
     return value.decode() if isinstance(value, bytes) else str(value or "")

@@ -30,12 +30,14 @@ T = TypeVar("T")
 
 CHECK_S = 4.0
 RETRY_S = 2.0
-GATHER_S = 0.1  # load balancers answer at about the same time; so the programs are loaded once for all of them
-SETTLE_S = 0.5  # load balancers may still send packets for a moment after they have committed that this node leaves
+# Load balancers reply at about the same time, so a short wait lets the programs be loaded once for all of them.
+GATHER_S = 0.1
+# Load balancers may still send packets for a moment after they have committed that this node is leaving.
+SETTLE_S = 0.5
 
 
 _NOT_CLAMPED = Condition(
-    "not_clamped", severity=Severity.NOTICE, event="clients are not told to send segments that fit the tunnel"
+    "not_clamped", severity=Severity.NOTICE, event="the MSS cannot be clamped, so segments may not fit the tunnel"
 )
 """The node can still serve, because path MTU discovery also shortens the segments, only later."""
 
@@ -143,7 +145,7 @@ class Preparer:
 
 
 class PreparationLoop:
-    """Calls a Preparer from the event loop: at each new configuration, and regularly to repair what others changed."""
+    """A PreparationLoop runs a Preparer in a thread: for each new configuration, and regularly to make repairs."""
 
     def __init__(self, preparer: Preparer) -> None:
         self._preparer = preparer
@@ -160,19 +162,19 @@ class PreparationLoop:
 
     @property
     def changes(self) -> Mapping[str, int]:
-        """Kind of change -> how many are in effect."""
+        """Return how many changes of each kind are in effect."""
         return Counter(change.key[0] for change in self._preparer.done)
 
     def counted(self) -> Mapping[tuple[str, str], int]:
-        """As Preparer.counted."""
+        """Return the packet counters of the node's programs, as Preparer.counted does."""
         return self._preparer.counted()
 
     def reason(self, load_balancer: str) -> str:
-        """Why this node cannot serve for a load balancer; empty if it can."""
+        """Return why this node cannot serve a load balancer's services, or an empty string if it can."""
         return self._outcome.reasons.get(load_balancer, "this node is being prepared")
 
     async def set_config(self, load_balancer: str, config: LoadBalancerConfig) -> None:
-        """Take a load balancer's configuration, and return once the machine was prepared for it, or that has failed."""
+        """Store a load balancer's configuration, and wait until an attempt to prepare for it has ended."""
         if self._configs.get(load_balancer) != config:
             self._configs[load_balancer] = config
             self._stale = True
@@ -195,14 +197,15 @@ class PreparationLoop:
         if self._preparer.done:
             await asyncio.sleep(SETTLE_S)
         try:
-            whole = await self._run(self._preparer.undo)
+            is_restored = await self._run(self._preparer.undo)
         except GaleError as error:
             log.warning("this machine is not as it was", reason=str(error))
             return
-        if not whole:
+        if not is_restored:
             log.warning("this machine is not as it was: gale-node --undo tries again")
 
     async def _prepare_now(self, only_if_stale: bool = False) -> None:
+        """Run the Preparer. If the outcome has changed, log that and set the event `changed`."""
         async with self._lock:
             if only_if_stale and not self._stale:
                 return

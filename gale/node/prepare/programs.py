@@ -1,4 +1,4 @@
-"""Loads the programs of bpf/decap.c, fills their maps, and attaches them. They stay when gale-node ends."""
+"""Loads the programs of bpf/decap.c, fills their maps, and attaches them. They keep running if gale-node dies."""
 
 import hashlib
 import struct
@@ -30,7 +30,7 @@ from gale.linux.netlink.attach import (
 from gale.linux.netlink.interfaces import has_ethernet, interfaces
 
 _SOURCES = ("decap.c", "address.h", "csum.h")
-_ANY = 1  # value where only the key counts
+_ANY = 1  # This value is used in maps where only the key matters.
 
 DECAP, CLAMP = "gale_decap", "gale_clamp"
 """gale-node recognises its programs in the kernel by these names. DECAP unwraps tunnelled packets in XDP. CLAMP runs
@@ -78,7 +78,7 @@ class Attached(HostChange, frozen=True, tag=True):
 
 
 def build() -> str:
-    """The version of the programs. Those of another version are replaced."""
+    """Return a hash of the programs' source code. Attached programs with another hash are replaced."""
     text = b"".join((BPF_DIRECTORY / name).read_bytes() for name in _SOURCES)
     return hashlib.sha256(text).hexdigest()[:16]
 
@@ -97,44 +97,44 @@ def _fill(program: Program, name: str, entries: Mapping[str, int]) -> None:
 
 
 def counted(program: Program) -> dict[tuple[str, str], int]:
-    """(verdict, action) -> packets, on all interfaces together."""
+    """Return the number of packets by verdict and action, summed over all interfaces."""
     totals = program.maps["decap_verdicts"].totals()
-    return {(it.name, it.action.value): totals[index][0] for index, it in enumerate(verdicts("decap.c"))}
+    return {(verdict.name, verdict.action.value): totals[index][0] for index, verdict in enumerate(verdicts("decap.c"))}
 
 
 def attach(program: Program, name: str, interface: str) -> str:
-    """Attach a program, and return the mode: "native" or "generic" for XDP, else "tc"."""
+    """Attach a program, and return the mode: "native" or "generic" for XDP, or "tc"."""
     if name == DECAP and not has_ethernet(interface):
         attach_filter(interface, program.fds[DECAP_TC], DECAP_TC)
         return "tc"
     if name == DECAP:
         pinned = _pin(program.fds[name], interface)
-        how = attach_xdp(interface, program.fds[name], name)
+        mode = attach_xdp(interface, program.fds[name], name)
         _unpin(interface, but=pinned)
-        return how
+        return mode
     attach_filter(interface, program.fds[name], name, "egress")
     return "tc"
 
 
 def detach(name: str, interface: str, clsact: bool) -> bool:
-    """Detach a program. False if there is none. `clsact`: the interface had a clsact qdisc before."""
+    """Detach a program, and return whether it was attached. If `clsact` is set, the qdisc is not gale's and stays."""
     if interface not in interfaces():
         _unpin(interface)
         return False
     if name == DECAP and has_ethernet(interface):
-        taken = detach_xdp(interface, name)
+        was_attached = detach_xdp(interface, name)
         _unpin(interface)
-        return taken
+        return was_attached
     where = (DECAP_TC, "ingress") if name == DECAP else (name, "egress")
-    taken = remove_filters(interface, *where) > 0
+    was_attached = remove_filters(interface, *where) > 0
     if not clsact and has_clsact(interface):
         remove_clsact(interface)
-    return taken
+    return was_attached
 
 
 def attached(among: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Interface and name of each program of gale-node on these interfaces."""
-    links = {each.name: each for each in dumps.interfaces().values()}
+    """Yield the interface and the name of each program of gale-node that is attached to one of these interfaces."""
+    links = {link.name: link for link in dumps.interfaces().values()}
     for link in (links[name] for name in among if name in links):
         by_tc = any(entry.name == DECAP_TC for entry in dumps.filters(link.index, INGRESS))
         if by_tc or any(_name(number) == DECAP for number in link.xdp.values()):
@@ -144,7 +144,7 @@ def attached(among: Iterable[str]) -> Iterator[tuple[str, str]]:
 
 
 def _name(number: int) -> str:
-    """The name of a program; empty if it is gone by now."""
+    """Return the name of the program with this ID, or an empty string if it is gone."""
     try:
         return program_name(number)
     except OSError:
@@ -152,14 +152,14 @@ def _name(number: int) -> str:
 
 
 def _folder(interface: str) -> Path:
-    """/sys/fs/bpf/gale/node-<interface>-<network namespace>/decap/programs, where `_pin` makes gale_decap-<id>."""
+    """Return the folder for an interface's pins: /sys/fs/bpf/gale/node-<interface>-<namespace>/decap/programs."""
     return OWN / f"node-{folder_name(interface)}" / "decap" / PROGRAMS
 
 
 def _pin(descriptor: int, interface: str) -> str:
-    """Pin the program, unless it is pinned already. Returns the name of the pin.
+    """Pin the program unless it is pinned already, and return the name of the pin.
 
-    By it, a gale-node without CAP_SYS_ADMIN recognises the program (gale/linux/bpf/by_id.py).
+    The pin lets a gale-node without CAP_SYS_ADMIN recognise the program (gale/linux/bpf/by_id.py).
     """
     name = f"{DECAP}-{program_info(descriptor).id}"
     if OWN.is_dir():
@@ -170,7 +170,7 @@ def _pin(descriptor: int, interface: str) -> str:
 
 
 def _unpin(interface: str, but: str = "") -> None:
-    """Unpin the programs of an interface, but not `but`, and delete the folders once they are empty."""
+    """Unpin the programs of an interface, except for the pin named `but`, and delete the folders if they are empty."""
     folder = _folder(interface)
     if not folder.is_dir():
         return

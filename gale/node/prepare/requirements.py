@@ -1,6 +1,6 @@
-"""What a machine must have to serve as a node of mode l2 and l3. Pure functions.
+"""Works out what a machine needs in order to serve as a node in modes l2 and l3. The functions here are pure.
 
-`needs` derives it from the configuration that load balancers have sent, and from the state of the machine.
+`needs` derives that from the configurations that the load balancers have sent, and from the state of the machine.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -9,159 +9,163 @@ from ipaddress import ip_address
 
 TCP = 20
 IP = {4: 20, 6: 40}
-"""Lengths of headers, without options."""
+"""These are the lengths of the headers without options."""
 
 ALL = "net/ipv4/conf/all/"
 ARP_IGNORE, ARP_ANNOUNCE, RP_FILTER = f"{ALL}arp_ignore", f"{ALL}arp_announce", f"{ALL}rp_filter"
 IGNORES = frozenset({1, 2, 3, 8})
-"""Values of arp_ignore with which Linux answers no ARP request for addresses on loopback. By default it does, and would
-take the service's address away from the load balancers. IPv6 needs no such setting."""
+"""With these values of arp_ignore, Linux does not answer ARP requests for addresses on the loopback interface. By
+default it does, and would take the service address away from the load balancers. IPv6 needs no such setting.
+"""
 NOT_FOR_OTHERS, BEST_SOURCE = 1, 2
-"""The values that gale-node sets for arp_ignore and arp_announce. The second keeps the service's address out of ARP
-requests, from which neighbours would learn it."""
+"""gale-node sets arp_ignore and arp_announce to these values. The second keeps the service address out of ARP requests,
+from which neighbours would learn it.
+"""
 STRICT, LOOSE = 1, 2
-"""Values of rp_filter. Strict drops clients' packets where the route to the client is another interface's."""
+"""These are values of rp_filter. STRICT drops a client's packets if the route back uses another interface."""
 
 LOOPBACK = "lo"
 
 SEGMENTS_MAX, LOAD_BALANCERS_MAX = 1024, 64
-"""Sizes of the maps in bpf/decap.c."""
+"""These are the sizes of the maps in bpf/decap.c."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfferedService:
-    """A service of one load balancer."""
+    """An OfferedService is a service as one load balancer describes it."""
 
     name: str
     addresses: tuple[str, ...]
     mode: str
     tunnel: int = 4
-    """IP version of the tunnel's outer header: l3."""
+    """In mode l3, this is the IP version of the tunnel's outer header."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancerConfig:
-    """The configuration that one load balancer has sent last."""
+    """A LoadBalancerConfig is the latest configuration that one load balancer has sent."""
 
     offers: tuple[OfferedService, ...] = ()
-    """Its services."""
     addresses: tuple[str, ...] = ()
-    """Its own addresses, from which its tunnels come."""
+    """These are the load balancer's own addresses, which its tunnelled packets come from."""
 
     @property
     def direct(self) -> tuple[OfferedService, ...]:
-        """Services of mode l2 and l3. Others need no preparation."""
+        """Return the services in modes l2 and l3. The others need no preparation."""
         return tuple(offer for offer in self.offers if offer.mode in ("l2", "l3"))
 
 
 @dataclass(frozen=True, slots=True)
 class SourceRoute:
-    """The route to a load balancer."""
+    """A SourceRoute is this machine's route to a load balancer."""
 
     interface: str
     source: str
-    """This machine's address on the interface."""
+    """This is the machine's own address on the interface."""
     device: str = ""
-    """The interface below, if the first one is a VLAN. Programs run there, because its driver sees the frames first."""
+    """If `interface` is a VLAN, this is the one below it. Programs run there, since its driver sees frames first."""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The state of the machine."""
+    """A Host is a snapshot of everything about the machine that the preparation depends on."""
 
     loopback: bool = True
-    """The loopback interface is up."""
+    """This is set if the loopback interface is up."""
     addresses: Mapping[str, str] = field(default_factory=dict)
-    """Local address -> its interface."""
+    """This maps each local address to its interface."""
     without_arp: frozenset[str] = frozenset({"lo"})
-    """Interfaces without ARP, such as loopback."""
+    """These interfaces do not use ARP. The loopback interface is one of them."""
     routes_to: Mapping[str, SourceRoute] = field(default_factory=dict)
-    """Address of a load balancer -> the route there."""
+    """This maps each address of a load balancer to the route there."""
     addresses6: Mapping[str, str] = field(default_factory=dict)
-    """Interface -> its first lasting, global IPv6 address."""
+    """This maps each interface to its first stable, global IPv6 address."""
     exits: frozenset[str] = frozenset()
-    """Interfaces by which packets may leave to other machines."""
+    """Packets for other machines may leave through these interfaces."""
     mtus: Mapping[str, int] = field(default_factory=dict)
-    """By interface."""
     settings: Mapping[str, int] = field(default_factory=dict)
-    """Values of sysctls, by their path below /proc/sys."""
+    """This holds the values of sysctls, by their path below /proc/sys."""
     clsact: frozenset[str] = frozenset()
-    """Interfaces with a clsact qdisc, for TC programs."""
+    """These interfaces have a clsact qdisc, which TC programs need."""
     programs: frozenset[tuple[str, str]] = frozenset()
-    """Interface and name of each attached program of gale-node."""
+    """This holds the interface and the name of each attached program of gale-node."""
 
     def address6(self) -> str:
-        """The node's IPv6 address on the interface that leads to the load balancers; empty if there is none."""
-        routes = sorted({route.interface for route in self.routes_to.values()})
-        return next((self.addresses6[route] for route in routes if route in self.addresses6), "")
+        """Return the node's IPv6 address on the interface that leads to the load balancers, or an empty string."""
+        interfaces = sorted({route.interface for route in self.routes_to.values()})
+        return next((self.addresses6[name] for name in interfaces if name in self.addresses6), "")
 
     def fits(self, setting: str, wanted: int) -> bool:
-        """Whether the present value of a setting has the same effect as the wanted one."""
-        now = self.settings.get(setting, 0)
+        """Return whether the current value of a sysctl has the same effect as the wanted one."""
+        current = self.settings.get(setting, 0)
         if setting == ARP_IGNORE:
-            return now in IGNORES
+            return current in IGNORES
         if setting == ARP_ANNOUNCE:
-            return now >= wanted
-        return max(now, self.settings.get(RP_FILTER, 0)) != STRICT
+            return current >= wanted
+        return max(current, self.settings.get(RP_FILTER, 0)) != STRICT
 
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """What the machine must have."""
+    """Needs lists what the machine must have."""
 
     settings: Mapping[str, int] = field(default_factory=dict)
-    """Sysctl -> its value, or one with the same effect."""
+    """These sysctls must have the given values, or others with the same effect."""
     addresses: frozenset[str] = frozenset()
-    """Service addresses, on loopback."""
+    """These service addresses must be on the loopback interface."""
     tunnels: frozenset[str] = frozenset()
-    """Interfaces on which tunnels arrive."""
+    """Tunnelled packets arrive on these interfaces."""
     exits: frozenset[str] = frozenset()
-    """Interfaces by which answers of mode l3 may leave."""
+    """Replies in mode l3 may leave through these interfaces."""
     load_balancers: frozenset[str] = frozenset()
-    """Addresses from which tunnels come."""
+    """Tunnelled packets may come from these addresses."""
     own: frozenset[str] = frozenset()
-    """Addresses of this node to which tunnels come."""
+    """Tunnelled packets may be sent to these addresses of the node."""
     segments: Mapping[str, int] = field(default_factory=dict)
-    """Service address of mode l3 -> largest TCP segment (MSS) that fits the tunnel."""
+    """This maps each service address in mode l3 to the largest TCP segment (MSS) that fits the tunnel."""
     obstacles: tuple[str, ...] = ()
-    """Why the node cannot serve: a line for each reason."""
+    """There is one line for each reason why the node cannot serve."""
 
 
 def needs(
     configs: Collection[LoadBalancerConfig], host: Host, address6: str = "", peers: Collection[str] = ()
 ) -> Needs:
-    """The requirements of these load balancers together. `peers`: addresses of other load balancers."""
+    """Return the combined needs of these load balancers. `peers` adds the addresses of other load balancers."""
     peers = frozenset(peers).union(address for config in configs for address in config.addresses)
     offers = [offer for config in configs for offer in config.direct]
     obstacles = _obstacles(configs, offers, peers, host)
-    addresses = frozenset(a for offer in offers for a in offer.addresses if not address_obstacle(offer, a, peers, host))
+    addresses = frozenset(
+        address for offer in offers for address in offer.addresses if not address_obstacle(offer, address, peers, host)
+    )
     if not addresses:
         return Needs(obstacles=obstacles)
     tunnelled = [offer for offer in offers if offer.mode == "l3"]
-    senders = frozenset(a for each in configs for a in each.addresses if any(o.mode == "l3" for o in each.direct))
+    tunnelling = [config for config in configs if any(offer.mode == "l3" for offer in config.direct)]
+    senders = frozenset(address for config in tunnelling for address in config.addresses)
     routes = [host.routes_to[peer] for peer in sorted(peers) if peer in host.routes_to]
     arrivals = [route for sender, route in host.routes_to.items() if sender in senders and route.interface != LOOPBACK]
     interfaces = frozenset(route.interface for route in arrivals)
+    own = {route.source for route in arrivals}
+    if arrivals and address6:
+        own.add(address6)
     return Needs(
         settings=_settings(addresses, {route.interface for route in routes} - {LOOPBACK}),
         addresses=addresses,
         tunnels=frozenset(route.device or route.interface for route in arrivals),
         exits=(host.exits | interfaces) if tunnelled else frozenset(),
         load_balancers=senders,
-        own=frozenset([route.source for route in arrivals] + ([address6] if address6 else []))
-        if arrivals
-        else frozenset(),
+        own=frozenset(own),
         segments=_segments(tunnelled, addresses, min((host.mtus[name] for name in interfaces), default=0)),
         obstacles=obstacles,
     )
 
 
 def address_obstacle(offer: OfferedService, address: str, peers: Collection[str], host: Host) -> str:
-    """Why this machine cannot have this address of a service; empty if it can."""
+    """Return why this machine cannot have this service address, or an empty string if it can."""
     try:
         parsed = ip_address(address)
     except ValueError:
-        return f"service {offer.name}: {address!r} is no IP address"
+        return f"service {offer.name}: {address!r} is not an IP address"
     if parsed.is_multicast or parsed.is_unspecified or parsed.is_loopback or parsed.is_link_local:
         return f"service {offer.name}: {address} cannot be the address of a service"
     if address in peers:
@@ -171,7 +175,7 @@ def address_obstacle(offer: OfferedService, address: str, peers: Collection[str]
         )
     interface = host.addresses.get(address)
     if interface is not None and interface not in host.without_arp:
-        return f"service {offer.name}: {address} is on {interface}, which answers for it: take it off there"
+        return f"service {offer.name}: {address} is on {interface}, which answers ARP for it: remove it there"
     return ""
 
 
@@ -179,19 +183,20 @@ def _obstacles(
     configs: Collection[LoadBalancerConfig], offers: Iterable[OfferedService], peers: Collection[str], host: Host
 ) -> tuple[str, ...]:
     reasons = [address_obstacle(offer, address, peers, host) for offer in offers for address in offer.addresses]
-    for each in configs:
-        if each.direct and not any(peer in host.routes_to for peer in each.addresses):
-            reasons.append(f"no route to {' and '.join(each.addresses) or 'a load balancer that tells no address'}")
-    if not host.loopback and any(each.direct for each in configs):
+    for config in configs:
+        if config.direct and not any(peer in host.routes_to for peer in config.addresses):
+            reasons.append(f"no route to {' and '.join(config.addresses) or 'a load balancer that sent no address'}")
+    if not host.loopback and any(config.direct for config in configs):
         reasons.append(f"{LOOPBACK} is down: ip link set {LOOPBACK} up")
     if len(peers) > LOAD_BALANCERS_MAX:
-        reasons.append(f"{len(peers)} addresses of load balancers: at most {LOAD_BALANCERS_MAX} are taken")
-    if len({a for offer in offers for a in offer.addresses}) > SEGMENTS_MAX:
+        reasons.append(f"the load balancers have {len(peers)} addresses: at most {LOAD_BALANCERS_MAX} are supported")
+    if len({address for offer in offers for address in offer.addresses}) > SEGMENTS_MAX:
         reasons.append(f"more than {SEGMENTS_MAX} addresses of services")
     return tuple(dict.fromkeys(reason for reason in reasons if reason))
 
 
 def _settings(addresses: Iterable[str], interfaces: Iterable[str]) -> dict[str, int]:
+    """Return the sysctls for these service addresses. `interfaces` are those that lead to the load balancers."""
     if not any(ip_address(address).version == 4 for address in addresses):
         return {}
     loose = {f"net/ipv4/conf/{interface}/rp_filter": LOOSE for interface in sorted(interfaces)}
@@ -199,7 +204,7 @@ def _settings(addresses: Iterable[str], interfaces: Iterable[str]) -> dict[str, 
 
 
 def _segments(offers: Iterable[OfferedService], addresses: Collection[str], mtu: int) -> dict[str, int]:
-    """The MTU towards the load balancers, less the headers of tunnel, IP and TCP."""
+    """Return the MSS for each address: the MTU towards the load balancers, less the tunnel, IP and TCP headers."""
     segments: dict[str, int] = {}
     for offer in offers:
         for address in offer.addresses:

@@ -1,4 +1,4 @@
-"""Reads the state of the machine: addresses, routes to load balancers, settings and programs. Changes nothing."""
+"""Reads the machine's addresses, its routes to the load balancers, its sysctls and its programs."""
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
@@ -14,7 +14,7 @@ from gale.node.prepare.programs import attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, SourceRoute
 
 _NET = Path("/proc/thread-self/net")
-"""The network namespace of this thread, which may differ from the process's."""
+"""This folder shows the network namespace of the calling thread, which may differ from that of the process."""
 
 # linux/if.h
 _IFF_UP, _IFF_LOOPBACK, _IFF_NOARP = 1, 1 << 3, 1 << 7
@@ -24,47 +24,54 @@ _LINK_LOCAL, _MULTICAST = "fe80", "ff00"
 
 
 def survey(load_balancers: Collection[str], programs: bool) -> Host:
-    """`programs`: also look for gale-node's programs, which needs privileges. Raises OSError, NetlinkError."""
-    links, addresses = dumps.interfaces(), dumps.addresses()
+    """Return the state of the machine. Raises OSError or NetlinkError.
+
+    If `programs` is set, it also looks for gale-node's programs, which needs privileges.
+    """
+    links = dumps.interfaces()
+    addresses = dumps.addresses()
     names = {index: link.name for index, link in links.items()}
-    addresses = [entry for entry in addresses if entry.interface in names]  # others are of newer interfaces
-    routes_to = ask(lambda ipr: {peer: way for peer in load_balancers if (way := _route_to(ipr, links, peer))})
+    addresses = [entry for entry in addresses if entry.interface in names]  # The others are on newer interfaces.
+    routes_to = ask(lambda ipr: {peer: route for peer in load_balancers if (route := _route_to(ipr, links, peer))})
     exits = frozenset(_exits()) & {link.name for link in links.values() if not link.flags & _IFF_LOOPBACK}
-    interfaces = exits | {way.interface for way in routes_to.values()}
+    interfaces = exits | {route.interface for route in routes_to.values()}
     host = Host(
         loopback=any(link.name == LOOPBACK and link.flags & _IFF_UP for link in links.values()),
         addresses={entry.address: names[entry.interface] for entry in addresses},
         without_arp=frozenset(link.name for link in links.values() if link.flags & (_IFF_LOOPBACK | _IFF_NOARP)),
         routes_to=routes_to,
-        addresses6={names[entry.interface]: entry.address for entry in reversed(addresses) if _is_good(entry)},
+        addresses6={names[entry.interface]: entry.address for entry in reversed(addresses) if _is_global6(entry)},
         exits=exits,
         mtus={link.name: link.mtu for link in links.values()},
         settings=dict(_settings(interfaces)),
         clsact=frozenset(names[index] for index, kind in dumps.qdiscs() if kind == "clsact" and index in names),
     )
-    interfaces |= {way.device for way in routes_to.values() if way.device}
+    interfaces |= {route.device for route in routes_to.values() if route.device}
     return replace(host, programs=frozenset(attached(interfaces))) if programs else host
 
 
 def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> SourceRoute | None:
     try:
         (route,) = ipr.route("get", dst=peer)
-    except NetlinkError:  # there is no route
+    except NetlinkError:  # There is no route.
         return None
     link = links.get(route.get_attr("RTA_OIF"))
-    if link is None:  # it is newer than the list
+    if link is None:  # The interface was created after `links` was read.
         return None
     below = links.get(link.below) if link.kind == "vlan" else None
     return SourceRoute(link.name, route.get_attr("RTA_PREFSRC") or "", below.name if below else "")
 
 
-def _is_good(entry: dumps.Address) -> bool:
-    """Whether it is a global IPv6 address that lasts."""
+def _is_global6(entry: dumps.Address) -> bool:
+    """Return whether this is a stable, global IPv6 address."""
     return entry.version == 6 and entry.scope == 0 and entry.is_stable
 
 
 def _exits() -> Iterator[str]:
-    """The interface of every route that is not to a single host. Read as text: routers have a million routes."""
+    """Yield the interface of every route that is not a host route.
+
+    The tables are read as text, which is fast enough for a router with a million routes.
+    """
     for line in _lines("route"):
         interface, _, _, _, _, _, _, mask, *_ = line.split()
         if mask != _HOST_ROUTE[4]:
@@ -76,7 +83,7 @@ def _exits() -> Iterator[str]:
 
 
 def _lines(name: str) -> Iterator[str]:
-    """The lines of a routing table; none if the kernel lacks the protocol."""
+    """Yield the lines of a routing table. There are none if the kernel lacks that IP version."""
     try:
         text = (_NET / name).read_text()
     except FileNotFoundError:

@@ -1,6 +1,6 @@
 """Records the changes of gale-node in a file in /run, so that a later gale-node can revert them.
 
-Each network namespace has its own file. A reboot reverts the changes, so a file from before it is ignored.
+Each network namespace has its own file. A reboot reverts all changes, so a file from a previous boot is ignored.
 """
 
 import socket
@@ -21,28 +21,30 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 class _File(msgspec.Struct):
+    """_File is the JSON format of the undo log, which every release must be able to read."""
+
     boot: str
     changes: list[NodeChange]
 
 
 class UndoLog:
-    """The file of the calling thread's network namespace."""
+    """An UndoFile reads and writes the file for the network namespace of the thread that creates it."""
 
     def __init__(self, folder: Path = RUN) -> None:
         self._path = folder / f"{cookie()}.json"
 
     def read(self) -> tuple[NodeChange, ...]:
-        """The changes, in the order in which they were made. Raises HostError if the file cannot be read."""
+        """Return the changes in the order in which they were made. Raises HostError if the file cannot be read."""
         try:
             file = msgspec.json.decode(self._path.read_bytes(), type=_File)
         except FileNotFoundError:
             return ()
         except (OSError, msgspec.DecodeError) as error:
-            raise HostError(f"{self._path}: what gale-node changed cannot be read: {error}: remove the file") from error
+            raise HostError(f"{self._path}: the undo log cannot be read: {error}: remove the file") from error
         return tuple(file.changes) if file.boot == _boot() else ()
 
     def write(self, changes: tuple[NodeChange, ...]) -> None:
-        """Replace the file in one step, so that it is whole even if this process is killed. Raises HostError."""
+        """Replace the file atomically, so that it is complete even if this process is killed. Raises HostError."""
         try:
             if not changes:
                 self._path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Instructions that wait for maps and late constants, and the file they are kept in."""
+"""Checks how maps and load-time constants are patched into instructions, and how compiled programs are stored."""
 
 import struct
 
@@ -16,7 +16,7 @@ SECRET = placeholders()["SECRET_0"]
 
 
 def wide(number: int, kind: int = 0, register: int = 3) -> bytes:
-    """A load of 64 bits; of a map's file descriptor with kind 1."""
+    """Return the instruction that loads 64 bits. With kind 1, the number is the file descriptor of a map."""
     low, high = number & 0xFFFFFFFF, number >> 32
     return struct.pack("=BBhIBBhI", 0x18, register | kind << 4, 0, low, 0, 0, 0, high)
 
@@ -25,11 +25,11 @@ def compiled(*instructions: bytes) -> Compiled:
     return Compiled({7: COUNTERS}, {"gale_public": b"".join([*instructions, RETURN])})
 
 
-def linked(code: Compiled, late: dict[str, int] | None = None) -> bytes:
-    return code.linked("gale_public", {7: 40}, late or {})
+def linked(code: Compiled, load_constants: dict[str, int] | None = None) -> bytes:
+    return code.linked("gale_public", {7: 40}, load_constants or {})
 
 
-def test_maps_and_late_constants_are_put_where_they_are_used() -> None:
+def test_maps_and_load_constants_are_patched_into_the_instructions() -> None:
     code = compiled(wide(7, kind=1), wide(SECRET), wide(7), wide(SECRET, register=5), wide(7, kind=1, register=9))
     value = 0xFEDCBA9876543210
     expected = [wide(40, 1), wide(value), wide(7), wide(value, register=5), wide(40, 1, register=9), RETURN]
@@ -37,38 +37,38 @@ def test_maps_and_late_constants_are_put_where_they_are_used() -> None:
     assert linked(code, {"SECRET_0": 0})[16:32] == wide(0)
 
 
-def test_what_a_program_was_compiled_to_stays_as_it_is() -> None:
+def test_linking_does_not_change_the_compiled_program() -> None:
     code = compiled(wide(SECRET))
     linked(code, {"SECRET_0": 1})
     assert linked(code, {"SECRET_0": 2}) == wide(2) + RETURN
 
 
-def test_a_number_that_only_looks_like_a_wide_load() -> None:
+def test_an_operand_that_looks_like_a_wide_load_is_left_alone() -> None:
     lookalike = struct.pack("=BBhi", 0xB7, 0x18, 0x18, 0x18)
     assert linked(compiled(lookalike)) == lookalike + RETURN
 
 
-def test_a_late_constant_without_a_value() -> None:
+def test_a_load_constant_without_a_value_is_an_error() -> None:
     with pytest.raises(
         DataplaneError, match=r"^bpf/load_constants.h: gale_public is loaded without a value for SECRET_0$"
     ):
         linked(compiled(wide(SECRET)), {"SECRET_1": 5})
 
 
-def test_every_late_constant_has_a_number_of_its_own_and_a_value() -> None:
+def test_every_load_constant_has_a_unique_placeholder_and_a_value() -> None:
     values = load_time_constants(SETTINGS, Secrets(1, 2))
     assert values.keys() == placeholders().keys()
     assert len(set(placeholders().values())) == len(values) > 1
 
 
-def test_the_values_are_what_the_machine_finds_in_a_packet() -> None:
+def test_addresses_have_the_byte_order_of_packets() -> None:
     values = load_time_constants(SETTINGS, Secrets(1, 2))
     assert struct.pack("=I", values["SOURCE_ADDRESS"]) == bytes([10, 0, 0, 1])
     halves = struct.pack("=2Q", values["SOURCE6_0"], values["SOURCE6_1"])
     assert halves == bytes.fromhex("20010db8000100000000000000000001")
 
 
-def test_a_file_holds_everything() -> None:
+def test_a_compiled_program_survives_serialisation() -> None:
     code = compiled(wide(SECRET), wide(7, kind=1))
     assert Compiled.of(code.as_bytes()) == code
 

@@ -1,4 +1,4 @@
-"""What was compiled is kept and taken again, and nothing that is wrong with a file or the directory does harm."""
+"""Checks that compiled programs are cached and reused, and that a bad file or directory does no harm."""
 
 import os
 import platform
@@ -21,7 +21,7 @@ TEXT, CFLAGS, PROGRAMS = b"int gale_public;", ("-DFLOWS=1", "-DSLOTS=2"), ("gale
 
 
 class Compiler:
-    """Counts how often it was needed."""
+    """A Compiler stands in for BCC, and records the texts that it was asked to compile."""
 
     def __init__(self) -> None:
         self.texts: list[bytes] = []
@@ -33,14 +33,14 @@ class Compiler:
 
 @pytest.fixture
 def bcc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Compiler:
-    """Instead of BCC; nothing is kept yet."""
+    """Replace BCC, and start with an empty cache."""
     made = Compiler()
     monkeypatch.setattr(program_cache, "compile_text", made)
     monkeypatch.setattr(program_cache, "DIRECTORY", tmp_path / "cache" / "gale")
     return made
 
 
-def take(text: bytes = TEXT) -> Path | None:
+def load(text: bytes = TEXT) -> Path | None:
     code, file = program_cache.compiled(text, CFLAGS, PROGRAMS)
     assert code == MADE
     return file
@@ -50,38 +50,38 @@ def files() -> list[Path]:
     return sorted(program_cache.DIRECTORY.iterdir())
 
 
-def test_the_second_start_takes_what_the_first_has_compiled(bcc: Compiler) -> None:
-    with capture_logs() as said:
-        assert take() is None
-        assert take() == files()[0]
-    assert (len(bcc.texts), said) == (1, [])
+def test_the_second_start_reuses_what_the_first_has_compiled(bcc: Compiler) -> None:
+    with capture_logs() as logged:
+        assert load() is None
+        assert load() == files()[0]
+    assert (len(bcc.texts), logged) == (1, [])
     assert program_cache.DIRECTORY.stat().st_mode & 0o777 == 0o700
     assert files()[0].stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize("damage", [b"", b"nonsense", b"\xff" * 100])
-def test_a_damaged_file_is_compiled_anew(bcc: Compiler, damage: bytes) -> None:
-    take()
+def test_a_damaged_file_is_compiled_again(bcc: Compiler, damage: bytes) -> None:
+    load()
     (file,) = files()
     whole = file.read_bytes()
     file.write_bytes(damage)
-    with capture_logs() as said:
-        assert take() is None
-    assert [(line["log_level"], line["file"], line["why"]) for line in said] == [
+    with capture_logs() as logged:
+        assert load() is None
+    assert [(line["log_level"], line["file"], line["why"]) for line in logged] == [
         ("warning", str(file), "its checksum is wrong")
     ]
     assert file.read_bytes() == whole
-    assert (take(), len(bcc.texts)) == (file, 2)
+    assert (load(), len(bcc.texts)) == (file, 2)
 
 
-def test_a_link_is_no_file(bcc: Compiler, tmp_path: Path) -> None:
-    take()
+def test_a_symbolic_link_in_the_cache_is_not_followed(bcc: Compiler, tmp_path: Path) -> None:
+    load()
     (file,) = files()
     file.rename(tmp_path / "elsewhere")
     file.symlink_to(tmp_path / "elsewhere")
-    with capture_logs() as said:
-        assert take() is None
-    assert len(said) == 1
+    with capture_logs() as logged:
+        assert load() is None
+    assert len(logged) == 1
     assert not file.is_symlink()
 
 
@@ -89,23 +89,23 @@ def others_may_write(monkeypatch: pytest.MonkeyPatch) -> None:
     program_cache.DIRECTORY.chmod(0o770)
 
 
-def somebody_elses(monkeypatch: pytest.MonkeyPatch) -> None:
+def owned_by_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
 
 
-@pytest.mark.parametrize("foreign", [others_may_write, somebody_elses])
-def test_a_directory_of_others_is_not_touched(
+@pytest.mark.parametrize("foreign", [others_may_write, owned_by_another_user])
+def test_a_directory_that_others_can_write_to_is_not_used(
     bcc: Compiler, monkeypatch: pytest.MonkeyPatch, foreign: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
-    take()
+    load()
     before = files()
     foreign(monkeypatch)
-    with capture_logs() as said:
-        assert take() is None
-        assert take(b"another") is None
+    with capture_logs() as logged:
+        assert load() is None
+        assert load(b"another") is None
     assert (len(bcc.texts), files()) == (3, before)
-    assert {(line["log_level"], line["event"]) for line in said} == {("warning", "compiled programs are not kept")}
-    assert all("nobody else may write there" in line["why"] for line in said)
+    assert {(line["log_level"], line["event"]) for line in logged} == {("warning", "compiled programs are not cached")}
+    assert all("nobody else may write there" in line["why"] for line in logged)
 
 
 def a_link(to: Path) -> None:
@@ -117,56 +117,56 @@ def a_file(to: Path) -> None:
 
 
 @pytest.mark.parametrize("obstacle", [a_link, a_file])
-def test_a_directory_that_cannot_be_only_costs_the_time_to_compile(
+def test_an_unusable_directory_only_costs_the_time_to_compile(
     bcc: Compiler, tmp_path: Path, obstacle: Callable[[Path], None]
 ) -> None:
     program_cache.DIRECTORY.parent.mkdir()
     obstacle(tmp_path)
     before = sorted(tmp_path.iterdir())
-    with capture_logs() as said:
-        assert take() is None
-        assert take() is None
-    assert len(bcc.texts) == len(said) == 2
+    with capture_logs() as logged:
+        assert load() is None
+        assert load() is None
+    assert len(bcc.texts) == len(logged) == 2
     assert sorted(tmp_path.iterdir()) == before
 
 
-def test_a_disk_that_takes_nothing(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_logged_and_leaves_no_file(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "rename", full)
-    with capture_logs() as said:
-        assert take() is None
-    assert [line["why"] for line in said] == ["No space left on device"]
+    with capture_logs() as logged:
+        assert load() is None
+    assert [line["why"] for line in logged] == ["No space left on device"]
     assert files() == []
 
 
-def test_the_files_used_last_stay(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_most_recently_used_files_are_kept(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_cache, "FILES_MAX", 3)
     texts = [b"%d" % number for number in range(4)]
     for age, text in enumerate(texts[:3]):
-        take(text)
+        load(text)
         os.utime(program_cache.DIRECTORY / f"{program_cache.key(text, CFLAGS, PROGRAMS)}.bpf", (1000 + age, 1000 + age))
-    assert take(texts[0]), "it is the one used last now"
+    assert load(texts[0]), "this makes it the most recently used"
     foreign = program_cache.DIRECTORY / "notes"
     foreign.write_text("")
-    take(texts[3])
-    assert [bool(take(text)) for text in (texts[0], texts[2], texts[3])] == [True, True, True]
+    load(texts[3])
+    assert [bool(load(text)) for text in (texts[0], texts[2], texts[3])] == [True, True, True]
     assert len(files()) == 4
     assert foreign.exists()
-    assert take(texts[1]) is None
+    assert load(texts[1]) is None
 
 
-def test_what_was_left_aside_goes(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By a start that was killed while it wrote."""
+def test_a_leftover_temporary_file_is_removed(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that is killed while it writes leaves such a file."""
     monkeypatch.setattr(program_cache, "FILES_MAX", 1)
     program_cache.DIRECTORY.mkdir(parents=True, mode=0o700)
     aside = program_cache.DIRECTORY / f"{'0' * 64}.1.bpf"
     aside.write_text("")
     os.utime(aside, (1000, 1000))
-    take()
+    load()
     assert not aside.exists()
-    assert take()
+    assert load()
 
 
 def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -199,16 +199,16 @@ def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.
 def test_starts_at_the_same_time_compile_once(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_cache, "compile_text", lambda *asked: time.sleep(0.1) or bcc(*asked))
     with ThreadPoolExecutor(3) as threads:
-        list(threads.map(take, [TEXT] * 3))
+        list(threads.map(load, [TEXT] * 3))
     assert len(bcc.texts) == len(files()) == 1
 
 
 def test_a_compiler_that_hangs_holds_up_no_other_start(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
     def hanging(*asked: object) -> Compiled:
         monkeypatch.setattr(program_cache, "compile_text", bcc)
-        assert take() is None
+        assert load() is None
         return MADE
 
     monkeypatch.setattr(program_cache, "LOCK_WAIT_S", 0.05)
     monkeypatch.setattr(program_cache, "compile_text", hanging)
-    take()
+    load()

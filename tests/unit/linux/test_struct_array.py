@@ -1,4 +1,4 @@
-"""StructArray reads what ctypes reads, whatever the struct."""
+"""Checks that StructArray reads the same values as ctypes, for any struct."""
 
 import ctypes
 from typing import Any
@@ -30,7 +30,7 @@ def test_columns_and_entries_are_those_of_ctypes(kinds: list[Any], length: int, 
         if kind in NUMBERS:
             assert array.column(name).tolist() == [getattr(entry, name) for entry in expected]
             values = array.column(name).tolist()
-            wanted = {*values[::2], *(value ^ 0x100 for value in values)}  # these differ behind the lowest byte
+            wanted = {*values[::2], *(value ^ 0x100 for value in values)}  # These differ above the lowest byte.
             assert array.find(name, wanted) == [index for index, value in enumerate(values) if value in wanted]
 
 
@@ -53,6 +53,6 @@ def test_an_array_of_numbers_is_one_column() -> None:
     [struct([ctypes.c_uint16, ctypes.c_uint8 * 12]), struct([ctypes.c_uint8, ctypes.c_uint32], _pack_=1)],
     ids=["too long", "not aligned"],
 )
-def test_a_field_that_is_no_aligned_number_is_refused(leaf: Any) -> None:
+def test_a_field_that_is_not_an_aligned_number_is_refused(leaf: Any) -> None:
     with pytest.raises(ValueError, match=r"Entry\.field1"):
         StructArray(bytes(ctypes.sizeof(leaf)), leaf).column("field1")

@@ -1,4 +1,4 @@
-"""What an operator reads when the kernel refuses a program."""
+"""Checks the message that an operator reads when the kernel rejects a program."""
 
 import errno
 
@@ -26,7 +26,7 @@ def test_the_cause_comes_before_what_follows_from_it() -> None:
     )
 
 
-def test_progress_is_no_reason() -> None:
+def test_progress_lines_are_not_taken_for_a_reason() -> None:
     progress = "Validating nat_send() func#1...\nFunc#1 is safe for any args that match its prototype\n"
     stack = "combined stack size of 4 calls is 544. Too large"
     assert reason(f"{progress}{stack}\n{STATISTICS}") == stack
@@ -43,5 +43,5 @@ def test_progress_is_no_reason() -> None:
         (errno.EACCES, "R1 invalid mem access", "10.0.0", "fault of gale on Linux 10.0.0: report"),
     ],
 )
-def test_what_to_do(code: int, why: str, release: str, words: str) -> None:
+def test_the_advice_fits_the_error(code: int, why: str, release: str, words: str) -> None:
     assert words in advice(code, why, release)

@@ -206,8 +206,8 @@ async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_
     running = asyncio.create_task(prober.run())
     async with asyncio.timeout(WAIT_S):
         await prober.changed.wait()
-        assert prober.reason == "the service is not well: the answer is 503 Service Unavailable"
-        prober.ask(Check(http="/broken", port=port, drain_status="503"), 1, WAIT_S)
+        assert prober.reason == "the service is unhealthy: the answer is 503 Service Unavailable"
+        prober.set_probe(Check(http="/broken", port=port, drain_status="503"), 1, WAIT_S)
         await prober.changed.wait()
     running.cancel()
     assert (prober.reason, prober.drains) == ("", True)

@@ -1,4 +1,4 @@
-"""A node that is told to stop: what it waits for, for how long, and what it says when that is in vain."""
+"""Checks what a stopping node waits for, for how long, and what it logs if its flows do not end."""
 
 import asyncio
 import time
@@ -20,20 +20,20 @@ class LoadBalancer:
     flows: int | None = None
 
 
-async def test_it_waits_for_every_load_balancer_that_answers_and_says_how_far_it_is() -> None:
-    asked = [LoadBalancer(A), LoadBalancer(B), LoadBalancer(C, phase="")]
-    said: list[str] = []
+async def test_the_drain_waits_for_every_responding_load_balancer_and_reports_progress() -> None:
+    load_balancers = [LoadBalancer(A), LoadBalancer(B), LoadBalancer(C, phase="")]
+    statuses: list[str] = []
     with capture_logs() as lines:
-        waiting = asyncio.create_task(wait_until_drained(asked, asyncio.Event(), 20, said.append))
+        waiting = asyncio.create_task(wait_until_drained(load_balancers, asyncio.Event(), 20, statuses.append))
         await asyncio.sleep(0)
-        asked[0].phase, asked[0].flows = "draining", 3
+        load_balancers[0].phase, load_balancers[0].flows = "draining", 3
         await asyncio.sleep(0.3)
-        asked[1].phase, asked[1].flows = "draining", 2
+        load_balancers[1].phase, load_balancers[1].flows = "draining", 2
         await asyncio.sleep(0.3)
         assert not waiting.done()
-        asked[0].flows = asked[1].flows = 0
+        load_balancers[0].flows = load_balancers[1].flows = 0
         await asyncio.wait_for(waiting, WAIT_S)
-    assert said == ["draining: its flows are not known yet", "draining: 5 flows go on"]
+    assert statuses == ["draining: its flows are not known yet", "draining: 5 flows are left"]
     assert [line["event"] for line in lines][1:] == [NO_NEW_FLOWS]
     assert lines[0]["load_balancers"] == C
 
@@ -42,11 +42,11 @@ async def test_it_waits_for_every_load_balancer_that_answers_and_says_how_far_it
     ("asked", "left"),
     [
         (LoadBalancer(A, "draining", 12), f"12 at {A}"),
-        (LoadBalancer(A, "routing"), f"{A} has it routing"),  # no quorum: nothing is decided
+        (LoadBalancer(A, "routing"), f"{A} still reports it as routing"),  # Without a quorum, nothing is decided.
         (LoadBalancer(A, "draining"), f"{A} does not answer"),
     ],
 )
-async def test_the_limit_ends_it_and_what_is_left_is_one_line(asked: LoadBalancer, left: str) -> None:
+async def test_the_timeout_ends_the_drain_and_logs_what_is_left(asked: LoadBalancer, left: str) -> None:
     began_s = time.monotonic()
     with capture_logs() as lines:
         waiting = asyncio.create_task(wait_until_drained([asked], asyncio.Event(), 0.3, lambda _: None))
@@ -56,13 +56,13 @@ async def test_the_limit_ends_it_and_what_is_left_is_one_line(asked: LoadBalance
         await asyncio.wait_for(waiting, WAIT_S)
     assert time.monotonic() - began_s > 0.25
     assert lines[-1] == {
-        "event": "its flows have not ended, and it stops all the same",
+        "event": "stopping although the node's flows have not ended",
         "left": left,
         "log_level": "warning",
     }
 
 
-async def test_nobody_answers_and_nobody_is_waited_for() -> None:
+async def test_the_drain_does_not_wait_for_silent_load_balancers() -> None:
     with capture_logs() as lines:
         await asyncio.wait_for(
             wait_until_drained([LoadBalancer(A, ""), LoadBalancer(B, "")], asyncio.Event(), 60, print), WAIT_S
@@ -70,7 +70,7 @@ async def test_nobody_answers_and_nobody_is_waited_for() -> None:
     assert [line["load_balancers"] for line in lines] == [f"{A}, {B}"]
 
 
-async def test_told_once_more_it_stops_at_once_and_without_a_limit_it_does_not_wait() -> None:
+async def test_a_second_signal_or_a_timeout_of_zero_ends_the_drain_at_once() -> None:
     hurry = asyncio.Event()
     waiting = asyncio.create_task(wait_until_drained([LoadBalancer(A)], hurry, 60, lambda _: None))
     await asyncio.sleep(0.05)

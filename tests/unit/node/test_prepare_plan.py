@@ -1,4 +1,4 @@
-"""What a node changes, and what it takes back: decisions only."""
+"""Checks which changes a node plans to make and to revert, without touching the machine."""
 
 from dataclasses import replace
 
@@ -47,7 +47,7 @@ def first(config: LoadBalancerConfig, host: Host = HOST) -> Plan:
 
 
 def after(host: Host, made: tuple[HostChange, ...]) -> Host:
-    """The machine when these have been made."""
+    """Return the state of the machine once these changes have been made."""
     for change in made:
         match change:
             case SysctlChange(name, value, _):
@@ -69,11 +69,11 @@ def test_for_l4_nothing_is_needed() -> None:
     assert first(config) == Plan()
 
 
-def test_for_l2_the_address_comes_last_and_no_program_at_all() -> None:
+def test_l2_needs_no_program_and_the_address_comes_last() -> None:
     assert first(L2).apply == (*ARP, LoopbackAddress(VIP))
 
 
-def test_for_l3_the_programs_too() -> None:
+def test_l3_also_needs_the_programs() -> None:
     filled = contents((VIP, 1440))
     programs = [Attached("eth0", DECAP, filled), Attached("eth0", CLAMP, filled), Attached("eth1", CLAMP, filled)]
     assert first(L3).apply == (*ARP, *programs, LoopbackAddress(VIP))
@@ -87,14 +87,14 @@ def test_a_segment_fits_the_tunnel(address: str, tunnel: int, segment: int) -> N
     assert needs([config], HOST).segments == {address: segment}
 
 
-def test_of_two_tunnels_for_one_address_the_larger_header_counts() -> None:
+def test_with_two_tunnels_for_one_address_the_larger_header_counts() -> None:
     config = LoadBalancerConfig(
         (OfferedService("web", (VIP,), "l3", 6), OfferedService("mail", (VIP,), "l3", 4)), (LB,)
     )
     assert needs([config], HOST).segments == {VIP: 1420}
 
 
-def test_the_narrowest_way_counts() -> None:
+def test_the_smallest_mtu_counts() -> None:
     host = replace(HOST, routes_to={LB: SourceRoute("eth0", "10.0.0.11"), LB6: SourceRoute("eth1", "fd00::12")})
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (LB, LB6))
     assert needs([config], host).segments == {VIP: 1440}
@@ -120,33 +120,33 @@ def test_for_ipv6_alone_no_setting_is_touched() -> None:
         (ETH0_RP, 2, None),
     ],
 )
-def test_a_setting_that_does_is_left_alone(setting: str, value: int, change: SysctlChange | None) -> None:
+def test_a_sysctl_with_an_equivalent_value_is_left_alone(setting: str, value: int, change: SysctlChange | None) -> None:
     host = replace(HOST, settings={**HOST.settings, setting: value})
-    touched = [each for each in first(L2, host).apply if isinstance(each, SysctlChange)]
-    rest = [each for each in ARP if each.name != setting]
+    touched = [planned for planned in first(L2, host).apply if isinstance(planned, SysctlChange)]
+    rest = [planned for planned in ARP if planned.name != setting]
     assert set(touched) == {*rest, *([change] if change else [])}
 
 
-def test_what_was_there_before_is_neither_made_nor_taken_back() -> None:
+def test_what_was_already_there_is_neither_applied_nor_reverted() -> None:
     host = after(HOST, (LoopbackAddress(VIP), SysctlChange(ARP_IGNORE, 1, 0)))
     made = first(L2, host).apply
     assert made == (SysctlChange(ARP_ANNOUNCE, 2, 0),)
     assert plan(Needs(), made, after(host, made), BUILD, all_configs_received=True).revert == made
 
 
-def test_when_all_is_done_nothing_is_to_do() -> None:
+def test_a_prepared_machine_needs_no_changes() -> None:
     for config in (L2, L3):
         made = first(config).apply
         assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_configs_received=True) == Plan()
 
 
-def test_it_is_taken_back_the_other_way_round() -> None:
+def test_changes_are_reverted_in_the_opposite_order() -> None:
     made = first(L3).apply
     back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).revert
     assert [type(change) for change in back] == [LoopbackAddress, *[Attached] * 3, *[SysctlChange] * 2]
 
 
-def test_a_load_balancer_that_was_not_heard_yet_keeps_everything() -> None:
+def test_nothing_is_reverted_until_every_load_balancer_has_sent_its_configuration() -> None:
     both = [L3, LoadBalancerConfig((OfferedService("mail", (OTHER_VIP,), "l3"),), (OTHER_LB,))]
     made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).apply
     host = after(HOST, made)
@@ -156,13 +156,13 @@ def test_a_load_balancer_that_was_not_heard_yet_keeps_everything() -> None:
     assert {change.contents for change in gone.apply if isinstance(change, Attached)} == {contents((VIP, 1440))}
 
 
-def test_services_of_several_are_one_union() -> None:
+def test_the_needs_of_several_load_balancers_are_combined() -> None:
     both = [L2, LoadBalancerConfig((OfferedService("web", (VIP, OTHER_VIP), "l2"),), (OTHER_LB,))]
     made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).apply
     assert made == (*ARP, LoopbackAddress(VIP), LoopbackAddress(OTHER_VIP))
 
 
-def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -> None:
+def test_an_undone_change_is_repaired_and_keeps_its_original_value() -> None:
     made = first(L3).apply
     torn = replace(
         after(HOST, made),
@@ -176,7 +176,7 @@ def test_what_somebody_took_away_is_made_again_and_remembers_what_was_before() -
     assert again.repairs == {change.key for change in again.apply}
 
 
-def test_another_build_and_other_contents_are_exchanged_without_complaint() -> None:
+def test_a_new_build_or_new_contents_replace_the_programs_without_counting_as_repairs() -> None:
     made = first(L3).apply
     host = after(HOST, made)
     newer = plan(needs([L3], host), made, host, "c", all_configs_received=True)
@@ -186,7 +186,7 @@ def test_another_build_and_other_contents_are_exchanged_without_complaint() -> N
     assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_configs_received=True).apply) == 3
 
 
-def test_what_was_only_begun_is_made() -> None:
+def test_programs_with_a_provisional_record_are_attached_again() -> None:
     made = first(L3).apply
     host = after(HOST, made)
     killed = tuple(change.provisional(None) for change in made)
@@ -207,14 +207,14 @@ def test_a_qdisc_that_was_there_is_remembered() -> None:
     ("address", "says"),
     [
         (LB, "a load balancer's own address"),
-        ("10.0.0.11", "is on eth0, which answers for it"),
+        ("10.0.0.11", "is on eth0, which answers ARP for it"),
         ("127.0.0.9", "cannot be the address of a service"),
         ("fe80::1", "cannot be the address of a service"),
         ("224.0.0.1", "cannot be the address of a service"),
-        ("web", "is no IP address"),
+        ("web", "is not an IP address"),
     ],
 )
-def test_an_address_this_machine_cannot_have(address: str, says: str) -> None:
+def test_an_address_that_this_machine_cannot_have_is_an_obstacle(address: str, says: str) -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP, address), "l2"),), (LB,))
     needed = needs([config], HOST)
     assert len(needed.obstacles) == 1
@@ -222,7 +222,7 @@ def test_an_address_this_machine_cannot_have(address: str, says: str) -> None:
     assert needed.addresses == {VIP}
 
 
-def test_a_load_balancer_without_a_route_is_a_hindrance() -> None:
+def test_a_load_balancer_without_a_route_is_an_obstacle() -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), ("10.9.9.9",))
     assert needs([config], HOST).obstacles == ("no route to 10.9.9.9",)
 
@@ -240,7 +240,7 @@ def test_a_load_balancer_on_the_same_machine_sends_no_tunnels() -> None:
     assert needed.own == {"10.0.0.11"}
 
 
-def test_below_a_vlan_the_device_is_what_tunnels_arrive_at() -> None:
+def test_tunnels_on_a_vlan_arrive_at_the_device_below_it() -> None:
     host = replace(
         HOST, routes_to={LB: SourceRoute("eth0.7", "10.0.0.11", "eth0")}, mtus={"eth0": 1500, "eth0.7": 1400}
     )

@@ -1,4 +1,4 @@
-"""When a node looks at its machine, and what it says meanwhile; the machine is a list of what was asked of it."""
+"""Checks when a node prepares its machine and what it reports meanwhile, with a fake that records the calls."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -18,97 +18,97 @@ OTHER = LoadBalancerConfig((OfferedService("web", ("203.0.113.81",), "l2"),), ("
 
 
 class Machine(Preparer):
-    """Changes nothing anywhere."""
+    """A Machine is a Preparer that records what it is asked to do, and changes nothing."""
 
-    def __init__(self, trouble: str = "") -> None:
+    def __init__(self, error: str = "") -> None:
         self.asked: list[dict[str, LoadBalancerConfig]] = []
-        self.trouble = trouble
+        self.error = error
         self.undone = 0
 
     @property
     def done(self) -> tuple[HostChange, ...]:
         return ()
 
-    def prepare(self, told: Mapping[str, LoadBalancerConfig]) -> Readiness:
-        self.asked.append(dict(told))
-        return Readiness(dict.fromkeys(told, self.trouble), "fd00::11")
+    def prepare(self, configs: Mapping[str, LoadBalancerConfig]) -> Readiness:
+        self.asked.append(dict(configs))
+        return Readiness(dict.fromkeys(configs, self.error), "fd00::11")
 
     def undo(self) -> bool:
         self.undone += 1
-        if self.trouble:
-            raise HostError(self.trouble)
+        if self.error:
+            raise HostError(self.error)
         return True
 
 
 @pytest.fixture(autouse=True)
-def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preparer, "GATHER_S", 0.01)
     monkeypatch.setattr(preparer, "RETRY_S", 0.01)
     monkeypatch.setattr(preparer, "CHECK_S", 3600)
 
 
 @asynccontextmanager
-async def kept(machine: Machine) -> AsyncIterator[PreparationLoop]:
-    one = PreparationLoop(machine)
-    task = asyncio.create_task(one.keep())
+async def running(machine: Machine) -> AsyncIterator[PreparationLoop]:
+    loop = PreparationLoop(machine)
+    task = asyncio.create_task(loop.keep())
     try:
         async with asyncio.timeout(WAIT_S):
-            yield one
+            yield loop
     finally:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
 
 
-async def test_nobody_is_told_that_it_serves_before_it_was_tried() -> None:
+async def test_the_node_does_not_serve_before_the_first_preparation() -> None:
     machine = Machine()
-    async with kept(machine) as one:
-        assert one.reason("a") == "this node is being prepared"
-        await one.set_config("a", L2)
-        assert one.reason("a") == ""
-        assert one.reason("b") == "this node is being prepared"
-        assert one.address6 == "fd00::11"
+    async with running(machine) as loop:
+        assert loop.reason("a") == "this node is being prepared"
+        await loop.set_config("a", L2)
+        assert loop.reason("a") == ""
+        assert loop.reason("b") == "this node is being prepared"
+        assert loop.address6 == "fd00::11"
 
 
-async def test_load_balancers_that_speak_together_are_prepared_for_once() -> None:
+async def test_configurations_that_arrive_together_cause_one_preparation() -> None:
     machine = Machine()
-    async with kept(machine) as one:
-        await asyncio.gather(one.set_config("a", L2), one.set_config("b", OTHER))
+    async with running(machine) as loop:
+        await asyncio.gather(loop.set_config("a", L2), loop.set_config("b", OTHER))
         assert machine.asked == [{"a": L2, "b": OTHER}]
 
 
-async def test_the_same_words_again_change_nothing_and_new_ones_do() -> None:
+async def test_only_a_changed_configuration_causes_another_preparation() -> None:
     machine = Machine()
-    async with kept(machine) as one:
-        for told in (L2, L2, OTHER):
-            await one.set_config("a", told)
+    async with running(machine) as loop:
+        for config in (L2, L2, OTHER):
+            await loop.set_config("a", config)
         assert machine.asked == [{"a": L2}, {"a": OTHER}]
 
 
-async def test_what_failed_is_tried_again_and_its_end_is_told() -> None:
+async def test_a_failed_preparation_is_retried_and_its_recovery_is_signalled() -> None:
     machine = Machine("no bcc")
-    async with kept(machine) as one:
-        await one.set_config("a", L2)
-        assert one.reason("a") == "no bcc"
-        changed = one.changed
-        machine.trouble = ""
+    async with running(machine) as loop:
+        await loop.set_config("a", L2)
+        assert loop.reason("a") == "no bcc"
+        changed = loop.changed
+        machine.error = ""
         await changed.wait()
-        assert one.reason("a") == ""
+        assert loop.reason("a") == ""
         assert len(machine.asked) > 1
 
 
-async def test_what_holds_is_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_prepared_machine_is_checked_regularly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preparer, "CHECK_S", 0.01)
     machine = Machine()
-    async with kept(machine) as one:
-        await one.set_config("a", L2)
-        machine.trouble = "somebody took it away"
-        await one.changed.wait()
-        assert one.reason("a") == "somebody took it away"
+    async with running(machine) as loop:
+        await loop.set_config("a", L2)
+        machine.error = "somebody took it away"
+        await loop.changed.wait()
+        assert loop.reason("a") == "somebody took it away"
 
 
-async def test_a_stop_puts_back_and_survives_what_it_cannot() -> None:
+async def test_stopping_undoes_the_changes_and_survives_a_failure() -> None:
     for machine in (Machine(), Machine("another gale-node")):
-        async with kept(machine) as one:
-            await one.undo()
+        async with running(machine) as loop:
+            await loop.undo()
         assert machine.undone == 1
