@@ -19,7 +19,7 @@ from gale.log import Refusals
 from gale.net.tls import Credentials, Role, credentials
 from gale.node.drain import wait_until_drained
 from gale.node.prepare.preparer import PreparationLoop, Preparer
-from gale.node.prepare.undo_log import UndoLog
+from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
 from gale.node.session import GOODBYE_S, LoadBalancerSession
 from gale.node.weight_command import WeightCommand
@@ -99,7 +99,7 @@ class NodeAgent:
         )
         self._prober = Prober(config.probe, config.probe_interval_s, config.probe_timeout_s)
         address6 = self._wireguard.address6 if self._wireguard else config.address6
-        self._preparation = PreparationLoop(Preparer(UndoLog(), len(config.load_balancers), address6))
+        self._preparation = PreparationLoop(Preparer(UndoFile(), len(config.load_balancers), address6))
         self._sessions = [
             LoadBalancerSession(
                 config,
@@ -195,7 +195,7 @@ class NodeAgent:
 
 def undo() -> bool:
     """Revert the changes that a killed gale-node has left, and return whether none remains. Raises HostError."""
-    return Preparer(UndoLog()).undo()
+    return Preparer(UndoFile()).undo()
 
 
 async def loop_turned() -> None:

@@ -21,7 +21,7 @@ from gale.node.prepare.configurator import NodeConfigurator
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.programs import CLAMP, Attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
-from gale.node.prepare.undo_log import UndoLog, exclusive_lock
+from gale.node.prepare.undo_log import UndoFile, exclusive_lock
 from tests.packet import needs
 from tests.packet.network import namespace
 from tests.packet.node_host import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, UNKNOWN_HOST, WAIT_S, Net, machine
@@ -50,7 +50,7 @@ L3 = configs(OfferedService("web", (VIP, VIP6), "l3"))
 
 def preparer(net: Net, folder: Path, load_balancers: int = 1) -> Preparer:
     with namespace(net.node):
-        return Preparer(UndoLog(folder), load_balancers)
+        return Preparer(UndoFile(folder), load_balancers)
 
 
 def prepare(net: Net, instance: Preparer, what: dict[str, LoadBalancerConfig]) -> Readiness:
@@ -487,11 +487,11 @@ def test_the_undo_log_belongs_to_one_network_namespace_and_one_boot(net: Net, tm
     prepare(net, preparer(net, tmp_path), L2)
     (file,) = tmp_path.iterdir()
     with namespace(net.outside):
-        assert UndoLog(tmp_path).read() == ()
+        assert UndoFile(tmp_path).read() == ()
     with namespace(net.node):
-        assert len(UndoLog(tmp_path).read()) > 3
+        assert len(UndoFile(tmp_path).read()) > 3
         file.write_text(file.read_text().replace('"boot":"', '"boot":"0'))
-        assert UndoLog(tmp_path).read() == ()
+        assert UndoFile(tmp_path).read() == ()
         file.write_text("{")
         with pytest.raises(HostError, match="cannot be read"):
-            UndoLog(tmp_path).read()
+            UndoFile(tmp_path).read()

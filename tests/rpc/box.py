@@ -25,7 +25,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.operations import Operations
 from gale.node.prepare.preparer import PreparationLoop, Preparer
-from gale.node.prepare.undo_log import UndoLog
+from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
@@ -125,7 +125,7 @@ async def node(
     """Run the session of a node called "web" with one load balancer, and stop it at the end of the block."""
     leaving, stop = leaving or asyncio.Event(), asyncio.Event()
     config = NodeConfig("web", (server,), weight=2)
-    preparation = PreparationLoop(Preparer(UndoLog(), 1, "2001:db8::11"))
+    preparation = PreparationLoop(Preparer(UndoFile(), 1, "2001:db8::11"))
     session = LoadBalancerSession(
         config, Server(server, source=source), prober or Prober(None, 1, 1), preparation, leaving, stop
     )

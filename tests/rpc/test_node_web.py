@@ -12,7 +12,7 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.node.agent import local_address, snapshot
 from gale.node.prepare.preparer import PreparationLoop, Preparer
-from gale.node.prepare.undo_log import UndoLog
+from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
@@ -32,7 +32,7 @@ async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> N
         stop, refusals = asyncio.Event(), Refusals("web connection refused")
         port = int(free_addresses(1)[0].rpartition(":")[2])
         prober = Prober(Check(tcp=int(box.nodes.rpartition(":")[2])), 0.1, 1)
-        preparation = PreparationLoop(Preparer(UndoLog(), 2, "2001:db8::11"))
+        preparation = PreparationLoop(Preparer(UndoFile(), 2, "2001:db8::11"))
         config = NodeConfig("web", (box.nodes, AWAY))
         sessions = [
             LoadBalancerSession(config, Server(address), prober, preparation, asyncio.Event(), stop)

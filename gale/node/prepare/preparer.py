@@ -22,7 +22,7 @@ from gale.node.prepare.plan import NodeChange, needed_keys, plan
 from gale.node.prepare.programs import build
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
 from gale.node.prepare.survey import survey
-from gale.node.prepare.undo_log import LockedUndoLog, UndoLog
+from gale.node.prepare.undo_log import LockedUndoLog, UndoFile
 
 log = structlog.get_logger()
 
@@ -56,7 +56,7 @@ class Readiness:
 class Preparer:
     """A Preparer configures the machine. Its methods block. Call them one at a time, in one network namespace."""
 
-    def __init__(self, undo_file: UndoLog, load_balancers: int = 0, address6: str = "") -> None:
+    def __init__(self, undo_file: UndoFile, load_balancers: int = 0, address6: str = "") -> None:
         self._undo_file = undo_file
         self._load_balancers = load_balancers
         self._address6 = address6

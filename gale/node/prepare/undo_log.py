@@ -27,7 +27,7 @@ class _File(msgspec.Struct):
     changes: list[NodeChange]
 
 
-class UndoLog:
+class UndoFile:
     """An UndoFile reads and writes the file for the network namespace of the thread that creates it."""
 
     def __init__(self, folder: Path = RUN) -> None:
@@ -61,7 +61,7 @@ class LockedUndoLog:
     Creating it takes the lock for the life of the object, and raises HostError if another gale-node has it.
     """
 
-    def __init__(self, file: UndoLog) -> None:
+    def __init__(self, file: UndoFile) -> None:
         self._file = file
         with ExitStack() as stack:
             stack.enter_context(exclusive_lock())

@@ -20,7 +20,7 @@ from gale.lab.options import LabOptions
 from gale.lab.store import Notes
 from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from gale.linux.host.routing import LoopbackAddress
-from gale.node.prepare.undo_log import UndoLog
+from gale.node.prepare.undo_log import UndoFile
 from tests.packet.needs import NAMESPACES
 from tests.patience import WAIT_S
 
@@ -172,7 +172,7 @@ def test_what_load_balancers_of_a_lab_pinned_is_removed_with_it_and_nothing_else
 
 def test_what_a_node_of_a_lab_remembers_is_where_gale_node_writes_it(topology: Topology) -> None:
     namespace = topology.node_instances[0].namespace
-    memory = netns.inside(namespace, UndoLog)
+    memory = netns.inside(namespace, UndoFile)
     assert memory.read() == ()
     netns.inside(namespace, partial(memory.write, (LoopbackAddress("10.77.1.10"),)))
     assert pins.memory_of(namespace).exists()
