@@ -1,11 +1,13 @@
-"""The clocks of this machine (gale.contracts.Clock)."""
+"""Implements gale.contracts.Clock with this machine's clocks."""
 
 import time
 
 
 class SystemClock:
-    """Reads the time of day once, at the start, and then follows the monotonic clock. Changing the system clock after
-    start-up does not change when bans end."""
+    """The SystemClock reads the time of day once, at the start, and then follows the monotonic clock.
+
+    Setting the system clock afterwards therefore does not change when bans end.
+    """
 
     def __init__(self) -> None:
         self._offset_ms = time.time_ns() // 1_000_000 - self.monotonic_ms()

@@ -1,7 +1,7 @@
-"""Interfaces between the parts of a load balancer, as protocols.
+"""Defines the interfaces between the parts of a load balancer, as protocols.
 
-The controller knows the clock, the log and the data plane only by these. tests/fakes.py has an implementation of each
-for tests.
+The controller knows the clock, the log and the data plane only through these protocols. tests/fakes.py implements each
+of them in memory.
 """
 
 from collections.abc import (
@@ -46,30 +46,43 @@ from gale.types import (
 
 
 class Clock(Protocol):
+    """A Clock supplies the time, so that tests and the simulator can replace it."""
+
     def monotonic_ms(self) -> int:
-        """Milliseconds since an arbitrary moment. They never go back."""
+        """Return the milliseconds since an arbitrary moment. The value never decreases."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970-01-01 UTC, by this machine's clock."""
+        """Return the milliseconds since 1970-01-01 UTC, according to this machine's clock."""
 
 
 class Leases(Protocol):
-    """Leases of floating addresses (core/floating/lease.py). An assignment is the index of the entry that gave one."""
+    """Leases gives access to the leases of floating addresses (core/floating/lease.py).
 
-    def declare(self, unfit: str, lends: bool) -> None:
-        """Tell the leader why this load balancer must not be given addresses; empty if it may be. Without `lends` it
-        supports no leader that grants leases, because it answers for addresses without one."""
+    An assignment is identified by the index of the log entry that gave the address to its holder.
+    """
+
+    def declare(self, ineligible_reason: str, lends: bool) -> None:
+        """Let the leader know why this load balancer must not be given addresses. An empty reason makes it eligible.
+
+        Pass False for `lends` while it answers for addresses without a lease. It then supports no leader that grants
+        leases.
+        """
 
     def until_ms(self, assignment: int) -> int:
-        """Until when this load balancer may answer for the address, in the time of Clock.monotonic_ms; 0 without a
-        lease."""
+        """Return until when this load balancer may answer for the address, or 0 if it has no lease.
+
+        The time is that of Clock.monotonic_ms.
+        """
 
     def next_assignment(self, time_ms: int) -> Assign | None:
-        """On the leader: the next address to give away. It must be proposed: until then nobody gets a lease on it."""
+        """On the leader, return the next assignment of an address, if one is due.
+
+        The caller must propose it, because nobody gets a lease on that address until then.
+        """
 
 
 class Consensus(Protocol):
-    """The replicated log, and the state that follows from it."""
+    """Consensus is the replicated log, together with the state that results from applying it."""
 
     @property
     def state(self) -> ClusterState: ...
@@ -79,7 +92,7 @@ class Consensus(Protocol):
 
     @property
     def ready(self) -> bool:
-        """True once this replica has caught up with the log after its start."""
+        """Return whether this replica has caught up with the log since it started."""
 
     def status(self) -> ConsensusStatus: ...
 
@@ -92,91 +105,106 @@ class Consensus(Protocol):
 
 
 class NodeGate(Protocol):
-    """Takes the nodes' checks. Names and addresses are well-formed, but may be false."""
+    """The NodeGate receives the checks that nodes send. Names and addresses are well-formed, but may be forged."""
 
     def policy(self) -> HealthPolicy: ...
 
     def check(self, info: NodeInfo, serving: bool, reason: str = "") -> NodeStatus:
-        """Take a check and return the node's status. `reason`: why it does not serve, in its own words."""
+        """Record a check and return the node's status. `reason` is the node's own explanation for not serving."""
 
     async def goodbye(self, info: NodeInfo) -> NodeStatus:
-        """Take a node's goodbye. Returns when it is committed, or after a time limit."""
+        """Record that a node is stopping. Return when that is committed, or after a timeout."""
 
 
 class FlowTable(Protocol):
-    """The flows of one load balancer: all of mode l4, and connections of l2 and l3 in slots that have moved.
+    """The FlowTable holds one load balancer's flows: all flows of mode l4, and the pinned connections of l2 and l3.
 
-    Each method reads the whole table in slices, and raises DataplaneError."""
+    The methods read the whole table in time slices. They raise DataplaneError.
+    """
 
     @property
     def killed(self) -> int:
-        """The number of flows that operators have ended here."""
+        """Return the number of flows that operators have ended here."""
 
     @property
     def ended(self) -> Mapping[str, int]:
-        """The number of open flows that were ended here, for each reason."""
+        """Return the number of open flows that were ended here, for each reason."""
 
     @property
     def history(self) -> Sequence[EndedFlow]:
-        """The most recent of those flows, the oldest first."""
+        """Return the most recently ended flows, the oldest first."""
 
     @property
     def awaiting_reset(self) -> int:
-        """The number of ended connections whose server does not answer, and so is not reset yet."""
+        """Return the number of ended connections that are not reset yet because their server does not respond."""
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
-        """At most `most` of the chosen flows, in no order, and whether there are more."""
+        """Return at most `most` of the matching flows, in no particular order, and whether there are more."""
 
     async def count(self, choice: FlowChoice) -> FlowCounts: ...
 
     def settled(self, node: int) -> bool:
-        """Whether the count of a node's connections is complete. In l2 and l3 the table learns of a connection only
-        after its slot has moved, with its next packet."""
+        """Return whether the count of a node's connections is complete.
+
+        In l2 and l3, the table learns of a connection only with the first packet after its slot has moved.
+        """
 
     def follow(self, rules: FlowRules) -> None:
-        """End the flows that these rules end, in the background. Call it at every step while the maps hold their view.
+        """End, in the background, the flows that these rules say must end.
 
-        Flows of nodes, listeners and clients that the maps no longer serve end too. It raises while that fails."""
+        Call it at every step while the maps hold the view of the rules. It also ends the flows of nodes, listeners and
+        clients that the maps no longer serve. It raises DataplaneError for as long as that fails.
+        """
 
     async def kill(self, choice: FlowChoice, cause: str = "") -> int:
-        """End the chosen flows for an operator, and return their number. `cause` is recorded with each."""
+        """End the matching flows for an operator, and return their number. `cause` is recorded with each flow."""
 
 
 class FlowSharing(Protocol):
-    """Flows of floating addresses, told by their holder to the other load balancers. In l2 and l3 these are the
-    connections whose slot has moved. Where routers lead clients to every load balancer, each tells those.
+    """FlowSharing exports and imports the flows of floating addresses, so that they survive a failover.
 
-    The iterators give a part at a time, so that the caller can rest between parts. All raise DataplaneError."""
+    The holder of an address sends its flows to the other load balancers. In l2 and l3, these are the pinned
+    connections. If routers send clients to all load balancers, each of them sends its own.
+
+    The iterators yield one part at a time, so that the caller can let other tasks run in between. All methods raise
+    DataplaneError.
+    """
 
     def changes(self) -> Iterator[SharedFlows]:
-        """Flows that were established or have ended since the last call. Marks them as told."""
+        """Yield the flows that were established or have ended since the last call, and mark them as sent."""
 
     def everything(self) -> Iterator[SharedFlows]:
-        """Every established flow of the addresses that this load balancer holds."""
+        """Yield every established flow of the addresses that this load balancer holds."""
 
     def adopt(self, flows: SharedFlows) -> int:
-        """Enter flows that another load balancer told. Ignores listeners that are unknown here. Returns how many flows
-        could not be entered."""
+        """Insert flows from another load balancer, and return how many of them could not be inserted.
+
+        Flows of listeners that are unknown here are ignored.
+        """
 
     def destinations(self) -> frozenset[tuple[str, int, str]]:
-        """Of the listeners whose flows `adopt` enters now."""
+        """Return the address, port and protocol of each listener whose flows `adopt` currently accepts."""
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
-        """End the flows of these floating addresses, held by others, that nobody has told for so long. Yields how
-        many for each part of the table."""
+        """End the flows of these addresses, which others hold, that have not been sent for `quiet_s` seconds.
+
+        It yields the number of ended flows for each part of the table.
+        """
 
 
 FlowSource = Callable[[str], AsyncGenerator[FlowSyncMessage, None]]
-"""Address of a load balancer's API -> the flows that it tells. Raises RemoteError, or UnknownCallError if its version
-tells none."""
+"""A FlowSource connects to the API address of another load balancer and yields the flows that it sends.
+
+It raises RemoteError, or UnknownCallError if that load balancer's version does not send flows.
+"""
 
 
 class Operator(Protocol):
-    """Queries and commands of operators."""
+    """The Operator answers the queries and commits the commands that arrive through the API and the status page."""
 
     @property
     def address(self) -> str:
-        """This load balancer's quorum entry."""
+        """Return this load balancer's entry in the list of load balancers, as "IP:PORT"."""
 
     @property
     def state(self) -> ClusterState: ...
@@ -184,15 +212,16 @@ class Operator(Protocol):
     def local_status(self) -> LocalStatus: ...
 
     async def order(self, order: AdminCommand) -> Outcome:
-        """Commit an operator's command; its time is filled in here. Raises ConsensusError if it may not have been
-        committed."""
+        """Fill in the time of an operator's command and commit it. Raises ConsensusError if the outcome is unknown."""
 
     def flows_left(self, node: str) -> int | None:
-        """How many flows a draining node still has here. None while it may still get new ones, or they are not counted
-        yet. Raises DataplaneError."""
+        """Return how many flows a draining node still has here. Raises DataplaneError.
+
+        The result is None while the node may still get new flows, and while they are not counted yet.
+        """
 
     def member_flows_left(self, service: str, numbers: Collection[int]) -> int | None:
-        """The same for the members of one service that have these numbers."""
+        """Do the same as `flows_left` for the members of one service that have these numbers."""
 
     async def hand_over(self, to: str) -> None:
         """Transfer leadership, as Consensus.hand_over does."""
@@ -201,145 +230,169 @@ class Operator(Protocol):
     def flows(self) -> FlowTable: ...
 
     def stream_flows(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
-        """The flows of the floating addresses held here, for another load balancer, without end. Raises
-        DataplaneError."""
+        """Stream the flows of the addresses held here to another load balancer, endlessly. Raises DataplaneError."""
 
     async def counters(self) -> Counters: ...
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
-        """What happens to such a packet. If it belongs to no known flow, the answer is for the first packet of a new
-        one, and the returned query says so. Raises DataplaneError."""
+        """Return what would happen to a packet. Raises DataplaneError.
+
+        If the packet belongs to no known flow, the result describes the first packet of a new flow instead. The
+        returned query says so.
+        """
 
     def verify(self) -> Sequence[str]:
         """Repair the data plane, as Dataplane.verify does."""
 
     def reached(self, node: str) -> Sequence[Reached]:
-        """The next hop of each of a node's addresses; empty if the maps do not hold the node."""
+        """Return the next hop of each of a node's addresses. The result is empty if the node is not in the maps."""
 
     async def barrier(self) -> None:
         """Return when the state here includes everything committed before the call. Raises ConsensusError."""
 
 
 class NextHops(Protocol):
+    """NextHops describes how packets get from this load balancer to the nodes."""
+
     @property
     def no_route_reason(self) -> str:
-        """Why no node can be reached; empty when one can, or there is none."""
+        """Return why no node can be reached. The text is empty if one can be reached, or if there are no nodes."""
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
-        """Interface on the way to nodes -> how packets are passed to it: by XDP redirect or through TC."""
+        """Return how packets are passed to each interface that leads to nodes: by XDP redirect or through TC."""
 
     def reached(self, number: int) -> Sequence[Reached]:
-        """The next hop of each address of a node; empty if there is no such node."""
+        """Return the next hop of each address of a node. The result is empty if there is no such node."""
 
 
 class Inspection(Protocol):
-    """What the status and operators read from the programs that forward now."""
+    """Inspection is what the status and operators can read from the programs that forward now."""
 
     @property
     def nodes(self) -> NextHops: ...
 
     @property
     def attachments(self) -> Mapping[str, str]:
-        """Interface -> how its program is attached: "native", "generic" or "tc"; empty before `attach`."""
+        """Return how each interface's program is attached: "native", "generic" or "tc". It is empty until `attach`."""
 
     @property
     def flows(self) -> FlowTable: ...
 
     def verdicts(self) -> Mapping[str, int]:
-        """Packets per verdict name since the maps were created. Cheap with any number of nodes."""
+        """Return the packets per verdict since the maps were created. This is cheap with any number of nodes."""
 
     async def counters(self) -> Counters:
-        """All counters since the maps were created, read in slices."""
+        """Return all counters since the maps were created. They are read in time slices."""
 
     async def explain(self, question: PacketQuery) -> Explanation:
-        """Run the program on such a packet with the current maps, without changing them. The first call takes seconds.
-        Raises DataplaneError."""
+        """Run the program on such a packet with the current maps, without changing them.
+
+        The first call takes seconds. Raises DataplaneError.
+        """
 
 
 class Reconciled(Protocol):
-    """The kernel, for the reconciler."""
+    """Reconciled is the part of the data plane that the reconciler keeps equal to the committed state."""
 
     @property
     def inspection(self) -> Inspection: ...
 
     @property
     def view(self) -> View:
-        """What the writes so far amount to."""
+        """Return the view that results from all writes so far."""
 
     def perform(self, write: Write) -> None:
         """Do one write of a plan. If it raises DataplaneError, nothing has changed."""
 
     def apply_service_changes(self) -> None:
-        """Try again what the written services still need. Raises DataplaneError while a change cannot be made here."""
+        """Retry whatever the written services still need. Raises DataplaneError while a change cannot be applied."""
 
     @property
     def loading(self) -> bool:
-        """The written services need other programs, which are not loaded yet."""
+        """Return whether the written services need other programs, which are not loaded yet."""
 
     @property
     def floating_address_missing(self) -> bool:
-        """It has failed to take up one of the written floating addresses."""
+        """Return whether one of the written floating addresses could not be set up."""
 
     def attach(self) -> None:
-        """Attach the programs to their interfaces. They replace an earlier start's programs atomically."""
+        """Attach the programs to their interfaces. They atomically replace the programs of a previous run."""
 
     def missing_preparation(self, heard: Container[str]) -> str:
-        """What to wait for before `attach`, while the programs of an earlier start forward; empty if nothing. `heard`:
-        the addresses of nodes that have asked this load balancer for its services since its start."""
+        """Return what to wait for before `attach` while the previous programs still forward, or an empty string.
+
+        `heard` contains the addresses of the nodes that have asked this load balancer for its services since it
+        started.
+        """
 
     @property
     def awaits_secret(self) -> bool:
-        """The programs are about to get the secret that the load balancers share."""
+        """Return whether the programs are about to get the secret that the load balancers share."""
 
     def refresh_neighbours(self) -> Iterable[object]:
-        """Look up the next hops again: routes and MAC addresses change without a commit. Returns the changes."""
+        """Look up the next hops again and return the changes. Routes and MAC addresses change without a commit."""
 
     def check_attachment(self) -> Sequence[str]:
-        """Attach programs again that something has removed, and return a line for each repair. Cheap while nothing
-        changes. Raises DataplaneError if a program cannot be attached."""
+        """Reattach programs that something has removed, and return a line for each repair.
+
+        This is cheap while nothing changes. Raises DataplaneError if a program cannot be attached.
+        """
 
     def verify(self) -> Sequence[str]:
-        """Compare the kernel's maps and programs with what was written, repair them, and return a line for each
-        difference."""
+        """Compare the kernel's maps and programs with what was written, and repair them.
+
+        The result has a line for each difference.
+        """
 
 
 class Answering(Protocol):
-    """The kernel, for floating addresses."""
+    """Answering is the part of the data plane that serves floating addresses."""
 
     @property
     def sharing(self) -> FlowSharing | None:
-        """None without a floating address, or without a service of mode l4. The same object for as long as the programs
-        are the same."""
+        """Return the access to shared flows, or None if there is no floating address or no service of mode l4.
+
+        It stays the same object until the programs are replaced.
+        """
 
     def serve_address(self, number: int, until_ms: int) -> None:
-        """Answer for floating address `number` (its place in the view) until this time of Clock.monotonic_ms.
-        0: stop at once. Cheap: called with every lease."""
+        """Answer for the floating address with this index in the view until `until_ms`. Pass 0 to stop at once.
+
+        The time is that of Clock.monotonic_ms. This is called for every lease renewal, so it is cheap.
+        """
 
     def announce_routes(self, on: bool) -> None:
-        """Let routers lead clients here, or no longer: addresses of settings.floating that are `routed`. To be called
-        twice a second; when the calls end, it ends. Raises DataplaneError."""
+        """Start or stop announcing the floating addresses that are `routed`. Raises DataplaneError.
+
+        Call it twice a second. The announcement ends by itself when the calls stop.
+        """
 
     def expect_flow_updates(self) -> None:
-        """Another load balancer may be about to tell flows: for a while, do not reset clients whose flow is unknown."""
+        """For a while, do not reset clients with unknown flows, because another load balancer may be sending them."""
 
     def find_holders(self) -> Collection[int]:
-        """Ask who else answers for the floating addresses. Returns the numbers of those for which a load balancer has
-        answered since the last call, or for which no question has gone unanswered yet."""
+        """Probe whether other load balancers answer for the floating addresses.
+
+        Return the indexes of the addresses for which one has replied since the last call, and of those for which no
+        probe has gone unanswered yet.
+        """
 
     def conflicts(self) -> Mapping[str, str]:
-        """Public address or source that is held here -> MAC address of another machine that claims it."""
+        """Return the MAC address of another machine for each public or source address that both claim."""
 
 
 class Dataplane(Reconciled, Answering, Protocol):
-    """The kernel side of one load balancer."""
+    """The Dataplane is the kernel side of one load balancer."""
 
 
 ChangeReview = Callable[[ClusterState, Preview], Awaitable[bool]]
-"""Looks at a valid change before it is proposed. If it returns False, the change is treated as a dry run."""
+"""A ChangeReview examines a valid change before it is proposed. If it returns False, the change becomes a dry run."""
 
 
 class ConfigChanges(Protocol):
+    """ConfigChanges previews and commits changes of the cluster's configuration."""
+
     def preview_file(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
         """Return what a reload of this lb.toml would do, or None while the log holds no configuration.
 
@@ -348,19 +401,22 @@ class ConfigChanges(Protocol):
     async def change(
         self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
-        """Raises ConsensusError if the outcome is unknown."""
+        """Validate a change and commit it, unless it is a dry run. Raises ConsensusError if the outcome is unknown."""
 
 
 class Backups(Protocol):
-    """Makes and restores backups of the replicated state."""
+    """Backups creates and restores backups of the replicated state."""
 
     async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
         """Return the content of a backup file, and the origin that it names."""
 
     async def read(self, content: bytes) -> Backup:
-        """Raises ValueError, which says what is wrong with the file."""
+        """Parse a backup file. Raises ValueError, which says what is wrong with the file."""
 
     async def restore(
         self, backup: Backup, content: bytes, audit: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
-        """`backup` is what `read` made of `content`. Raises ConsensusError if the outcome is unknown."""
+        """Replace the cluster's state with a backup. Raises ConsensusError if the outcome is unknown.
+
+        `backup` must be the result of `read` for `content`.
+        """

@@ -1,4 +1,6 @@
-"""The errors that gale raises on purpose. Each text is one line: what was wrong, where, and what would be right.
+"""Defines the errors that gale raises on purpose.
+
+Each text is one line that says what was wrong, where, and what would be right.
 
 GaleError
 ├── ConfigError      a configuration file or an option is wrong; nothing was started       exit code 2
@@ -6,9 +8,9 @@ GaleError
 ├── DataplaneError   the kernel refused a program, a map write or an attachment            exit code 1
 ├── ConsensusError   a proposal ended without an outcome: no quorum, or a timeout          exit code 1
 ├── RemoteError      another process refused a request                                     exit code 1
-│   ├── RefusedError   it has understood the request, and changed nothing
-│   ├── UnknownCallError   it does not know the request: its version is another one
-│   └── NoAnswerError   it did not answer: no connection, or a timeout                     exit code 3
+│   ├── RefusedError   it understood the request and changed nothing
+│   ├── UnknownCallError   it runs another version, which does not know the request
+│   └── NoAnswerError   it did not respond: no connection, or a timeout                    exit code 3
 │       └── NotUpError     nothing listens there, or it is silent: it may still be starting
 └── LabError         the namespace lab cannot do what was asked                            exit code 1
 
@@ -32,23 +34,25 @@ class GaleError(Exception):
 
 
 class ConfigError(GaleError):
+    """A configuration file or an option is wrong. Nothing was started."""
+
     exit_code = 2
 
 
 class HostError(GaleError):
-    pass
+    """This machine lacks something that gale needs, such as root, BPF, BCC, an interface or a free port."""
 
 
 class DataplaneError(GaleError):
-    pass
+    """The kernel refused a program, a map write or an attachment."""
 
 
 class ConsensusError(GaleError):
-    pass
+    """The outcome of a proposal is unknown, because there was no quorum or it timed out."""
 
 
 class RemoteError(GaleError):
-    pass
+    """A request to another process has failed."""
 
 
 class RefusedError(RemoteError):
@@ -60,16 +64,18 @@ class RefusedError(RemoteError):
 
 
 class UnknownCallError(RemoteError):
-    pass
+    """The other process runs another version, which does not know the request."""
 
 
 class NoAnswerError(RemoteError):
+    """The other process did not respond: the connection failed, or the request timed out."""
+
     exit_code = 3
 
 
 class NotUpError(NoAnswerError):
-    pass
+    """Nothing listens at the address, or the process is silent. It may still be starting."""
 
 
 class LabError(GaleError):
-    pass
+    """The namespace lab cannot do what was asked."""

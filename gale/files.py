@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 
 ENDS_WITHIN_S = 5.0
-"""For pipes and devices, which may never end."""
+"""This limits the time for reading a file, because a pipe or a device may never end."""
 
 
 def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
-    """Raises OSError, also for a file that is larger or does not end."""
+    """Return the content of a file. Raises OSError, also if the file is too large or does not end in time."""
     deadline, data = time.monotonic() + ENDS_WITHIN_S, bytearray()
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
     try:
@@ -32,11 +32,13 @@ def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
 def write_durably(
     path: Path, content: bytes, mode: int = 0o600, *, owner: os.stat_result | None = None, replace: bool = True
 ) -> None:
-    """After a crash the file is the old or the new one; after the return, the new one. Raises OSError.
+    """Write a file atomically and sync it to the disk. Raises OSError.
 
-    `owner`: of a file whose user and group it gets. Without `replace`, an existing file raises FileExistsError.
+    After a crash, the file has either its old or its new content. Once this has returned, it has the new content. The
+    file gets the user and group of `owner`, which is the status of another file. If `replace` is False, an existing
+    file raises FileExistsError.
     """
-    descriptor, aside = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with open(descriptor, "wb") as file:
             if owner:
@@ -45,9 +47,9 @@ def write_durably(
             file.write(content)
             file.flush()
             os.fsync(descriptor)
-        (os.replace if replace else os.link)(aside, path)
+        (os.replace if replace else os.link)(temporary, path)
     finally:
-        Path(aside).unlink(missing_ok=True)
+        Path(temporary).unlink(missing_ok=True)
     _sync_names(path.parent)
 
 
@@ -57,14 +59,18 @@ def dated_name(purpose: str, time_ms: int) -> str:
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """With its parents. A file is only as durable as the names of the directories above it. Raises OSError."""
-    missing = [each for each in (path, *path.parents) if not each.exists()]
+    """Create a directory and its parents durably. Raises OSError.
+
+    A file survives a power cut only if the entries of all directories above it do.
+    """
+    missing = [directory for directory in (path, *path.parents) if not directory.exists()]
     path.mkdir(mode, parents=True, exist_ok=True)
-    for each in missing:
-        _sync_names(each.parent)
+    for directory in missing:
+        _sync_names(directory.parent)
 
 
 def _sync_names(directory: Path) -> None:
+    """Sync a directory, so that the names of its files survive a power cut."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

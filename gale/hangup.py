@@ -1,4 +1,4 @@
-"""SIGHUP asks for a reload. One that comes while a program starts waits until the program can reload."""
+"""Handles SIGHUP, which asks for a reload. A signal that arrives during the start waits until a reload is possible."""
 
 import signal
 from collections.abc import Callable, Iterator
@@ -11,15 +11,20 @@ if TYPE_CHECKING:  # importing it takes time, in which SIGHUP would still end th
 
 @contextmanager
 def hangup_deferred() -> Iterator[None]:
-    """Enter it before the first thread starts. The signal is blocked: a handler would interrupt the BPF verifier."""
+    """Hold back SIGHUP until `on_hangup` is called. Enter this context before the first thread starts.
+
+    The signal is blocked instead of handled, because a handler would interrupt the BPF verifier.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         yield
     finally:
-        signal.sigtimedwait({signal.SIGHUP}, 0)  # a start that fails ends with its own message and exit code
+        # Discard a pending signal, so that a failed start ends with its own message and exit code.
+        signal.sigtimedwait({signal.SIGHUP}, 0)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def on_hangup(loop: "AbstractEventLoop", reload: Callable[[], None]) -> None:
+    """Call `reload` at each SIGHUP from now on, including one that was held back."""
     loop.add_signal_handler(signal.SIGHUP, reload)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})

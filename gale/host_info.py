@@ -1,4 +1,4 @@
-"""Versions of gale, its libraries and this machine's system, for bug reports."""
+"""Collects the versions of gale, its libraries and the operating system, for bug reports."""
 
 import os
 import platform
@@ -11,7 +11,7 @@ LIBRARIES = ("click", "cryptography", "grpcio", "msgspec", "protobuf", "pyroute2
 
 
 def machine() -> dict[str, str]:
-    """Name -> version or description."""
+    """Return a version or a description for each component, by its name."""
     versions = {
         "gale": gale.__version__,
         "kernel": f"{platform.release()} {platform.version()}",

@@ -1,10 +1,12 @@
-"""Logging: one line an event on standard error, as key=value or as JSON (structlog).
+"""Configures logging, and limits the rate of lines that outsiders can cause.
+
+Each event is one line on standard error, written by structlog as key=value pairs or as JSON. The levels mean:
 
     error    gale cannot do its work until the named problem is solved
-    warning  something is wrong and gale continues, or a peer was refused
-    info     a change, with its cause
+    warning  something is wrong but gale continues, or a peer was refused
+    info     something has changed; the line names the cause
 
-Warnings and errors of libraries are logged in the same form.
+Warnings and errors of libraries are logged in the same format.
 """
 
 import logging
@@ -14,25 +16,26 @@ import time
 
 import structlog
 
-LINES_MAX = 10  # in a second, of one kind that strangers can cause
+LINES_MAX = 10  # This is the limit per second for each kind of line that unauthenticated peers can cause.
 
 
 def configure(level: str = "info", form: str = "text") -> None:
+    """Configure logging for a daemon. `form` is "text" or "json"."""
     shared: list[structlog.typing.Processor] = [
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
-    last = _last(form)
+    renderer = _last(form)
     structlog.configure(
-        processors=[*shared, structlog.processors.format_exc_info, last],
+        processors=[*shared, structlog.processors.format_exc_info, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(_Foreign())
-    foreign: list[structlog.typing.Processor] = [*shared, structlog.processors.format_exc_info]
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=last, foreign_pre_chain=foreign))
+    library_processors: list[structlog.typing.Processor] = [*shared, structlog.processors.format_exc_info]
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=library_processors))
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
 
 
@@ -45,6 +48,7 @@ def configure_for_cli() -> None:
 
 
 def _last(form: str) -> structlog.typing.Processor:
+    """Return the processor that formats a line: as JSON, for a terminal, or as key=value pairs."""
     if form == "json":
         return structlog.processors.JSONRenderer()
     if sys.stderr.isatty():
@@ -54,7 +58,7 @@ def _last(form: str) -> structlog.typing.Processor:
 
 
 class Refusals:
-    """Refused connections and calls. Each is counted, and at most one a second is logged."""
+    """Refusals counts refused connections and calls, and logs at most one of them per second."""
 
     def __init__(self, event: str) -> None:
         self._event = event
@@ -62,6 +66,7 @@ class Refusals:
         self.count = 0
 
     def note(self, times: int = 1, event: str = "", **about: object) -> None:
+        """Count `times` refusals, and log them with the fields in `about` unless one was logged a moment ago."""
         self.count += times
         now_s = time.monotonic()
         if now_s - self._logged_s >= 1.0:
@@ -70,8 +75,11 @@ class Refusals:
 
 
 class LogRateLimiter:
-    """Limits log lines that strangers can cause to `most` in a second. `event`: the message that reports how many lines
-    were suppressed. Time is an argument, so that simulations are repeatable."""
+    """A LogRateLimiter allows at most `most` lines per second, so that outsiders cannot flood the log.
+
+    It then logs `event` with the number of suppressed lines. The caller passes the time, so that simulations are
+    repeatable.
+    """
 
     def __init__(self, event: str, most: int = LINES_MAX) -> None:
         self._event = event
@@ -80,25 +88,27 @@ class LogRateLimiter:
         self._lines = self._left_out = 0
 
     def may(self, now_ms: int) -> bool:
-        """Whether one more line may be logged now."""
+        """Return whether one more line may be logged now, and count it as logged or as suppressed."""
         self.settle(now_ms)
-        may = self._lines < self._most
-        self._lines += may
-        self._left_out += not may
-        return may
+        if self._lines >= self._most:
+            self._left_out += 1
+            return False
+        self._lines += 1
+        return True
 
     def settle(self, now_ms: int) -> None:
         """Report the suppressed lines once the second is over."""
         if now_ms - self._begun_ms < 1_000:
             return
-        left_out, self._begun_ms = self._left_out, now_ms
+        left_out = self._left_out
+        self._begun_ms = now_ms
         self._lines = self._left_out = 0
         if left_out:
             structlog.get_logger().warning(self._event, lines=left_out)
 
 
 class _Foreign(logging.Filter):
-    """Limits the log lines of libraries: strangers may be able to cause any of them."""
+    """This filter limits the rate of libraries' log lines, because outsiders may be able to cause any of them."""
 
     def __init__(self) -> None:
         super().__init__()

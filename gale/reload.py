@@ -1,6 +1,7 @@
-"""Configuration reload: at SIGHUP a running program reads its configuration again.
+"""Reloads the configuration of a running program at SIGHUP.
 
-The program takes the new configuration whole or not at all. A change that needs a restart blocks the others too.
+The program applies the new configuration completely or not at all. One change that needs a restart therefore blocks all
+other changes too.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +18,7 @@ from gale.types import ReloadEffects
 
 log = structlog.get_logger()
 
-# Fields of the configurations, and the keys that operators know them by.
+# These tables map the fields of the configurations to the keys that operators know them by.
 _LB_NEEDS_RESTART = {
     "private_interface": "private_interface.net_interface_private",
     "public_interface": "public_interface.net_interface_public",
@@ -60,7 +61,7 @@ _NODE_RELOADABLE = {
     "probe_timeout_s": "health.timeout",
     "tls": "[tls]",
 }
-_LISTED_MAX = 200  # changes in one line of the log, which the journal would otherwise cut
+_LISTED_MAX = 200  # A log line lists at most this many changes, because the journal would cut off a longer one.
 _ENFORCES = "load_balancer_quorum.enforce_single_configuration"
 
 Config = TypeVar("Config", LbConfig, NodeConfig)
@@ -68,19 +69,22 @@ Config = TypeVar("Config", LbConfig, NodeConfig)
 
 @dataclass(frozen=True, slots=True)
 class Reload(Generic[Config]):
-    """The result of comparing the running configuration with the new one."""
+    """A Reload is the result of comparing the running configuration with the new one."""
 
-    config: Config  # the one to use from now on: the running one if `fixed` names any key
-    changed: tuple[str, ...] = ()  # "key: before -> after", or the key alone
-    fixed: tuple[str, ...] = ()  # changed keys that need a restart
-    lagging: tuple[str, ...] = ()  # entries in which the cluster's configuration still differs from the file
+    config: Config  # It is used from now on. It is the running one if `fixed` names any key.
+    changed: tuple[str, ...] = ()  # Each is "key: before -> after", or only the key.
+    fixed: tuple[str, ...] = ()  # These keys have changed, but need a restart.
+    lagging: tuple[str, ...] = ()  # In these entries, the cluster's configuration still differs from the file.
 
 
 def reload_lb(
     running: LbConfig, new: LbConfig, admit: Callable[[LbConfig], ReloadEffects | None] = lambda _: None
 ) -> Reload[LbConfig]:
-    """`admit` returns what the new file does to the cluster, or raises if it is refused. It returns None while the log
-    holds no configuration, and the two files are then compared."""
+    """Compare two versions of lb.toml, and decide whether the new one can be applied without a restart.
+
+    `admit` returns what the new file does to the cluster, or raises if the file is refused. It returns None while the
+    log holds no configuration, and the changes are then found by comparing the two files.
+    """
     if fixed := needs_restart(running, new):
         return Reload(running, fixed=fixed)
     effects = admit(new)
@@ -90,7 +94,7 @@ def reload_lb(
     if running.enforces != new.enforces:
         changed.append(f"{_ENFORCES}: {_toml_bool(running.enforces)} -> {_toml_bool(new.enforces)}")
     if running.trust_local_users != new.trust_local_users:
-        before, after = (_toml_bool(each.trust_local_users) for each in (running, new))
+        before, after = (_toml_bool(config.trust_local_users) for config in (running, new))
         changed.append(f"api.trust_local_users: {before} -> {after}")
     return Reload(new, tuple(changed), lagging=effects.lagging if effects else ())
 
@@ -101,12 +105,15 @@ def needs_restart(running: LbConfig, new: LbConfig) -> tuple[str, ...]:
 
 
 def listed(changes: Sequence[str]) -> str:
-    """Join changes for one line of the log."""
-    more = len(changes) - _LISTED_MAX
-    return "; ".join([*changes[:_LISTED_MAX], *([f"and {more} more"] if more > 0 else [])])
+    """Join changes into one line for the log."""
+    shown = list(changes[:_LISTED_MAX])
+    if len(changes) > _LISTED_MAX:
+        shown.append(f"and {len(changes) - _LISTED_MAX} more")
+    return "; ".join(shown)
 
 
 def _file_changes(running: LbConfig, new: LbConfig) -> list[str]:
+    """Return a line for each shared key that differs between the two files. Secrets are not shown."""
     before, after = running.must_agree, new.must_agree
     keys = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
     if not keys and running.shared.digest != new.shared.digest:
@@ -115,6 +122,7 @@ def _file_changes(running: LbConfig, new: LbConfig) -> list[str]:
 
 
 def reload_node(running: NodeConfig, new: NodeConfig) -> Reload[NodeConfig]:
+    """Compare two versions of node.toml, and decide whether the new one can be applied without a restart."""
     if fixed := _differing(_NODE_NEEDS_RESTART, running, new):
         return Reload(running, fixed=fixed)
     return Reload(new, _differing(_NODE_RELOADABLE, running, new))
@@ -126,12 +134,14 @@ def reread(
     compare: Callable[[Config, Config], Reload[Config]],
     service_manager: ServiceManager,
 ) -> Config:
-    """Read the configuration again and return the one to use from now on. The log and the service's status say what
-    changed, which keys need a restart, or what is wrong with the file."""
+    """Read the configuration again and return the one to use from now on.
+
+    The log and the service's status say what has changed, which keys need a restart, or what is wrong with the file.
+    """
     service_manager.reloading()
     try:
         outcome = compare(running, read())
-    except Exception as error:  # whatever the file holds, the program goes on and the reload ends
+    except Exception as error:  # Whatever the file contains, the program must keep running and finish the reload.
         log.error("configuration not reloaded, the old one stays in use", reason=str(error))
         service_manager.reloaded(f"configuration not reloaded: {error}")
         return running
@@ -157,4 +167,6 @@ def _differing(keys: Mapping[str, str], running: Config, new: Config) -> tuple[s
 
 
 def _toml_bool(value: bool | None) -> str:
-    return "absent" if value is None else "true" if value else "false"
+    if value is None:
+        return "absent"
+    return "true" if value else "false"

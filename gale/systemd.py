@@ -1,4 +1,4 @@
-"""Messages to the service manager (sd_notify): ready, status, watchdog, reloading, stopping.
+"""Sends a daemon's state to systemd (sd_notify): readiness, status, watchdog, reloading and stopping.
 
 start ──READY=1──> WATCHDOG=1, STATUS=... ──> STOPPING=1
                      └── RELOADING=1, READY=1 ──┘
@@ -15,12 +15,15 @@ PAUSE_S = 1.0
 
 
 class ServiceManager:
-    """Without an address all methods do nothing."""
+    """The ServiceManager is the connection to systemd. Without an address, all methods do nothing."""
 
     def __init__(self, address: str = "", watchdog_s: float | None = None) -> None:
-        """`address`: the manager's datagram socket; "@" marks an abstract one. `watchdog_s`: the watchdog's timeout."""
+        """Open a socket for the manager's datagram socket at `address`, where a leading "@" means an abstract name.
+
+        `watchdog_s` is the watchdog's timeout, if there is one.
+        """
         self._address = "\0" + address[1:] if address.startswith("@") else address
-        # It stays open: the watchdog must hear from a program that has no descriptor left.
+        # The socket stays open, because a program that has run out of file descriptors must still reach the watchdog.
         self._link = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) if address else None
         self._pause_s = min(PAUSE_S, watchdog_s / 3) if watchdog_s else PAUSE_S
         self._ready = False
@@ -28,23 +31,24 @@ class ServiceManager:
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> "ServiceManager":
-        """The service manager that the environment variables of this process name."""
+        """Return the service manager that these environment variables name."""
         usec = environment.get("WATCHDOG_USEC", "")
-        mine = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        watchdog_s = int(usec) / 1e6 if usec.isdecimal() and mine else None
+        is_for_this_process = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+        watchdog_s = int(usec) / 1e6 if usec.isdecimal() and is_for_this_process else None
         return cls(environment.get("NOTIFY_SOCKET", ""), watchdog_s)
 
-    async def report(self, turned: Callable[[], Awaitable[None]], look: Callable[[], str]) -> None:
-        """Report about once a second, until cancelled. `look` returns the status line for operators.
+    async def report(self, next_round: Callable[[], Awaitable[None]], read_status: Callable[[], str]) -> None:
+        """Feed the watchdog and send the line from `read_status` about once a second, until cancelled.
 
-        `turned` returns after the next round of the program's main task. A program whose event loop runs while its main
-        task is stuck therefore misses the watchdog's deadline too."""
+        `next_round` returns after the next round of the program's main task. A program whose main task is stuck
+        therefore misses the watchdog's deadline, even if its event loop still runs.
+        """
         while True:
-            await turned()
-            # Ready does not wait for other machines: after a power cut, all would wait for each other at boot.
+            await next_round()
+            # READY does not wait for other machines. After a power cut, they would all wait for each other at boot.
             lines = ["WATCHDOG=1"] if self._ready else ["READY=1", "WATCHDOG=1"]
             self._ready = True
-            if (status := look()) != self._status:
+            if (status := read_status()) != self._status:
                 self._status = status
                 lines.append(f"STATUS={status}")
             self.notify(*lines)
@@ -54,12 +58,12 @@ class ServiceManager:
         self.notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
     def reloaded(self, status: str) -> None:
-        """The reload has ended, whether it changed anything or not."""
+        """Report that the reload has ended, whether or not it has changed anything."""
         self._status = status
         self.notify(*(["READY=1"] if self._ready else []), f"STATUS={status}")
 
     def stopping(self, status: str, within_s: float = 0.0) -> None:
-        """`within_s`: the time that stopping may take, if the unit's own limit is shorter."""
+        """Report that the program is stopping. `within_s` extends the unit's stop timeout if that is shorter."""
         extended = [f"EXTEND_TIMEOUT_USEC={int(within_s * 1e6)}"] if within_s else []
         self.notify("STOPPING=1", f"STATUS={status}", *extended)
 

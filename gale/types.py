@@ -1,4 +1,7 @@
-"""Values that the parts of a load balancer exchange."""
+"""Defines the values that the parts of a load balancer exchange.
+
+Several of them are copied into gRPC messages, and their fields have the same names as in proto/.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
@@ -9,70 +12,81 @@ from gale.core.conditions import Condition, not_ready_reasons, problems_by_code,
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """Raft as one load balancer sees it. Addresses are quorum entries, "IP:PORT"."""
+    """The ConsensusStatus is the state of Raft as one load balancer sees it. Addresses have the form "IP:PORT"."""
 
     leader: str | None
     term: int
     quorum: bool
     applied_index: int
-    connected: frozenset[str]  # itself included
-    learner: bool = False  # it receives the log and does not vote: it is new, or has lost its log
-    ignored: Mapping[str, str] = field(default_factory=dict)  # peer -> why no Raft messages are exchanged with it
-    differs: Mapping[str, str] = field(default_factory=dict)  # peer -> tolerated differences of its configuration
-    refused: int = 0  # connections to the Raft port refused since the start
-    disk: str = ""  # why it cannot write its state directory
-    diverged: str = ""  # how its state differs from that of its peers
-    outdated: str = ""  # one of these two, if clients are better served by the other load balancers
-    replacements: int = 0  # how often it has taken the majority's state instead of its own since the start
+    connected: frozenset[str]  # This includes the load balancer itself.
+    learner: bool = False  # A learner receives the log but does not vote, because it is new or has lost its log.
+    # For each ignored peer, this says why no Raft messages are exchanged with it.
+    ignored: Mapping[str, str] = field(default_factory=dict)
+    # For each peer, this describes the tolerated differences of its configuration.
+    differs: Mapping[str, str] = field(default_factory=dict)
+    refused: int = 0  # This counts the connections to the Raft port that were refused since the start.
+    disk: str = ""  # This says why the state directory cannot be written.
+    diverged: str = ""  # This says how its state differs from that of its peers.
+    outdated: str = ""  # This repeats `disk` or `diverged` if other load balancers would serve clients better.
+    replacements: int = 0  # This counts how often its state was replaced by the majority's since the start.
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """A node's status in the cluster, as the answer to its check."""
+    """The NodeStatus is a node's status in the cluster, which it gets as the reply to a check."""
 
-    phase: str  # "unknown" before the node is in the log
-    refusal: str = ""  # why its last check was refused; empty if it was taken
-    lacks: str = ""  # what it lacks for one of its services; empty if nothing
-    flows: int | None = None  # of a node that is about to stop: see Operator.flows_left
-    accepted_key: str = ""  # the WireGuard key that it has offered, once this load balancer accepts it
-    renew_key: bool = False  # an operator wants it to offer a new one
-    proxy_ports: tuple[str, ...] = ()  # ranges at which its probe sends a PROXY header
+    phase: str  # It is "unknown" until the node is in the log.
+    refusal: str = ""  # This says why its last check was refused. It is empty if the check was accepted.
+    lacks: str = ""  # This says what the node is missing for one of its services, if anything.
+    flows: int | None = None  # A node that is about to stop learns how many flows it has left (Operator.flows_left).
+    accepted_key: str = ""  # This is the WireGuard key that the node has offered, once this load balancer accepts it.
+    renew_key: bool = False  # An operator wants the node to offer a new key.
+    proxy_ports: tuple[str, ...] = ()  # At these port ranges, the node's probe must send a PROXY header.
 
 
 @dataclass(frozen=True, slots=True)
 class SharingStatus:
-    """The exchange of flows with the other load balancers. The numbers are flows since the start."""
+    """The SharingStatus counts the flows that were synchronised with other load balancers since the start."""
 
     told: int = 0
     heard: int = 0
-    not_adopted: int = 0  # heard, but there was no place for them
-    behind: Mapping[str, int] = field(default_factory=dict)  # load balancer -> flows that it is not told yet
+    not_adopted: int = 0  # These flows were received, but did not fit into the table.
+    # For each peer, this counts the flows that still have to be sent to it.
+    behind: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class LocalStatus:
-    """The status of this load balancer."""
+    """The LocalStatus is everything that one load balancer reports about itself."""
 
     address: str
     version: str
     config_hash: str
-    generation: int  # of the view that the maps hold
+    generation: int  # This is the generation of the view that the maps hold.
     consensus: ConsensusStatus
     verdicts: Mapping[str, int]
-    attachments: Mapping[str, str]  # interface -> how its program is attached
-    degraded: tuple[str, ...] = ()  # nodes that it has removed on its own, while there is no quorum
-    not_serving: Mapping[str, str] = field(default_factory=dict)  # node -> why it does not serve, in its own words
-    check_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)  # node and a check's key -> why it fails
-    conditions: tuple[Condition, ...] = ()  # everything that is wrong or not ready yet
-    unanswered: Mapping[str, str] = field(default_factory=dict)  # service whose new flows get no answer -> cause
-    refusing: tuple[tuple[int, str], ...] = ()  # number of each member that new connections avoid, and why
-    repairs: int = 0  # differences repaired in the kernel
-    node_interfaces: Mapping[str, str] = field(default_factory=dict)  # interface on the way to nodes -> XDP or TC
-    leases: Mapping[str, int] = field(default_factory=dict)  # floating address held here -> milliseconds of lease left
-    conflicts: Mapping[str, str] = field(default_factory=dict)  # address held here -> MAC address that claims it too
+    attachments: Mapping[str, str]  # For each interface, this says how its program is attached.
+    degraded: tuple[str, ...] = ()  # It has removed these nodes on its own, because there is no quorum.
+    # For each node that does not serve, this is the node's own explanation.
+    not_serving: Mapping[str, str] = field(default_factory=dict)
+    # For each pair of a node and a check's key, this says why the check fails.
+    check_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    conditions: tuple[Condition, ...] = ()  # This is everything that is wrong or not ready yet.
+    # For each service whose new flows get no reply, this is the likely cause.
+    unanswered: Mapping[str, str] = field(default_factory=dict)
+    # Outlier detection has ejected the members with these numbers, for these reasons.
+    refusing: tuple[tuple[int, str], ...] = ()
+    repairs: int = 0  # This counts the differences that were repaired in the kernel.
+    # For each interface that leads to nodes, this says whether packets reach it by XDP or by TC.
+    node_interfaces: Mapping[str, str] = field(default_factory=dict)
+    # For each floating address held here, these are the milliseconds that its lease has left.
+    leases: Mapping[str, int] = field(default_factory=dict)
+    # For each address held here that another machine claims too, this is that machine's MAC address.
+    conflicts: Mapping[str, str] = field(default_factory=dict)
     sharing: SharingStatus = field(default_factory=SharingStatus)
-    unannounced: str | None = None  # why it announces no routes to clients; None: it never does, empty: it does
-    doubted: tuple[str, ...] = ()  # nodes with gale-node that it checks too
+    # This says why it announces no routes. It is empty if it does, and None if gale never announces routes.
+    unannounced: str | None = None
+    doubted: tuple[str, ...] = ()  # These nodes run gale-node, but this load balancer also probes them.
 
     @property
     def problems(self) -> dict[str, str]:
@@ -92,52 +106,54 @@ class LocalStatus:
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Traffic since the maps were created. Bytes are those of the IP packets, headers included."""
+    """Traffic holds counters since the maps were created. Bytes are those of whole IP packets, with their headers."""
 
-    in_packets: int = 0  # from clients to nodes
+    in_packets: int = 0  # "In" means from clients to nodes.
     in_bytes: int = 0
-    out_packets: int = 0  # from nodes to clients; in l2 and l3 nodes answer directly, and nothing is counted
+    # "Out" means from nodes to clients. In l2 and l3, nodes reply directly and nothing is counted.
+    out_packets: int = 0
     out_bytes: int = 0
-    flows: int = 0  # new flows; in l2 and l3, SYNs
+    flows: int = 0  # This counts new flows. In l2 and l3, it counts SYNs.
 
     def __add__(self, other: "Traffic") -> "Traffic":
-        return Traffic(*(getattr(self, each.name) + getattr(other, each.name) for each in fields(self)))
+        return Traffic(*(getattr(self, counter.name) + getattr(other, counter.name) for counter in fields(self)))
 
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """All counters of the data plane. Zeros are left out."""
+    """Counters holds all counters of the data plane. Entries that are zero are left out."""
 
-    verdicts: Mapping[str, int] = field(default_factory=dict)  # verdict -> packets
-    services: Mapping[str, Traffic] = field(default_factory=dict)  # by name
-    nodes: Mapping[int, Traffic] = field(default_factory=dict)  # by number
-    moved: Mapping[str, int] = field(default_factory=dict)  # service of l2 or l3 -> slots that have moved recently
+    verdicts: Mapping[str, int] = field(default_factory=dict)  # This counts packets by verdict.
+    services: Mapping[str, Traffic] = field(default_factory=dict)  # The key is the service's name.
+    nodes: Mapping[int, Traffic] = field(default_factory=dict)  # The key is the node's number.
+    # For each service of l2 or l3, this counts the slots that have moved recently.
+    moved: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class PacketQuery:
-    """A packet to explain. Both addresses have the same IP version."""
+    """A PacketQuery describes a packet to explain. Both addresses have the same IP version."""
 
     source: str
     source_port: int
     destination: str
     destination_port: int
-    protocol: str = "tcp"  # or "udp"
-    opening: bool = False  # the first packet of a flow (TCP: SYN), and not one in its middle (TCP: ACK)
+    protocol: str = "tcp"  # The alternative is "udp".
+    opening: bool = False  # This selects the first packet of a flow (a SYN in TCP) instead of a later one (an ACK).
 
 
 @dataclass(frozen=True, slots=True)
 class FlowEntry:
-    """The entry of a packet's flow in the flow table."""
+    """A FlowEntry is the entry of an explained packet's flow in the flow table."""
 
-    source_port: int  # the client's port as the node sees it
+    source_port: int  # This is the client's port as the node sees it.
     state: str  # "opening", "established" or "ended"
-    quiet_s: float  # since its last packet
+    quiet_s: float  # This is the time since the flow's last packet.
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """One header of a packet."""
+    """A Header is one protocol header of an explained packet."""
 
     name: str  # "ethernet", "vlan", "ipv4", "ipv6", "tcp", "udp", "icmp" or "icmpv6"
     fields: Mapping[str, str]
@@ -145,46 +161,47 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """What happens to a packet. Fields are empty or None for steps that the packet does not reach."""
+    """An Explanation says what happens to a packet. Fields are empty or None for steps that it does not reach."""
 
-    verdict: str  # verdict, action and meaning are those of bpf/verdict.h
+    verdict: str  # The verdict, action and meaning are those of bpf/verdict.h.
     action: str
     meaning: str
-    side: str = "public"  # or "private": the interface at which the packet arrives
+    side: str = "public"  # The packet arrives at the "public" or the "private" interface.
     mode: str = ""
     service: str = ""
-    slot: int | None = None  # of the packet's hash
-    node: int | None = None  # number of the node that gets the packet
-    passed_over: int = 0  # number of the slot's owner, if a new flow takes another node
+    slot: int | None = None  # The packet's hash selects this slot.
+    node: int | None = None  # This is the number of the node that gets the packet.
+    passed_over: int = 0  # This is the number of the slot's owner, if a new flow goes to another node.
     flow: FlowEntry | None = None
-    interface: str = ""  # through which the packet leaves
-    headers: tuple[Header, ...] = ()  # of the packet that leaves, outermost first
+    interface: str = ""  # The packet leaves through this interface.
+    headers: tuple[Header, ...] = ()  # These are the headers of the packet that leaves, the outermost first.
 
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """The next hop to an address of a node."""
+    """Reached describes the next hop towards one address of a node."""
 
     address: str
-    trouble: str = ""  # why the address cannot be reached; empty if it can
+    trouble: str = ""  # This says why the address cannot be reached. It is empty if it can.
     interface: str = ""
     mac: str = ""
-    router: str = ""  # the next hop's address, if that is not the node itself
+    router: str = ""  # This is the next hop's address, unless the next hop is the node itself.
     vlan: int = 0
     mtu: int = 0
-    handover: str = ""  # why packets go through TC; empty if XDP redirects them
+    handover: str = ""  # This says why packets go through TC. It is empty if XDP redirects them.
 
 
 @dataclass(frozen=True, slots=True)
 class FlowChoice:
-    """A filter for flows. All conditions must hold; the defaults match every flow."""
+    """A FlowChoice is a filter for flows. A flow must match all fields, and the defaults match every flow."""
 
     clients: IPv4Network | IPv6Network | None = None
-    port: int = 0  # the client's
-    node: int | None = None  # number
+    port: int = 0  # This is the client's port.
+    node: int | None = None  # This is the node's number.
     service: str = ""
     state: str = ""
-    members: tuple[int, ...] = ()  # the node's other numbers: those of its members with ports of their own
+    # These are the node's other numbers, which belong to its members with ports of their own.
+    members: tuple[int, ...] = ()
     held: frozenset[str] = frozenset()  # The flows of these floating addresses count here even without a lease.
 
     def has_node(self, number: int | None) -> bool:
@@ -193,15 +210,15 @@ class FlowChoice:
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """A flow of mode l4 in the load balancer's table."""
+    """A Flow is one connection of mode l4 in the load balancer's flow table."""
 
     client: str
     client_port: int
     protocol: str
     service: str
-    address: str  # that the client connected to
+    address: str  # The client has connected to this address.
     port: int
-    node: int | None  # number; None if the node is gone
+    node: int | None  # This is the node's number, or None if the node is gone.
     source_port: int
     state: str
     quiet_s: float
@@ -215,19 +232,22 @@ SHARED_COOKIE_SIZE = 16
 
 @dataclass(frozen=True, slots=True)
 class SharedFlows:
-    """Flows as one load balancer tells them to another."""
+    """SharedFlows is a batch of flows in the form in which one load balancer sends them to another."""
 
-    listeners: Mapping[int, tuple[str, int, str]]  # number in `entries` -> address, port, protocol
-    entries: bytes  # SHARED_FLOW_SIZE bytes each, struct shared_flow of bpf/abi.h
-    sources: Mapping[int, bytes] = field(default_factory=dict)  # number in `entries` -> addresses, as in `sources`
-    strays: bytes = b""  # connections of l2 and l3 in moved slots: SHARED_PINNED_SIZE bytes each
-    ways: bytes = b""  # to the client of each entry, SHARED_ROUTE_SIZE bytes each; version 0.3.0 tells none
-    cookies: bytes = (
-        b""  # possible SYN cookies (bpf/syn_cookies.c), SHARED_COOKIE_SIZE bytes each; new in version 0.5.0
-    )
+    # For each listener number in `entries`, this is the address, port and protocol.
+    listeners: Mapping[int, tuple[str, int, str]]
+    entries: bytes  # Each entry is a struct shared_flow (bpf/abi.h) of SHARED_FLOW_SIZE bytes.
+    # For each source number in `entries`, these are the addresses as the map `sources` has them.
+    sources: Mapping[int, bytes] = field(default_factory=dict)
+    strays: bytes = b""  # These are the pinned connections of l2 and l3, with SHARED_PINNED_SIZE bytes each.
+    # These are the return routes of `entries`, with SHARED_ROUTE_SIZE bytes each. Version 0.3.0 sends none.
+    ways: bytes = b""
+    # These are possible SYN cookies (bpf/syn_cookies.c) of SHARED_COOKIE_SIZE bytes. Versions before 0.5.0 send none.
+    cookies: bytes = b""
 
     @property
     def count(self) -> int:
+        """Return the number of flows, including pinned connections."""
         return len(self.entries) // SHARED_FLOW_SIZE + len(self.strays) // SHARED_PINNED_SIZE
 
     @property
@@ -238,19 +258,19 @@ class SharedFlows:
 
 @dataclass(frozen=True, slots=True)
 class FlowSyncMessage:
-    """A message from one load balancer to another."""
+    """A FlowSyncMessage is one message in the stream of flows from one load balancer to another."""
 
     flows: SharedFlows
-    complete: bool  # every flow has been told once
+    complete: bool  # Every flow has been sent at least once.
 
 
 FlowCounts = Mapping[tuple[str, str, int | None, str], int]
-"""(service, protocol, node number, state) -> number of flows."""
+"""FlowCounts has the number of flows for each combination of service, protocol, node number and state."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReloadEffects:
-    """What a reload of lb.toml does to the cluster's configuration."""
+    """ReloadEffects describes what a reload of lb.toml does to the cluster's configuration."""
 
-    changes: tuple[str, ...] = ()  # one line for each entry
-    lagging: tuple[str, ...] = ()  # the entries in which the cluster will still differ from the file
+    changes: tuple[str, ...] = ()  # There is one line for each changed entry.
+    lagging: tuple[str, ...] = ()  # In these entries, the cluster will still differ from the file.

@@ -1,7 +1,7 @@
-"""The size limit of an entry in the replicated log.
+"""Enforces the size limit of an entry in the replicated log.
 
-An entry that the leader logs and a follower refuses would be sent for ever, and nothing could be committed after it. So
-the leader checks an entry by the same rule before it logs it.
+If the leader appended an entry that a follower refuses, it would resend that entry forever, and nothing could be
+committed after it. The leader therefore checks each entry by the followers' rule before it appends it.
 """
 
 from collections.abc import Iterable
@@ -11,15 +11,15 @@ from functools import lru_cache
 from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.versions import LEADERS_FILE_UNTIL
 
-ENTRY_MAX = 16 * 1024  # bytes; older versions refuse more, so the limit cannot grow
-KINDS = (0, 1)  # first byte of an entry: a command, or a new leader's empty entry
+ENTRY_MAX = 16 * 1024  # This is in bytes. Older versions refuse longer entries, so the limit cannot grow.
+KINDS = (0, 1)  # An entry's first byte marks it as a command, or as the empty entry of a new leader.
 
-TIME_MAX = EPOCH_MAX = (1 << 42) - 1  # milliseconds, until the year 2109
+TIME_MAX = EPOCH_MAX = (1 << 42) - 1  # These are milliseconds, and last until the year 2109.
 SEQUENCE_MAX = (1 << 28) - 1
 
 
 def check_entry(entry: bytes, what: str = "an entry") -> bytes:
-    """Return the entry. Raises ValueError if other load balancers would refuse it."""
+    """Return the entry unchanged. Raises ValueError if other load balancers would refuse it."""
     if not entry or entry[0] not in KINDS:
         raise ValueError(f"{what} of an unknown kind")
     if excess := too_long(len(entry)):
@@ -28,14 +28,19 @@ def check_entry(entry: bytes, what: str = "an entry") -> bytes:
 
 
 def too_long(size: int) -> str:
-    """Why so many bytes do not fit into an entry; empty if they do."""
+    """Return why this many bytes do not fit into an entry, or an empty string if they do."""
     return "" if size <= ENTRY_MAX else f"comes to {size} bytes in the replicated log, where {ENTRY_MAX} fit"
 
 
 @lru_cache(maxsize=4)
 def announced(file: SharedConfig, members: tuple[str, ...]) -> SharedConfig:
-    """What an announcement or a handshake has of a file: the part that older versions know, if that fits."""
-    older, longest = file.as_of(LEADERS_FILE_UNTIL), max(members, key=len, default="")
+    """Return the part of a configuration that goes into an announcement or a handshake.
+
+    That is the part which older versions know, or only the health policy if even that does not fit into an entry. If
+    anything but the listed nodes is left out, `abridged` holds the hash of the whole file.
+    """
+    older = file.as_of(LEADERS_FILE_UNTIL)
+    longest = max(members, key=len, default="")
     if older != replace(file, nodes=()):
         older = replace(older, abridged=file.hash)
     if too_long(announcement_bytes(longest, f"{longest.rpartition(':')[0]}:65535", "0.0.0", older, members)):
@@ -44,11 +49,11 @@ def announced(file: SharedConfig, members: tuple[str, ...]) -> SharedConfig:
 
 
 def announcement_bytes(load_balancer: str, api: str, version: str, shared: SharedConfig, members: Iterable[str]) -> int:
-    """The greatest size of the entry that announces a load balancer, with the keys of version 0.3."""
+    """Return the largest possible size of the entry that announces a load balancer, with the keys of version 0.3."""
     announce = (
         _texts(load_balancer, api, version, *members)
         + _nested(_shared_bytes(shared))
-        + 2 * _number(1)  # it enforces, it leads
+        + 2 * _number(1)  # These are the flags `enforces` and `leads`.
     )
     command = _number(TIME_MAX) + _nested(announce)
     return 1 + _texts(load_balancer) + _number(EPOCH_MAX) + _number(SEQUENCE_MAX) + _nested(command)
@@ -60,7 +65,7 @@ def _shared_bytes(shared: SharedConfig) -> int:
     policy = (
         _number(health.checks_before_routing)
         + _number(health.checks_timeout_ms)
-        + _number(2 * fails if fails >= 0 else -2 * fails - 1)  # signed numbers alternate
+        + _number(2 * fails if fails >= 0 else -2 * fails - 1)  # A signed number is zigzag-encoded.
         + _number(health.black_list_expiry_ms)
     )
     services = sum(_nested(_service_bytes(service)) for service in shared.services)
@@ -72,7 +77,7 @@ def _service_bytes(service: Service) -> int:
     texts = _texts(service.name, *service.addresses, *service.protocols, service.mode, service.tunnel)
     size = texts + _number(service.port) + _number(service.target_port) + _number(service.slow_start_ms)
     affinity = (service.affinity,) if service.affinity != "none" else ()
-    later = len(service.ports) + len(affinity) + bool(service.slow_start_ms)  # fields whose number takes two bytes
+    later = len(service.ports) + len(affinity) + bool(service.slow_start_ms)  # The tags of these fields take two bytes.
     return size + _texts(*service.ports, *affinity) + later
 
 
@@ -80,7 +85,8 @@ def _floating_bytes(address: FloatingAddress) -> int:
     return _texts(*address.public, *address.source, address.prefer) + _number(address.routed)
 
 
-# Sizes in Protocol Buffers: one byte for the field, the length if there is one, and the value.
+# These functions compute sizes in Protocol Buffers. A field consists of a tag of one byte, a length if it has one, and
+# its value.
 
 
 def _texts(*texts: str) -> int:

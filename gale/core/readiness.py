@@ -32,7 +32,7 @@ def ignored_condition(state: ClusterState, me: str) -> Condition:
 
 
 def not_on_load_balancer(shared: SharedConfig, name: str, address: str, services: tuple[str, ...] = ()) -> str:
-    """Why this node cannot be on a load balancer's machine; empty if it can."""
+    """Return why this node cannot run on a load balancer's machine, or an empty string if it can."""
     for service, _ in shared.members_on(name, address, services):
         if service.mode != "l4":
             return (

@@ -1,6 +1,7 @@
 """Decides whether all new flows of a service go unanswered, and names the likeliest cause.
 
-It judges by clients' packets, which anybody can forge. So the result is told to operators, and changes nothing.
+The evidence comes from clients' packets, which anybody can forge. The result is therefore only shown to operators, and
+never changes how traffic is forwarded.
 """
 
 from collections import Counter, deque
@@ -10,17 +11,22 @@ from itertools import takewhile
 from gale.core.shared_config import Service
 
 HandshakeCounts = Mapping[str, int]
-"""What became of new flows of one IP version and protocol. bpf/handshake_counters.h has the names. "later" are the
-service's packets that began no flow."""
+"""HandshakeCounts says what happened to the new flows of one IP version and protocol.
 
-KEPT_S = 15  # Without new flows for so long, nothing is known.
-LASTING_S = 5  # since the first unanswered flow
-PATIENCE_S = 2  # for an answer
+bpf/handshake_counters.h defines the names. In addition, "later" counts the service's packets that started no flow.
+"""
+
+KEPT_S = 15  # After this long without new flows, nothing is known about a service.
+LASTING_S = 5  # A fault is reported only this long after the first unanswered flow.
+PATIENCE_S = 2  # A flow counts as unanswered only after this time.
 FLOWS_MIN = 3
 UNCONFIRMED_MIN = 6  # Port scanners complete no handshake either.
 REPEATED_SHARE = 0.8
 ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
-"""UDP that always has answers: DNS, Kerberos, NTP, QUIC, RADIUS, STUN. Other services have to show it."""
+"""These UDP ports always reply: DNS, Kerberos, NTP, QUIC, RADIUS and STUN.
+
+A UDP service on any other port is expected to reply only after it has been seen to do so.
+"""
 
 SEEN = {
     "no_node": "it has no healthy node: gale-ctl node list shows why",
@@ -30,7 +36,7 @@ SEEN = {
     "no_room": "the flow table or the ports towards its nodes are used up: raise forwarding.flows, or add nodes",
     "refused": "its nodes refuse them: nothing listens on its target port there",
 }
-"""Causes that the packet path counts."""
+"""The packet path counts these causes directly, so they are certain."""
 
 _SILENT = "a node's firewall drops packets from this load balancer's source address, or it has no route back to that"
 _UNHEARD = "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
@@ -41,23 +47,24 @@ _UNHEARD_DIRECT = (
 
 
 class HandshakeHistory:
-    """The last seconds of one IP version and protocol of a service."""
+    """A HandshakeHistory holds a service's recent handshake counters for one IP version and protocol."""
 
     def __init__(self) -> None:
-        self._seconds = deque[Counter[str]](maxlen=KEPT_S)  # newest first
+        self._seconds = deque[Counter[str]](maxlen=KEPT_S)  # The newest second comes first.
         self._begun = self._answered = 0
         self._two_way = False
 
     def add(self, second: HandshakeCounts) -> None:
+        """Add the counters of one more second."""
         counted = Counter(second)
         self._seconds.appendleft(counted)
         self._begun += counted["begun"]
         self._answered += counted["answered"]
-        if counted["answered"]:  # a rare answer does not make a one-way service two-way
+        if counted["answered"]:  # An occasional reply does not turn a one-way service into a two-way service.
             self._two_way |= self._answered >= FLOWS_MIN and 2 * self._answered >= self._begun
 
     def cause(self, service: Service, udp: bool) -> str:
-        """Empty if some flow is answered, or too little is known."""
+        """Return the likeliest cause. It is empty if some flow is answered, or if too little is known."""
         if not any(self._seconds):
             return ""
         direct = service.mode != "l4"
@@ -69,11 +76,15 @@ class HandshakeHistory:
                 return "silent_udp" if self._two_way or service.port in ANSWERING_PORTS else ""
             if not any(second["refused"] for second in unanswered):
                 return "silent"
-            return "" if service.ports else "refused"  # most ports of a range are closed
+            return "" if service.ports else "refused"  # It is normal that most ports of a range are closed.
         return "" if udp else self._of_clients(direct)
 
     def _of_clients(self, direct: bool) -> str:
-        """A client that hears nothing repeats its SYN after a second. A flood of forged SYNs usually repeats none."""
+        """Return a cause if the clients do not seem to receive the replies of the nodes.
+
+        A client that gets no reply retransmits its SYN after a second. A flood of forged SYNs usually has no
+        retransmissions.
+        """
         unconfirmed = self._since("later" if direct else "confirmed")
         if _lasts(unconfirmed, "begun") and any(second["repeated"] for second in unconfirmed):
             return "unheard"
@@ -86,16 +97,18 @@ class HandshakeHistory:
         return "unheard" if direct and _lasts(recent, "repeated") and repeated >= REPEATED_SHARE * watched else ""
 
     def _since(self, success: str) -> list[Counter[str]]:
+        """Return the most recent seconds in which the counter `success` has stayed zero."""
         return list(takewhile(lambda second: not second[success], self._seconds))
 
 
 def _lasts(seconds: Sequence[Counter[str]], name: str, least: int = FLOWS_MIN) -> bool:
-    """Whether it began long enough ago, happened often enough, and was no single burst."""
+    """Return whether a counter started to rise long enough ago, often enough, and in more than a single burst."""
     counts = [second[name] for second in seconds]
     return any(counts[LASTING_S - 1 :]) and sum(counts[PATIENCE_S:]) >= least and sum(map(bool, counts)) > 1
 
 
 def describe_cause(cause: str, service: Service) -> str:
+    """Return the explanation of a cause for operators."""
     unheard = _UNHEARD if service.mode == "l4" else _UNHEARD_DIRECT
     return {
         **SEEN,

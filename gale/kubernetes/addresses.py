@@ -1,4 +1,4 @@
-"""Assigns the pools' addresses to Services. gale's log has the assignments, and each Service's status a copy."""
+"""Assigns addresses from the pools to Services. gale's log holds the assignments, and each status has a copy."""
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -10,7 +10,7 @@ from gale.kubernetes.config import AddressPool, KubernetesConfig
 from gale.kubernetes.objects import Json, KubeService
 
 POOL, ADDRESSES = "gale/pool", "gale/addresses"
-# The annotations of MetalLB, kube-vip and Cilium that mean the same as gale's. The first one present counts.
+# These annotations of MetalLB, kube-vip and Cilium mean the same as gale's. The first one that is present counts.
 FOREIGN_ADDRESSES = (
     "metallb.io/loadBalancerIPs",
     "metallb.universe.tf/loadBalancerIPs",
@@ -22,13 +22,14 @@ FOREIGN_POOLS = ("metallb.io/address-pool", "metallb.universe.tf/address-pool")
 
 
 def foreign_annotations(service: KubeService) -> Mapping[str, str]:
+    """Return the annotations in which a Service asks another load balancer for an address or a pool."""
     annotations = service.metadata.annotations
     return {key: annotations[key] for key in (*FOREIGN_ADDRESSES, *FOREIGN_POOLS) if annotations.get(key)}
 
 
 @dataclass(frozen=True)
 class AddressRequest:
-    """These are the addresses and the pool that a Service asks for, each with the key that says so."""
+    """An AddressRequest has the addresses and the pool that a Service asks for, each with the key that asks."""
 
     key: str
     text: str
@@ -37,58 +38,77 @@ class AddressRequest:
 
     @classmethod
     def of(cls, service: KubeService, foreign: bool = True) -> "AddressRequest":
-        """`foreign`: the annotations of other load balancers count, where gale's own and loadBalancerIP are absent."""
+        """Read a Service's request.
+
+        With `foreign`, the annotations of other load balancers count too, unless gale's own annotation or
+        loadBalancerIP is set.
+        """
         annotations = service.metadata.annotations
-        places = [(ADDRESSES, annotations.get(ADDRESSES, "")), ("loadBalancerIP", service.spec.load_balancer_ip)]
-        foreign = foreign and not any(text for _, text in places)
+        candidates = [(ADDRESSES, annotations.get(ADDRESSES, "")), ("loadBalancerIP", service.spec.load_balancer_ip)]
+        foreign = foreign and not any(text for _, text in candidates)
         others = foreign_annotations(service) if foreign else {}
-        places += [(key, others.get(key, "")) for key in FOREIGN_ADDRESSES]
-        key, text = next((place for place in places if place[1]), places[0])
-        # A fixed address selects its pool, whatever another load balancer has called that.
+        candidates += [(key, others.get(key, "")) for key in FOREIGN_ADDRESSES]
+        key, text = next(((key, text) for key, text in candidates if text), candidates[0])
+        # A fixed address determines its pool, whatever that pool was called for another load balancer.
         pool_key = POOL if text or POOL in annotations else next((key for key in FOREIGN_POOLS if key in others), POOL)
         return cls(key, text, pool_key, annotations.get(pool_key))
 
     @property
     def addresses(self) -> list[str]:
-        """Raises ValueError."""
+        """Return the requested addresses. Raises ValueError if one is invalid."""
         return [read_key(self.key, service_address, word) for word in self.text.replace(",", " ").split()]
 
     def gives_up(self, address: str, pool: AddressPool | None) -> bool:
         """Return whether the Service asks for something else than this address of this pool."""
         try:
-            others = [each for each in self.addresses if ip_version(each) == ip_version(address) and each != address]
+            others = [
+                requested
+                for requested in self.addresses
+                if ip_version(requested) == ip_version(address) and requested != address
+            ]
         except ValueError:
             return True
         return bool(others) or pool is None or self.pool not in (None, pool.name)
 
 
 class Allocator:
-    """`foreign`: addresses that others use. `last_used`: address -> when a Service last had it."""
+    """The Allocator hands out addresses and ports during one translation.
+
+    `foreign` has the addresses that others use. `last_used` says when a Service last had each address.
+    """
 
     def __init__(self, config: KubernetesConfig, foreign: Iterable[str], last_used: Mapping[str, float]) -> None:
-        self._config, self._foreign, self._last_used = config, set(foreign), last_used
+        self._config = config
+        self._foreign = set(foreign)
+        self._last_used = last_used
         self._avoided = set(self._foreign)
-        self._namespaces: dict[str, str] = {}  # by address
-        self._ports: dict[tuple[str, int, str], str] = {}  # -> the Service's path
+        self._namespaces: dict[str, str] = {}  # Each address belongs to one namespace.
+        # Each address, port and protocol belongs to the Service with this path.
+        self._ports: dict[tuple[str, int, str], str] = {}
 
     def hold(self, service: KubeService, request: AddressRequest, addresses: Iterable[str]) -> list[str]:
-        """Reserve what a Service has or requests, before any address is chosen. Returns those that it may keep."""
+        """Reserve what a Service has or requests, before any address is chosen. Return the addresses it may keep."""
         with suppress(ValueError):
             self._avoided.update(request.addresses)
         namespace, pooled = service.metadata.namespace, filter(self._config.pool_of, addresses)
-        return [each for each in pooled if self._namespaces.setdefault(each, namespace) == namespace]
+        return [address for address in pooled if self._namespaces.setdefault(address, namespace) == namespace]
 
     def take(self, service: KubeService, tables: list[Json]) -> None:
-        """Raises ValueError if another Service has one of these ports."""
-        places = [(address, each["port"], each["protocols"][0]) for each in tables for address in each["addresses"]]
-        for address, port, protocol in places:
+        """Reserve the ports of a Service's tables. Raises ValueError if another Service has one of them."""
+        endpoints = [
+            (address, table["port"], table["protocols"][0]) for table in tables for address in table["addresses"]
+        ]
+        for address, port, protocol in endpoints:
             if (other := self._ports.get((address, port, protocol), service.path)) != service.path:
                 raise ValueError(f"Service {other} has {protocol} port {port} of {address}: use another port")
-        self._ports.update(dict.fromkeys(places, service.path))
-        self._namespaces.update({address: service.metadata.namespace for address, _, _ in places})
+        self._ports.update(dict.fromkeys(endpoints, service.path))
+        self._namespaces.update({address: service.metadata.namespace for address, _, _ in endpoints})
 
     def choose(self, service: KubeService, request: AddressRequest, held: list[str]) -> tuple[AddressPool, list[str]]:
-        """For each family the requested address, else the present one, else the longest unused. Raises ValueError."""
+        """Choose a pool, and an address for each IP family of a Service. Raises ValueError.
+
+        The requested address is preferred, then the current one, and then the one that has been unused for longest.
+        """
         namespace, name = service.metadata.namespace, request.pool
         versions, requested = [int(family[-1]) for family in service.spec.ip_families], request.addresses
         pools = [pool for pool in self._config.pools if name in (None, pool.name)]
@@ -108,14 +128,18 @@ class Allocator:
         offers = []
         for pool in pools:
             known = {ip_version(address): address for address in (*held, *requested) if address in pool}
-            offers.append((pool, [found for each in versions if (found := known.get(each) or self._free(pool, each))]))
+            candidates = (known.get(version) or self._free(pool, version) for version in versions)
+            offers.append((pool, [address for address in candidates if address]))
         pool, addresses = max(offers, key=lambda offer: len(offer[1]))
         if len(addresses) < (len(versions) if service.spec.ip_family_policy == "RequireDualStack" else 1):
-            lacking = min({*versions} - {*map(ip_version, addresses)})
-            raise ValueError(f"pool {pool.name} has no free IPv{lacking} address: add a range to kubernetes.toml")
+            missing_version = min({*versions} - {*map(ip_version, addresses)})
+            raise ValueError(
+                f"pool {pool.name} has no free IPv{missing_version} address: add a range to kubernetes.toml"
+            )
         return pool, addresses
 
     def _free(self, pool: AddressPool, version: int) -> str:
+        """Return a free address of the pool: one that was never used, or else the longest unused. It may be empty."""
         used_before = []
         for address in pool.addresses(version):
             if address not in self._namespaces and address not in self._avoided:

@@ -1,4 +1,4 @@
-"""Lists, watches and writes at Kubernetes' API server. Every failure becomes an error of one line."""
+"""Lists, watches and writes objects at the Kubernetes API server. Every failure becomes a one-line error."""
 
 import asyncio
 import time
@@ -24,17 +24,20 @@ from gale.kubernetes.config import PROGRAM
 from gale.kubernetes.kubeconfig import Kubeconfig, KubeCredentials
 from gale.kubernetes.objects import EndpointSlice, Json, KubeNode, KubeObjects, KubeService
 
-LEASES = "gale-system"  # the namespace, which kubernetes-rbac.yaml creates
-REOPEN_S = 1.0  # the least time between two watches of one kind
-SHORT_WATCHES = 3  # that end sooner and without an event, before the server counts as failed
-PAGE = 100  # objects in one answer
+LEASES = "gale-system"  # The Lease is in this namespace, which kubernetes-rbac.yaml creates.
+REOPEN_S = 1.0  # Two watches of one kind are opened at least this far apart.
+SHORT_WATCHES = 3  # The server counts as failed after this many watches have ended sooner, without an event.
+PAGE = 100  # One response has at most this many objects.
 HEARTBEAT_S = 5.0
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 REMEDIES = {401: ": renew the kubeconfig's credentials", 403: ": apply kubernetes-rbac.yaml"}
 
 
 def _resource(group: str, kind: str) -> Any:
-    """Of all namespaces, and as plain dictionaries: no field that gale ignores can make a list unreadable."""
+    """Define a resource that spans all namespaces and is read as plain dictionaries.
+
+    A field that gale ignores can then never make a list unreadable.
+    """
     return type(kind, (GenericGlobalResource,), {"_api_info": create_api_info(group, "v1", kind, f"{kind.lower()}s")})
 
 
@@ -45,13 +48,16 @@ KINDS: dict[str, tuple[Any, Any]] = {
 }
 REVIEW = _resource("authorization.k8s.io", "SelfSubjectAccessReview")
 READ = (("", "services"), ("", "nodes"), ("discovery.k8s.io", "endpointslices"))
-RIGHTS = [(verb, *each) for each in READ for verb in ("list", "watch")]
+RIGHTS = [(verb, *resource) for resource in READ for verb in ("list", "watch")]
 RIGHTS += [("patch", "", "services/status"), ("create", "", "events")]
 LEASE_RIGHTS = [(verb, "coordination.k8s.io", "leases") for verb in ("get", "create", "patch")]
 
 
 async def _split_at_newlines(response: Any) -> None:
-    """httpx also ends a line at U+0085, so one annotation with this character would break the watch."""
+    """Make a response split its lines at newlines only.
+
+    httpx also ends a line at U+0085, so a single annotation with that character would break the watch.
+    """
 
     async def lines() -> AsyncIterator[bytes]:
         rest = b""
@@ -64,11 +70,11 @@ async def _split_at_newlines(response: Any) -> None:
 
 
 class ForbiddenError(RefusedError):
-    """The account lacks a right."""
+    """The account lacks a permission."""
 
 
 class BusyError(NoAnswerError):
-    """The API server asks for a pause."""
+    """The API server asks for a pause before the next request."""
 
     def __init__(self, text: str, retry_after_s: float) -> None:
         super().__init__(text)
@@ -85,6 +91,8 @@ def _retry_after_s(error: Any) -> float:
 
 
 class KubeApi:
+    """KubeApi is one connection to an API server. It keeps a copy of the objects that gale needs in `objects`."""
+
     @classmethod
     async def open(cls, path: str, server: str = "") -> "KubeApi":
         """Use the kubeconfig at `path`, and `server` instead of its own. Raises ConfigError."""
@@ -103,17 +111,20 @@ class KubeApi:
         http.event_hooks = {"request": [self._pace_watches], "response": [_split_at_newlines]}
         self.objects = KubeObjects({}, {}, {})
         self._versions: dict[str, str] = {}
-        self._opened_s: dict[str, float] = {}  # by the plural of the kind, like the next one
+        self._opened_s: dict[str, float] = {}  # This and the next dictionary use the plural of the kind as their key.
         self._short_watches = Counter[str]()
 
     @property
     def watches_are_stable(self) -> bool:
-        """Whether no watch has just ended at once and without an event."""
+        """Return True unless a watch has just ended immediately and without an event."""
         now_s = time.monotonic()
         return not any(count and now_s - self._opened_s[kind] < REOPEN_S for kind, count in self._short_watches.items())
 
     async def _pace_watches(self, request: Any) -> None:
-        """lightkube opens a watch again as soon as it ends, which a server that shuts down makes it do at once."""
+        """Delay a watch that is reopened too soon, and raise NoAnswerError if that keeps happening.
+
+        lightkube reopens a watch as soon as it ends, and a server that is shutting down ends each one immediately.
+        """
         if "watch" in request.url.params:
             kind = request.url.path.rpartition("/")[2]
             pause_s = self._opened_s.get(kind, -inf) + REOPEN_S - time.monotonic()
@@ -129,8 +140,8 @@ class KubeApi:
         await self._client.close()
 
     async def missing_permissions(self, rights: list[tuple[str, str, str]], namespace: str = "") -> str:
-        """Return a line about the rights that the account lacks, if any. Every account may ask what it is allowed."""
-        lacking = []
+        """Return a line about the permissions that the account lacks, if any. Every account may ask for its own."""
+        missing = []
         for verb, group, path in rights:
             resource, _, part = path.partition("/")
             attributes = {"verb": verb, "group": group, "resource": resource, "subresource": part}
@@ -138,11 +149,11 @@ class KubeApi:
             with self._asking("ask for the account's rights"):
                 review = await self._client.create(REVIEW(spec=asked))
             if not review["status"]["allowed"]:
-                lacking.append(f"{verb} {path}")
-        return f"{self.server}: the account may not {', '.join(lacking)}{REMEDIES[403]}" if lacking else ""
+                missing.append(f"{verb} {path}")
+        return f"{self.server}: the account may not {', '.join(missing)}{REMEDIES[403]}" if missing else ""
 
     async def list_all(self) -> None:
-        """`objects` is complete only if this returns."""
+        """List all objects. `objects` is complete only if this returns without an error."""
         for kind, (resource, _) in KINDS.items():
             with self._asking(f"list {resource.__name__}s"):
                 async for item in (items := self._client.list(resource, chunk_size=PAGE)):
@@ -159,7 +170,7 @@ class KubeApi:
                     changed()
 
     async def heartbeat(self) -> None:
-        """Ask something small, until cancelled. A watch on a frozen server raises nothing."""
+        """Send a small request regularly, until cancelled. A watch alone would not notice a frozen server."""
         while True:
             await asyncio.sleep(HEARTBEAT_S)
             with self._asking("list Nodes"):
@@ -167,20 +178,23 @@ class KubeApi:
                     pass
 
     def _take(self, kind: str, change: str, item: Json) -> bool:
-        """Returns whether it can matter. Unless the policy is Local, it only matters whether any pod serves."""
+        """Store one change in `objects`, and return whether it can affect the translation.
+
+        Unless a Service's traffic policy is Local, its EndpointSlices matter only for whether any pod serves.
+        """
         item["metadata"].get("annotations", {}).pop(LAST_APPLIED, None)
-        known, found = getattr(self.objects, kind), msgspec.convert(dict(item), KINDS[kind][1])
-        before, known[found.path] = known.get(found.path), found
+        known, changed_object = getattr(self.objects, kind), msgspec.convert(dict(item), KINDS[kind][1])
+        before, known[changed_object.path] = known.get(changed_object.path), changed_object
         if change == "DELETED":
-            del known[found.path]
-        service = self.objects.services.get(found.service) if kind == "slices" else None
+            del known[changed_object.path]
+        service = self.objects.services.get(changed_object.service) if kind == "slices" else None
         if service is None or service.spec.external_traffic_policy == "Local":
             return True
-        same = change == "MODIFIED" and before is not None and before.served_ports == found.served_ports
+        same = change == "MODIFIED" and before is not None and before.served_ports == changed_object.served_ports
         return service.spec.type == "LoadBalancer" and not same
 
     async def write_status(self, service: KubeService, status: Json) -> bool:
-        """False if the Service has changed since it was read."""
+        """Patch a Service's status. Return False if the Service has changed since it was read."""
         meta = service.metadata
         patch = {"metadata": {"resourceVersion": meta.resource_version}, "status": status}
         with self._asking(f"write the status of {service.path}", harmless=(404, 409)):
@@ -200,13 +214,13 @@ class KubeApi:
             await self._client.create(Event.from_dict(event))
 
     async def lease_version(self, name: str) -> str:
-        """Return the resourceVersion of a Lease; empty if there is none."""
+        """Return the resourceVersion of a Lease, or an empty string if there is no such Lease."""
         with self._asking("read the Lease", harmless=(404,)):
             return str((await self._client.get(Lease, name, namespace=LEASES)).metadata.resourceVersion)
         return ""
 
     async def write_lease(self, name: str, version: str, holder: str, duration_s: int) -> str | None:
-        """Create a Lease, or renew it if it still has this version. Returns the new version, or None if it has not."""
+        """Create a Lease, or renew it if it still has this version. Return the new version, or None on a conflict."""
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": duration_s, "renewTime": now}
         with self._asking("write the Lease", harmless=(404, 409) if version else (409,)):
@@ -220,17 +234,18 @@ class KubeApi:
         return None
 
     def _one_line(self, text: object) -> str:
-        """Servers, proxies and libraries may repeat the credential in their errors."""
+        """Shorten an error to one line and hide the credential, which servers, proxies and libraries may repeat."""
         secret = self._credentials.secret
         hidden = str(text).replace(secret, "***") if len(secret) >= 6 else str(text)
         return " ".join(hidden.split())[:300]
 
     @contextmanager
     def _asking(self, what: str, harmless: tuple[int, ...] = ()) -> Iterator[None]:
+        """Translate the errors of a request into gale's errors. The status codes in `harmless` are swallowed."""
         try:
             yield
         except httpx2.HTTPStatusError as error:
-            status = getattr(error, "status", None)  # a refused watch has none
+            status = getattr(error, "status", None)  # A refused watch has no status.
             code = (status and status.code) or (error.response.status_code if error.response is not None else 500)
             why = self._one_line((status and status.message) or httpx2.codes.get_reason_phrase(code))
             text = f"{self.server}: cannot {what}: {why}{REMEDIES.get(code, '')}"
@@ -238,7 +253,7 @@ class KubeApi:
                 raise BusyError(text, retry_after_s) from None
             if code not in harmless:
                 raise (ForbiddenError if code == 403 else RefusedError)(text) from None
-        except httpx2.LocalProtocolError:  # its text quotes the header
+        except httpx2.LocalProtocolError:  # Its text would quote the header.
             raise RefusedError(
                 f"{self.server}: cannot {what}: a value of the kubeconfig's user is not one line"
             ) from None

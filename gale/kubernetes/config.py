@@ -1,4 +1,4 @@
-"""kubernetes.toml: the cluster to follow, and the pools of addresses."""
+"""Reads and validates kubernetes.toml, which names the cluster to follow and the pools of addresses."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ PROGRAM = "gale-kubernetes"
 
 
 def is_url(text: str, *schemes: str) -> bool:
-    """Return whether the text is a URL with one of these schemes, a host, and no wrong port."""
+    """Return whether the text is a URL with one of these schemes, a host, and a valid port if it has one."""
     try:
         url = urlsplit(text)
         well_formed = url.scheme in schemes and (url.hostname or "").encode("idna") and url.port != 0
@@ -30,6 +30,8 @@ def is_url(text: str, *schemes: str) -> bool:
 
 @dataclass(frozen=True)
 class AddressPool:
+    """An AddressPool is one [[pool]]: ranges of addresses for Services. Each pool becomes one floating address."""
+
     name: str = key(identifier)
     ranges: tuple[str, ...] = key(list_of(address_range))
     source: tuple[str, ...] = key(list_of(keys.service_address), ())
@@ -37,6 +39,7 @@ class AddressPool:
     automatic: bool = key(keys.boolean, True)
 
     def validated(self) -> "AddressPool":
+        """Check the rules that involve several keys. Raises InvalidKeyError."""
         require(self.ranges, "ranges", [], 'write e.g. ["203.0.113.64-203.0.113.99"]')
         keys.from_table(FloatingAddress, self.floating_address)
         for version in {*map(ip_version, self.ranges)} - {*map(ip_version, self.source)}:
@@ -54,7 +57,11 @@ class AddressPool:
         return any(first.version == address.version and int(first) <= int(address) <= int(last) for first, last in ends)
 
     def addresses(self, version: int) -> Iterator[str]:
-        """Without the ends of a network, which may be a subnet's own and its broadcast address."""
+        """Yield the addresses of one IP version.
+
+        The first and last address of a network are left out, because they may be a subnet's own and its broadcast
+        address.
+        """
         for text in self.ranges:
             first, last = bounds(text)
             count = int(last) - int(first) + 1
@@ -65,6 +72,8 @@ class AddressPool:
 
 @dataclass(frozen=True)
 class MetricsPort:
+    """MetricsPort is the table [web], which says where metrics and health probes are served."""
+
     address: str = key(lambda value: value if value in ("off", "loopback") else keys.ipv4_address(value), "loopback")
     port: int = key(port_number, 5558)
     names: tuple[str, ...] = key(list_of(string), ())
@@ -72,6 +81,8 @@ class MetricsPort:
 
 @dataclass(frozen=True)
 class KubernetesConfig:
+    """KubernetesConfig is the whole of kubernetes.toml."""
+
     name: str = key(identifier, "k8s")
     kubeconfig: str = key(string, "/etc/gale/kubeconfig")
     servers: tuple[str, ...] = key(list_of(string), ())
@@ -83,6 +94,7 @@ class KubernetesConfig:
     web: MetricsPort = key(table(MetricsPort), MetricsPort())
 
     def validated(self) -> "KubernetesConfig":
+        """Check the rules that involve several keys or pools. Raises InvalidKeyError."""
         require(
             len(self.name) <= 20,
             "name",
@@ -96,11 +108,11 @@ class KubernetesConfig:
             )
             require(is_url(server, "https"), "servers", server, 'write e.g. "https://192.168.1.21:6443"')
         for pair in combinations(self.pools, 2):
-            for one, other in (pair, pair[::-1]):
-                require(one.name != other.name, "pool.name", one.name, "is defined twice")
-                for address in (*one.source, *(str(bounds(text)[0]) for text in one.ranges)):
+            for pool, other in (pair, pair[::-1]):
+                require(pool.name != other.name, "pool.name", pool.name, "is defined twice")
+                for address in (*pool.source, *(str(bounds(text)[0]) for text in pool.ranges)):
                     free = address not in other and address not in other.source
-                    require(free, f"pool {one.name}", None, f"pool {other.name} has {address} too: each needs its own")
+                    require(free, f"pool {pool.name}", None, f"pool {other.name} has {address} too: each needs its own")
         return self
 
     @property
@@ -112,7 +124,7 @@ class KubernetesConfig:
 
 
 def load_kubernetes(path: Path) -> KubernetesConfig:
-    """Raises ConfigError."""
+    """Read kubernetes.toml. Raises ConfigError."""
     try:
         return keys.from_table(KubernetesConfig, read_toml(path))
     except keys.InvalidKeyError as error:

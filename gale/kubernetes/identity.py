@@ -1,7 +1,8 @@
-"""Decides whether an owner's entries in gale's log were written for this cluster. It is pure.
+"""Decides whether an owner's entries in gale's log were written for this cluster. The functions are pure.
 
-Two clusters with the same `name` would otherwise remove each other's services. Each change names its cluster in `why`.
-Version 0.4 named none, and the history forgets old changes, so the entries themselves are evidence too.
+Two clusters with the same `name` would otherwise remove each other's services. Each change therefore carries a mark in
+its `why`, which names the cluster. Version 0.4 wrote no marks, and the history forgets old changes, so the entries
+themselves count as evidence too.
 """
 
 from collections.abc import Collection
@@ -16,7 +17,7 @@ MARK = "cluster "
 
 
 def cluster_mark(config: KubernetesConfig, objects: KubeObjects) -> str:
-    """Return the `why` of this cluster's changes. The Service default/kubernetes has its own UID in each."""
+    """Return the mark for this cluster's changes. It contains the UID of default/kubernetes, which is unique."""
     own = objects.services.get("default/kubernetes")
     of_class = f" class {config.load_balancer_class}" if config.load_balancer_class else ""
     return f"{MARK}{own.metadata.uid}{of_class}"[:150] if own else ""
@@ -25,30 +26,41 @@ def cluster_mark(config: KubernetesConfig, objects: KubeObjects) -> str:
 def entries_belong_to_cluster(
     config: KubernetesConfig, objects: KubeObjects, ledger: ServiceLedger, mark: str, ranges: Collection[str]
 ) -> bool:
-    """`mark` is that of the owner's last known change, if any. `ranges` are those of the owner's pools in the log."""
-    own_mark, own_ranges = cluster_mark(config, objects), [text for pool in config.pools for text in pool.ranges]
+    """Return whether this cluster may change the owner's entries.
+
+    `mark` is that of the owner's last known change, if any. `ranges` are those of the owner's pools in the log.
+    """
+    own_mark = cluster_mark(config, objects)
+    own_ranges = [text for pool in config.pools for text in pool.ranges]
     if not ranges or (mark and mark == own_mark):
         return True
-    served = [each for each in objects.services.values() if _is_logged(each, ledger.logged.get(stem(config, each), []))]
-    if any(each.spec.load_balancer_class == config.load_balancer_class for each in served):
+    served = [
+        service
+        for service in objects.services.values()
+        if _is_logged(service, ledger.logged.get(stem(config, service), []))
+    ]
+    if any(service.spec.load_balancer_class == config.load_balancer_class for service in served):
         return True
     if not overlap([*own_ranges, *ranges]):
         return False
-    if served or (mark and mark.split()[:2] == own_mark.split()[:2]):  # only the class has changed
+    if served or (mark and mark.split()[:2] == own_mark.split()[:2]):  # Only the class has changed.
         return True
-    if mark:  # another cluster may hand over the same pools while it has no services
+    if mark:  # Another cluster may hand over the same pools while it has no services.
         return not ledger.logged and {*ranges} == {*own_ranges}
-    members = {address for tables in ledger.logged.values() for each in tables for address in member_addresses(each)}
+    members = {address for tables in ledger.logged.values() for table in tables for address in member_addresses(table)}
     return not members or any(node.address(4) in members for node in objects.nodes.values())
 
 
 def _is_logged(service: KubeService, tables: list[Json]) -> bool:
-    """Clusters often have Services of the same name, so the address and the node port must match too."""
+    """Return whether these tables were made from this Service.
+
+    Clusters often have Services of the same name, so the address and the node port must match too.
+    """
     node_ports = {port.node_port for port in service.spec.ports}
     return any(
-        {*each["addresses"]} & {*service.addresses}
-        and (each["mode"] == "l2" or each.get("target_port", each["port"]) in node_ports)
-        for each in tables
+        {*table["addresses"]} & {*service.addresses}
+        and (table["mode"] == "l2" or table.get("target_port", table["port"]) in node_ports)
+        for table in tables
     )
 
 

@@ -22,11 +22,13 @@ from gale.files import read_bounded
 from gale.kubernetes.config import is_url
 
 PLUGIN_TIMEOUT_S = 30.0
-PLUGIN_VERSIONS = tuple(f"client.authentication.k8s.io/{each}" for each in ("v1", "v1beta1", "v1alpha1"))
+PLUGIN_VERSIONS = tuple(f"client.authentication.k8s.io/{version}" for version in ("v1", "v1beta1", "v1alpha1"))
 T = TypeVar("T")
 
 
 class _Cluster(Struct, frozen=True, rename="kebab"):
+    """This is a kubeconfig's entry for a cluster."""
+
     server: str = ""
     tls_server_name: str = ""
     certificate_authority: str = ""
@@ -36,11 +38,15 @@ class _Cluster(Struct, frozen=True, rename="kebab"):
 
 
 class _Variable(Struct, frozen=True):
+    """This is an environment variable for a credential plugin."""
+
     name: str
     value: str = ""
 
 
 class _Plugin(Struct, frozen=True, rename="camel"):
+    """This is a user's `exec` entry, which describes a credential plugin."""
+
     api_version: str
     command: str
     args: tuple[str, ...] = ()
@@ -50,6 +56,8 @@ class _Plugin(Struct, frozen=True, rename="camel"):
 
 
 class _User(Struct, frozen=True, rename="kebab"):
+    """This is a kubeconfig's entry for a user."""
+
     token: str = ""
     token_file: str = field(default="", name="tokenFile")
     client_certificate: str = ""
@@ -66,7 +74,7 @@ class _User(Struct, frozen=True, rename="kebab"):
 
 
 class _Issued(Struct, frozen=True, rename="camel"):
-    """The status of the ExecCredential that a plugin prints."""
+    """This is the status of the ExecCredential that a plugin prints."""
 
     token: str = ""
     client_certificate_data: str = ""
@@ -75,7 +83,7 @@ class _Issued(Struct, frozen=True, rename="camel"):
 
 
 class _NamedContext(ssl.SSLContext):
-    """Asks for `server_name` and verifies it, whatever host the URL has."""
+    """This TLS context requests and verifies `server_name`, whatever host the URL has."""
 
     server_name = ""
 
@@ -92,19 +100,19 @@ class _NamedContext(ssl.SSLContext):
 
 @dataclass(frozen=True, repr=False)
 class KubeCredentials:
-    """These are the TLS settings and the headers that each request needs."""
+    """KubeCredentials has the TLS settings and the headers that each request needs."""
 
     tls: ssl.SSLContext
     headers: list[tuple[str, str]]
-    secret: str  # the token or the encoded password, which messages must hide
+    secret: str  # This is the token or the encoded password, which messages must hide.
     expires: datetime | None
 
 
 class Kubeconfig:
-    """Holds the cluster and the user of a kubeconfig's current context. All methods raise ConfigError."""
+    """A Kubeconfig holds the cluster and the user of the file's current context. All methods raise ConfigError."""
 
     def __init__(self, path: str, server: str = "") -> None:
-        """`server` replaces the kubeconfig's."""
+        """Read and check the file. If `server` is given, it replaces the server that the file names."""
         self._path = Path(path)
         try:
             text = decode(read_bounded(self._path))
@@ -129,8 +137,10 @@ class Kubeconfig:
         self._tls(_Issued())
 
     async def credentials(self) -> KubeCredentials:
-        """Read the token file or run the plugin, if the user has one."""
-        user, issued, token = self._user, _Issued(), self._token(self._user.token, "token")
+        """Return fresh credentials. This reads the token file or runs the plugin, if the user has one."""
+        user = self._user
+        issued = _Issued()
+        token = self._token(user.token, "token")
         if user.token_file:
             token = self._token(self._file("tokenFile", user.token_file).decode(errors="replace"), "tokenFile")
         elif user.plugin and not token:
@@ -151,7 +161,7 @@ class Kubeconfig:
     def _read(self, what: str, written: object, kind: type[T]) -> T:
         try:
             return msgspec.convert(_without_nulls(written), kind)
-        except msgspec.ValidationError as error:  # it names types and keys, and no values
+        except msgspec.ValidationError as error:  # Its text names types and keys, but no values.
             raise self._error(f"{what}: {error}") from None
 
     def _token(self, text: str, where: str) -> str:
@@ -161,7 +171,10 @@ class Kubeconfig:
         return token
 
     def _file(self, key: str, name: str) -> bytes:
-        """A relative name starts at the kubeconfig's folder. It is not shown, because it may be a misplaced secret."""
+        """Read a file that the kubeconfig names, relative to the kubeconfig's folder.
+
+        Errors do not show the name, because it may be a secret that was pasted into the wrong key.
+        """
         try:
             return read_bounded(self._path.parent / name)
         except (OSError, ValueError) as error:
@@ -169,20 +182,25 @@ class Kubeconfig:
             raise self._error(f"the file in {key} cannot be read: {why}") from None
 
     def _pem(self, key: str, data: str, name: str) -> bytes:
+        """Return PEM data that is given either inline in base64 or as a file name. It is empty if neither is given."""
         try:
-            return b64decode(data) if data else self._file(key, name) if name else b""
+            if data:
+                return b64decode(data)
+            return self._file(key, name) if name else b""
         except ValueError:
             raise self._error(f"{key}-data is not base64: copy it again") from None
 
     def _tls(self, issued: _Issued) -> ssl.SSLContext:
-        cluster, user, context = self._cluster, self._user, _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
+        """Build the TLS context. A client certificate from a plugin takes precedence over the user's own."""
+        cluster, user = self._cluster, self._user
+        context = _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
         context.server_name = cluster.tls_server_name
         if ca := self._pem("certificate-authority", cluster.certificate_authority_data, cluster.certificate_authority):
             try:
                 context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
             except (ssl.SSLError, ValueError):
                 raise self._error("certificate-authority is not a certificate in PEM format") from None
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # kubectl trusts an intermediate CA too
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # kubectl trusts an intermediate CA too.
         elif cluster.insecure_skip_tls_verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         else:
@@ -192,7 +210,7 @@ class Kubeconfig:
         )
         if certificate:
             key = issued.client_key_data.encode() or self._pem("client-key", user.client_key_data, user.client_key)
-            with NamedTemporaryFile(buffering=0) as both:  # OpenSSL reads these from files only
+            with NamedTemporaryFile(buffering=0) as both:  # OpenSSL reads these only from files.
                 both.write(certificate + b"\n" + key)
                 try:
                     context.load_cert_chain(both.name, password="")
@@ -214,9 +232,10 @@ class Kubeconfig:
             known = {"server": self.server, "certificate-authority-data": b64encode(ca).decode()}
             spec["cluster"] = msgspec.to_builtins(cluster) | known
         info = json.dumps({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec})
-        env = {**os.environ, **{each.name: each.value for each in plugin.env}, "KUBERNETES_EXEC_INFO": info}
+        env = {**os.environ, **{variable.name: variable.value for variable in plugin.env}, "KUBERNETES_EXEC_INFO": info}
         command = str(self._path.absolute().parent / plugin.command) if "/" in plugin.command else plugin.command
-        nothing, called = asyncio.subprocess.DEVNULL, f"exec: {plugin.command!r}"
+        nothing = asyncio.subprocess.DEVNULL
+        called = f"exec: {plugin.command!r}"
         try:
             process = await asyncio.create_subprocess_exec(
                 command, *plugin.args, env=env, stdin=nothing, stdout=asyncio.subprocess.PIPE, stderr=nothing
@@ -243,11 +262,11 @@ class Kubeconfig:
 
 def _named(whole: Any, kind: str, name: str) -> Any:
     """Return one entry of a kubeconfig's list. The other entries may be incomplete."""
-    return {each.get("name"): each.get(kind) or {} for each in whole[f"{kind}s"]}[name]
+    return {entry.get("name"): entry.get(kind) or {} for entry in whole[f"{kind}s"]}[name]
 
 
 def _without_nulls(written: object) -> object:
-    """kubectl writes null for keys that are not set."""
+    """Remove the keys whose value is null, which kubectl writes for keys that are not set."""
     if not isinstance(written, dict):
         return written
     return {key: _without_nulls(value) for key, value in written.items() if value is not None}

@@ -1,4 +1,4 @@
-"""The loop of gale-kubernetes. Every instance follows the cluster, and one of them writes (election.py)."""
+"""Runs the main loop of gale-kubernetes. Every instance follows the cluster, and one writes (election.py)."""
 
 import asyncio
 import random
@@ -24,11 +24,11 @@ from gale.web.kubernetes_site import KubernetesSite
 
 log = structlog.get_logger()
 
-RELIST_S = 60.0  # also reads the kubeconfig again, and repeats what gale-lb has refused
-RETRY_S = 5.0  # after a refused status or Event
+RELIST_S = 60.0  # Listing again also rereads the kubeconfig, and retries what gale-lb has refused.
+RETRY_S = 5.0  # A refused status or Event is retried after this time.
 POLL_S = 1.0
-GATHER_S = 0.1  # changes come in bursts
-STEADY_S = 5.0  # after this time, a server counts as working
+GATHER_S = 0.1  # Changes come in bursts, so wait this long for more.
+STEADY_S = 5.0  # After this time, a server counts as working.
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 8.0
 RETRY_AFTER_MAX_S = 300.0
@@ -40,20 +40,27 @@ ROLES = {
 
 
 class KubernetesLoop:
+    """The KubernetesLoop connects to an API server, follows the cluster, and starts over after every error."""
+
     def __init__(self, config: KubernetesConfig, link: OperatorLink, site: KubernetesSite) -> None:
-        self._config, self._link, self._site = config, link, site
-        self._ledger, self._changed = ServiceLedger(), asyncio.Event()
+        self._config = config
+        self._link = link
+        self._site = site
+        self._ledger = ServiceLedger()
+        self._changed = asyncio.Event()
         self._owner = ConfigOwner(config, link, self._ledger)
         self._election = WriterElection(config, self._owner.all_writers_use_lease)
         self._servers = ServerRotation(config.servers or ("",))
         self._writer: ClusterWriter | None = None
-        self._annotations: Mapping[str, object] = {}  # by UID: each Service's annotations for other load balancers
+        # For each Service's UID, these are its annotations for other load balancers.
+        self._annotations: Mapping[str, object] = {}
         self._conditions = ConditionTracker()
 
     async def run(self) -> None:
-        """Until cancelled. No error removes anything: only complete lists are translated."""
+        """Follow the cluster until cancelled. No error removes a service, as only complete lists are translated."""
         while True:
-            pause_s, role = POLL_S, None
+            pause_s = POLL_S
+            role = None
             try:
                 role = await self._role()
                 # In Python 3.11.2, a task whose TaskGroup has failed stays marked as cancelled, and its next timeout
@@ -71,7 +78,8 @@ class KubernetesLoop:
                     retry_after_s = error.retry_after_s if isinstance(error, BusyError) else 0
                     pause_s = self._servers.failed(time.monotonic(), retry_after_s)
             if (task := asyncio.current_task()) and task.cancelling():
-                raise asyncio.CancelledError  # The attempt has failed at the same moment, and has swallowed it.
+                # The attempt failed at the moment of the cancellation, and has swallowed it.
+                raise asyncio.CancelledError
             await asyncio.sleep(pause_s)
 
     async def _connect_and_follow(self, role: int) -> None:
@@ -79,47 +87,61 @@ class KubernetesLoop:
             await self._follow(api, role)
 
     async def _role(self) -> int:
+        """Ask the local gale-lb for its status, and return this instance's role."""
         try:
             status = await self._link.ask("GetLocalStatus", pb.GetLocalStatusRequest(), 10)
         except GaleError:
-            self._stop_writing()  # gale-lb may come back with another log
+            self._stop_writing()  # gale-lb may come back with another log.
             raise
         return self._election.role(status.address, status.leader, status.term, status.quorum)
 
     def _stop_writing(self) -> None:
-        self._writer, self._site.active, self._site.services, self._owner.revision = None, False, {}, 0
+        self._writer = None
+        self._site.active = False
+        self._site.services = {}
+        self._owner.revision = 0
 
     async def _follow(self, api: KubeApi, role: int) -> None:
-        """List, then watch. A new writer lists again, because its predecessor may have seen newer objects."""
+        """List all objects and then watch them, until the role changes or it is time to list again.
+
+        A new writer always lists first, because its predecessor may have seen newer objects.
+        """
         if bool(role) != bool(self._writer):
             log.info(ROLES.get(role, "gale-lb leads: writing"))
             self._stop_writing()
         if role and not self._writer:
             self._writer = ClusterWriter(self._config, self._link, self._owner, self._ledger, self._changed.set)
         await api.list_all()
-        writer, began_s, self._site.active = self._writer, time.monotonic(), bool(role)
+        writer = self._writer
+        began_s = time.monotonic()
+        self._site.active = bool(role)
         just_listed = True
         self._changed.set()
         async with asyncio.TaskGroup() as group:
             work = [api.watch(kind, self._changed.set) for kind in KINDS]
-            work += [api.heartbeat(), self._election.run(api), *([writer.observe(api)] if writer else [])]
-            tasks = [group.create_task(each) for each in work]
+            work += [api.heartbeat(), self._election.run(api)]
+            if writer:
+                work.append(writer.observe(api))
+            tasks = [group.create_task(coroutine) for coroutine in work]
             while await self._role() == role:
                 reread = writer is not None and await self._owner.refresh()
                 if reread and self._owner.overtaken and not just_listed:
-                    break  # the other instance may have seen objects that these watches have missed
+                    break  # The other instance may have seen objects that these watches have missed.
                 just_listed = False
                 if reread or (writer and writer.waits) or self._changed.is_set():
                     self._changed.clear()
                     self._remember(api)
                     if writer:
-                        with suppress(StaleRevisionError):  # the next round reads the log
+                        with suppress(StaleRevisionError):  # The next round reads the log again.
                             self._site.services = await writer.write(api)
-                if (age_s := time.monotonic() - began_s) > POLL_S and api.watches_are_stable:
+                age_s = time.monotonic() - began_s
+                if age_s > POLL_S and api.watches_are_stable:
                     self._report(writer.problem if writer else "")
                 if age_s > STEADY_S and api.watches_are_stable:
                     self._servers.worked()
-                if age_s > (RETRY_S if writer and writer.unwritten else min(RELIST_S, max(RETRY_S, api.valid_s))):
+                has_refusals = writer and writer.unwritten
+                relist_after_s = RETRY_S if has_refusals else min(RELIST_S, max(RETRY_S, api.valid_s))
+                if age_s > relist_after_s:
                     break
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_S):
@@ -129,11 +151,12 @@ class KubernetesLoop:
                 task.cancel()
 
     def _remember(self, api: KubeApi) -> None:
-        """Keep the history that an instance needs as soon as it writes."""
+        """Record when addresses were last used and which annotations were edited, in case this instance writes."""
         services, ledger = api.objects.services.values(), self._ledger
         used = (address for service in services for address in service.addresses)
         ledger.last_used.update(dict.fromkeys(used, time.monotonic()))
-        now, before = {each.metadata.uid: foreign_annotations(each) for each in services}, self._annotations
+        before = self._annotations
+        now = {service.metadata.uid: foreign_annotations(service) for service in services}
         ledger.edited = {uid for uid in now if uid in ledger.edited or before.get(uid, now[uid]) != now[uid]}
         self._annotations = now
 
@@ -151,7 +174,10 @@ class KubernetesLoop:
 
 
 class ServerRotation:
-    """Each server has its own exponential back-off, so a failed one does not delay the others."""
+    """The ServerRotation chooses the API server to ask next.
+
+    Each server has its own exponential back-off, so a failed one does not delay the others.
+    """
 
     def __init__(self, servers: Sequence[str]) -> None:
         self._due_s = dict.fromkeys(servers, 0.0)

@@ -1,4 +1,4 @@
-"""The fields of Kubernetes' objects that gale reads. All others are dropped, which keeps large clusters small."""
+"""Declares the fields of Kubernetes objects that gale reads. Dropping all others saves memory in large clusters."""
 
 from collections.abc import Container
 from contextlib import suppress
@@ -14,10 +14,12 @@ EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
 
 
 class _Fields(Struct, frozen=True, rename="camel"):
-    pass
+    """This base class maps Python's field names to the camelCase names of Kubernetes."""
 
 
 class _Metadata(_Fields, frozen=True):
+    """This is the `metadata` of any object."""
+
     name: str
     namespace: str = ""
     uid: str = ""
@@ -29,6 +31,8 @@ class _Metadata(_Fields, frozen=True):
 
 
 class KubeObject(_Fields, frozen=True):
+    """A KubeObject is any Kubernetes object. Its path is "namespace/name"."""
+
     metadata: _Metadata
 
     @property
@@ -37,6 +41,8 @@ class KubeObject(_Fields, frozen=True):
 
 
 class KubePort(_Fields, frozen=True):
+    """A KubePort is one port of a Service."""
+
     port: int
     name: str = ""
     protocol: str = "TCP"
@@ -44,6 +50,8 @@ class KubePort(_Fields, frozen=True):
 
 
 class _ServiceSpec(_Fields, frozen=True):
+    """This is the `spec` of a Service."""
+
     type: str = ""
     ports: tuple[KubePort, ...] = ()
     load_balancer_class: str = ""
@@ -57,6 +65,8 @@ class _ServiceSpec(_Fields, frozen=True):
 
 
 class KubeService(KubeObject, frozen=True):
+    """A KubeService is a Kubernetes Service."""
+
     spec: _ServiceSpec
     status: Json = field(default_factory=dict)
 
@@ -66,19 +76,23 @@ class KubeService(KubeObject, frozen=True):
 
     @property
     def addresses(self) -> list[str]:
-        """Those of its status."""
-        found = []
-        for each in self.ingress:
+        """Return the valid addresses in the Service's status."""
+        addresses = []
+        for ingress in self.ingress:
             with suppress(ValueError):
-                found.append(service_address(each.get("ip")))
-        return found
+                addresses.append(service_address(ingress.get("ip")))
+        return addresses
 
 
 class _NodeStatus(_Fields, frozen=True):
+    """This is the `status` of a Node."""
+
     addresses: tuple[dict[str, str], ...] = ()
 
 
 class KubeNode(KubeObject, frozen=True):
+    """A KubeNode is a Kubernetes Node."""
+
     status: _NodeStatus = _NodeStatus()
 
     @property
@@ -86,44 +100,53 @@ class KubeNode(KubeObject, frozen=True):
         return bool(self.metadata.deletion_timestamp) or EXCLUDED in self.metadata.labels
 
     def address(self, version: int, refused: Container[str] = ()) -> str:
-        """Return its first address of this IP version that is not among `refused`; empty if it has none."""
-        for each in sorted(self.status.addresses, key=lambda each: each.get("type") != "InternalIP"):
+        """Return its first address of this IP version that is not `refused`, if any. Internal addresses come first."""
+        for entry in sorted(self.status.addresses, key=lambda entry: entry.get("type") != "InternalIP"):
             with suppress(ValueError):
-                address = (node_address if version == 4 else own_address6)(each.get("address"))
+                parse = node_address if version == 4 else own_address6
+                address = parse(entry.get("address"))
                 if address not in refused:
                     return address
         return ""
 
 
 class _Conditions(_Fields, frozen=True):
+    """These are the `conditions` of an endpoint."""
+
     ready: bool = True
     serving: bool = True
     terminating: bool = False
 
 
 class _Endpoint(_Fields, frozen=True):
+    """This is one endpoint of an EndpointSlice, which is usually a pod."""
+
     addresses: tuple[str, ...]
     node_name: str = ""
     conditions: _Conditions = _Conditions()
 
     @property
     def serves(self) -> bool:
-        """kube-proxy falls back on terminating pods that still serve."""
+        """Return whether it can get traffic. kube-proxy falls back on terminating pods that still serve."""
         return self.conditions.ready or (self.conditions.serving and self.conditions.terminating)
 
 
 class _SlicePort(_Fields, frozen=True):
+    """This is one port of an EndpointSlice."""
+
     name: str | None = None
 
 
 class EndpointSlice(KubeObject, frozen=True):
+    """An EndpointSlice lists some of the pods behind a Service."""
+
     address_type: str = "IPv4"
     endpoints: tuple[_Endpoint, ...] | None = None
     ports: tuple[_SlicePort, ...] | None = None
 
     @property
     def served_ports(self) -> frozenset[str]:
-        """The names of the Service's ports at which one of its pods serves."""
+        """Return the names of the Service's ports at which one of these pods serves."""
         serves = any(pod.serves for pod in self.endpoints or ())
         return frozenset(port.name or "" for port in self.ports or () if serves)
 
@@ -133,7 +156,7 @@ class EndpointSlice(KubeObject, frozen=True):
 
 
 class KubeObjects(Struct):
-    """Complete lists, each by path."""
+    """KubeObjects holds the complete lists of the objects that gale follows, each by path."""
 
     services: dict[str, KubeService]
     nodes: dict[str, KubeNode]

@@ -22,34 +22,38 @@ from gale.rpc.v1 import api_pb2 as pb
 
 log = structlog.get_logger()
 
-TIMEOUT_S = 2.0  # of a connection to a node
-ASK_S = 60.0  # of a call to gale-lb
-LOOK_S, NODE_PORT_S, HEALTH_PORT_S = 0.3, 5.0, 1.5  # between two looks at gale-lb, a node port and the health ports
-SAMPLE = 9  # nodes that are asked at once
-FAILURES = 2  # in a row, before a result counts
-AT_ONCE = 32  # node ports
+TIMEOUT_S = 2.0  # A connection to a node may take this long.
+ASK_S = 60.0  # A call to gale-lb may take this long.
+LOOK_S = 0.3  # gale-lb is polled this often.
+NODE_PORT_S = 5.0  # A node port is tried about this often.
+HEALTH_PORT_S = 1.5  # The health ports are tried this often.
+SAMPLE = 9  # This many nodes are probed at once.
+FAILURES = 2  # A result counts only after it has occurred this many times in a row.
+AT_ONCE = 32  # This many node ports are tried at once.
 # A load balancer needs no IPv6 address of its own to forward IPv6, and then cannot try the node port.
 NO_OWN_ADDRESS = tuple(map(os.strerror, (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)))
 
 
 class HealthPorts:
-    """Tells whether kube-proxy's health port can be used. k3s binds it to 127.0.0.1, and some plugins have none.
+    """HealthPorts finds out whether kube-proxy's health port can be used for checks.
 
-    One silent node has a broken kube-proxy. If most are silent, the port says nothing about any node.
+    k3s binds that port to 127.0.0.1, and some network plugins have none. If one node does not respond, its kube-proxy
+    is broken. If most nodes do not, the port says nothing about any of them.
     """
 
     def __init__(self, port: int) -> None:
-        self._port, self._doubts = port, 0
+        self._port = port
+        self._doubts = 0  # This counts the consecutive results that contradict `usable`.
         self.usable: bool | None = None
 
     async def look(self, nodes: Sequence[str]) -> bool:
-        """Return whether `usable` has changed."""
+        """Probe a sample of the nodes, and return whether `usable` has changed."""
         asked = sorted(nodes)[:: len(nodes) // SAMPLE + 1]
         if not asked:
             return False
         check = Check(http="/healthz", port=self._port, status="200,503")
         results = await asyncio.gather(*(probe(check, TIMEOUT_S, address) for address in asked))
-        usable = 2 * sum(not each.problem for each in results) >= len(asked)
+        usable = 2 * sum(not result.problem for result in results) >= len(asked)
         self._doubts = self._doubts + 1 if usable != self.usable else 0
         if self.usable is not None and self._doubts < FAILURES:
             return False
@@ -69,23 +73,29 @@ class HealthPorts:
 
 
 class _NodePort(NamedTuple):
+    """This is a node port to try, and the nodes at which to try it."""
+
     port: int
-    nodes: tuple[tuple[str, ...], ...]  # the members' addresses, for each IP version of the table
+    nodes: tuple[tuple[str, ...], ...]  # These are the members' addresses, for each IP version of the table.
 
 
 class ServingObserver:
-    """Keeps `seen` up to date for the tables that it was last told of."""
+    """The ServingObserver keeps `seen` up to date for the tables that were last passed to `want`."""
 
     def __init__(self, link: OperatorLink, changed: Callable[[], None]) -> None:
-        self._link, self._changed, self.seen = link, changed, Observations()
+        self._link = link
+        self._changed = changed
+        self.seen = Observations()
         self._tables: Mapping[str, Json] = {}
         self._node_ports: Mapping[str, _NodePort] = {}
         self._turns = asyncio.Semaphore(AT_ONCE)
 
     def want(self, tables: Iterable[Json], addresses6: Mapping[str, str]) -> None:
-        before, self._tables = self._node_ports, {table["name"]: table for table in tables}
+        """Observe these tables from now on, and forget the results that no longer apply."""
+        before = self._node_ports
+        self._tables = {table["name"]: table for table in tables}
         self._node_ports = {
-            name: _node_port(each, addresses6) for name, each in self._tables.items() if has_tcp_node_port(each)
+            name: _node_port(table, addresses6) for name, table in self._tables.items() if has_tcp_node_port(table)
         }
         self.seen.routing = {name: why for name, why in self.seen.routing.items() if name in self._tables}
         for name in [*self.seen.node_ports]:
@@ -106,31 +116,33 @@ class ServingObserver:
                 await asyncio.sleep(LOOK_S)
 
     async def _follow_routing(self) -> None:
-        looked_at: object = None
+        """Ask gale-lb whether each table has a healthy member and a holder, whenever something has changed."""
+        last_inputs: object = None
         while True:
             began_s = time.monotonic()
             local = await self._link.ask("GetLocalStatus", pb.GetLocalStatusRequest(), ASK_S)
             tables, reasons = self._tables, dict(local.not_serving)
             unknown = tables.keys() - self.seen.routing.keys()
-            if tables and (unknown or looked_at != (local.applied_index, tables, reasons)):
-                looked_at = local.applied_index, tables, reasons
+            if tables and (unknown or last_inputs != (local.applied_index, tables, reasons)):
+                last_inputs = local.applied_index, tables, reasons
                 services = (await self._link.ask("GetServices", pb.GetServicesRequest(), ASK_S)).services
                 pools = (await self._link.ask("GetAddresses", pb.GetAddressesRequest(), ASK_S)).addresses
                 unheld = {address for pool in pools if not pool.holder for address in pool.in_use}
                 routing = {
-                    each.name: _problem(each, tables[each.name], unheld, reasons)
-                    for each in services
-                    if each.name in tables
+                    service.name: _problem(service, tables[service.name], unheld, reasons)
+                    for service in services
+                    if service.name in tables
                 }
                 if routing != self.seen.routing:
                     self.seen.routing = routing
                     self._changed()
-            # Listing thousands of services is work for gale-lb, which must have time for everything else.
+            # Listing thousands of services is work for gale-lb, which must have time left for everything else.
             await asyncio.sleep(max(LOOK_S, min(2 * (time.monotonic() - began_s), NODE_PORT_S)))
 
     async def _follow_node_port(self, name: str, target: _NodePort) -> None:
-        """kube-proxy's health says nothing about a firewall before the node port, or about the pods behind it."""
-        failures, answered = 0, set[str]()
+        """Keep trying a node port. kube-proxy's health says nothing about a firewall in front of it, or the pods."""
+        failures = 0
+        answered = set[str]()
         for attempt in count():
             async with self._turns:
                 problems = [await _try_node_port(target.port, nodes, answered) for nodes in target.nodes]
@@ -148,12 +160,16 @@ def _node_port(table: Json, addresses6: Mapping[str, str]) -> _NodePort:
     ipv4 = tuple(member_addresses(table, draining=False))
     by_version = {4: ipv4, 6: tuple(filter(None, map(addresses6.get, ipv4)))}
     return _NodePort(
-        table.get("target_port") or table["port"], tuple(by_version[ip_version(each)] for each in table["addresses"])
+        table.get("target_port") or table["port"],
+        tuple(by_version[ip_version(address)] for address in table["addresses"]),
     )
 
 
 async def _try_node_port(port: int, nodes: Sequence[str], answered: set[str]) -> str:
-    """Return why none of some nodes accepts a connection. `answered` remembers one that does, which is tried first."""
+    """Return why none of a sample of the nodes accepts a connection, or an empty string if one does.
+
+    `answered` remembers a node that has accepted one, which is tried first next time.
+    """
     if not nodes:
         return "none of its nodes has an address of the Service's IP version"
     problems: dict[str, str] = {}
@@ -170,7 +186,7 @@ async def _try_node_port(port: int, nodes: Sequence[str], answered: set[str]) ->
 
 
 def _problem(status: pb.ServiceStatus, table: Json, unheld: set[str], reasons: Mapping[str, str]) -> str:
-    """Return why gale-lb forwards no new flows of a table; empty if it does."""
+    """Return why gale-lb forwards no new flows of a table, or an empty string if it does."""
     if unheld.intersection(status.addresses):
         return "no load balancer holds the address: see gale-ctl address list"
     if status.routing:

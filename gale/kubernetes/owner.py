@@ -15,47 +15,60 @@ from gale.rpc.client import OperatorLink, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 
 TIMEOUT_S = 60.0
-FAILURE_KEYS_SINCE = (0, 5)  # `on_failure` and `rise`; gale-kubernetes has renewed its Lease since the same release
+FAILURE_KEYS_SINCE = (0, 5)  # This release added `on_failure` and `rise`, and the renewal of the Lease.
 TablesByStem = Mapping[str, list[Json]]
 T = TypeVar("T")
 
 
 class StaleRevisionError(Exception):
-    """Another change came between reading and writing."""
+    """Another change was committed between reading and writing."""
 
 
 class ConfigOwner:
+    """The ConfigOwner keeps the entries of this cluster's owner name in gale's log equal to the wanted tables."""
+
     def __init__(self, config: KubernetesConfig, link: OperatorLink, ledger: ServiceLedger) -> None:
-        self._link, self._ledger, self._name = link, ledger, config.owner
+        self._link = link
+        self._ledger = ledger
+        self._name = config.owner
         self._pools = [pool.floating_address for pool in config.pools]
-        self.revision = 0  # that was read or written last
-        self.ranges: list[str] = []  # of the owner's pools in the log
-        self.mark, self.own_mark = "", ""  # of the owner's last known change, and for the next one (identity.py)
-        self.overtaken = False  # the last refresh found a change by another instance for this cluster
-        self._sent: dict[str, Json] | None = None  # by label; None: the next change replaces all entries
+        self.revision = 0  # This revision was last read or written.
+        self.ranges: list[str] = []  # These are the ranges of the owner's pools in the log.
+        self.mark = ""  # The owner's last known change had this mark (identity.py).
+        self.own_mark = ""  # The next change gets this mark.
+        self.overtaken = False  # The last refresh found a change by another instance for this cluster.
+        # These are the entries by label. If it is None, the next change replaces all entries.
+        self._sent: dict[str, Json] | None = None
         self._foreign_nodes = set[str]()
 
     async def refresh(self) -> bool:
-        """Read the log if anybody else has changed it. Returns whether that was so."""
+        """Read the configuration again if anybody else has changed it, and return whether that was so."""
         if await self._is_current():
             return False
         exports = [
             await self._link.ask("ExportConfig", pb.ExportConfigRequest(owner=owner), TIMEOUT_S)
             for owner in (self._name, "")
         ]
-        own, whole = (json.loads(each.tables) for each in exports)
-        marked = [each for each in await self._history() if each.owner == self._name and each.why.startswith(MARK)]
-        self.overtaken = any(each.revision > self.revision and each.why == self.own_mark for each in marked)
-        names = {each["name"] for kind in ("service", "node") for each in own.get(kind, ())}
-        others = {kind: [e for e in whole.get(kind, ()) if e["name"] not in names] for kind in ("service", "node")}
-        self._foreign_nodes = {each.get("address") for each in others["node"]}
-        self._ledger.foreign = {address for each in others["service"] for address in each.get("addresses", ())}
+        own, whole = (json.loads(export.tables) for export in exports)
+        marked = [
+            change for change in await self._history() if change.owner == self._name and change.why.startswith(MARK)
+        ]
+        self.overtaken = any(change.revision > self.revision and change.why == self.own_mark for change in marked)
+        names = {entry["name"] for kind in ("service", "node") for entry in own.get(kind, ())}
+        others = {
+            kind: [entry for entry in whole.get(kind, ()) if entry["name"] not in names] for kind in ("service", "node")
+        }
+        self._foreign_nodes = {node.get("address") for node in others["node"]}
+        self._ledger.foreign = {address for service in others["service"] for address in service.get("addresses", ())}
         self._ledger.logged, self._ledger.refused = {}, {}
-        for each in own.get("service", ()):
-            table = {"addresses": [], "protocols": ["tcp"], "mode": "l4"} | each  # an export omits defaults
-            self._ledger.logged.setdefault(each["name"].rpartition(".")[0], []).append(table)
-        self.ranges = [text for each in own.get("floating_address", ()) for text in each.get("ranges", ())]
-        self.revision, self._sent, self.mark = exports[0].revision, None, marked[-1].why if marked else self.mark
+        for service in own.get("service", ()):
+            table = {"addresses": [], "protocols": ["tcp"], "mode": "l4"} | service  # An export omits the defaults.
+            self._ledger.logged.setdefault(service["name"].rpartition(".")[0], []).append(table)
+        self.ranges = [text for pool in own.get("floating_address", ()) for text in pool.get("ranges", ())]
+        self.revision = exports[0].revision
+        self._sent = None
+        if marked:
+            self.mark = marked[-1].why
         return True
 
     async def _history(self) -> list[pb.ConfigRevision]:
@@ -66,9 +79,12 @@ class ConfigOwner:
         return bool(history) and history[-1].revision == self.revision
 
     async def _is_upgraded(self) -> bool:
-        """A load balancer without a version has never announced itself, and the log does not wait for it either."""
+        """Return whether all load balancers run at least FAILURE_KEYS_SINCE.
+
+        One without a version has never announced itself. It is skipped, because the log does not wait for it either.
+        """
         status = await self._link.ask("GetClusterStatus", pb.GetClusterStatusRequest(), TIMEOUT_S)
-        return all(parse_version(each.version) >= FAILURE_KEYS_SINCE for each in status.load_balancers if each.version)
+        return all(parse_version(peer.version) >= FAILURE_KEYS_SINCE for peer in status.load_balancers if peer.version)
 
     async def detect_supported_keys(self) -> None:
         """Find out whether the last older load balancer has been upgraded."""
@@ -77,19 +93,19 @@ class ConfigOwner:
 
     async def all_writers_use_lease(self, lease_exists: bool) -> bool:
         """Return whether the leader's instance would renew the Lease. One of version 0.4 writes without doing so."""
-        written = [each for each in await self._history() if each.owner == self._name and PROGRAM in each.who]
+        written = [change for change in await self._history() if change.owner == self._name and PROGRAM in change.who]
         return (lease_exists or not written or written[-1].why.startswith(MARK)) and await self._is_upgraded()
 
     async def commit(self, wanted: TablesByStem, addresses6: Mapping[str, str]) -> dict[str, str]:
         """Apply these tables, or find out what gale-lb refuses in them, so that the next translation avoids it.
 
-        Returns the refused Services with the reasons. Refused keys and addresses of Nodes go into the ledger.
+        Return the refused Services with the reasons. Refused keys and refused addresses of Nodes go into the ledger.
         """
-        known = self._ledger
+        ledger = self._ledger
         if not (why := await self._apply(wanted, addresses6)):
             return {}
-        if known.failure_keys and not await self._is_upgraded():
-            known.failure_keys = False
+        if ledger.failure_keys and not await self._is_upgraded():
+            ledger.failure_keys = False
             return {}
         if about_pools := await self._try({}):
             raise RefusedError(f"gale-lb refuses the pools: {about_pools}")
@@ -97,20 +113,20 @@ class ConfigOwner:
         async def try_services(names: list[str]) -> str:
             return await self._try(self._entries({name: wanted[name] for name in names}, {}, ()))
 
-        async def try_nodes(places: list[tuple[str, str]]) -> str:
-            return await self._try(self._entries(wanted, addresses6, set(places)))
+        async def try_nodes(members: list[tuple[str, str]]) -> str:
+            return await self._try(self._entries(wanted, addresses6, set(members)))
 
-        # What the log has comes first, so that a newcomer loses a conflict.
-        refused = await _culprits(sorted(wanted, key=lambda name: name not in known.logged), try_services)
-        if refused.keys() - known.refused.keys():
+        # Services that are already in the log are tried first, so that a new one loses a conflict.
+        refused = await _culprits(sorted(wanted, key=lambda name: name not in ledger.logged), try_services)
+        if refused.keys() - ledger.refused.keys():
             return refused
-        logged, places = _places(known.logged), _places(wanted)
-        places = sorted(places, key=lambda place: place not in logged)
-        places += [(mode, addresses6[node]) for mode, node in places if mode == "l4" and node in addresses6]
-        unusable = {} if refused else await _culprits(places, try_nodes)
+        logged_members = _places(ledger.logged)
+        members = sorted(_places(wanted), key=lambda member: member not in logged_members)
+        members += [(mode, addresses6[node]) for mode, node in members if mode == "l4" and node in addresses6]
+        unusable = {} if refused else await _culprits(members, try_nodes)
         if not unusable:
             raise RefusedError(f"gale-lb refuses the services: {why}")
-        known.unusable = known.unusable | unusable
+        ledger.unusable = ledger.unusable | unusable
         return {}
 
     def _entries(
@@ -121,37 +137,41 @@ class ConfigOwner:
         if only is not None:
             addresses6 = {node: address for node, address in addresses6.items() if ("l4", address) in only}
             entries = {
-                label: table | {"nodes": [e for e in table["nodes"] if (table["mode"], address_of(e)) in only]}
+                label: table
+                | {"nodes": [member for member in table["nodes"] if (table["mode"], address_of(member)) in only]}
                 for label, table in entries.items()
             }
-        with_ipv6 = [each for each in entries.values() if each["mode"] == "l4" and ":" in "".join(each["addresses"])]
-        named = {node for each in with_ipv6 for node in member_addresses(each)}
+        with_ipv6 = [
+            table for table in entries.values() if table["mode"] == "l4" and ":" in "".join(table["addresses"])
+        ]
+        named = {node for table in with_ipv6 for node in member_addresses(table)}
         for node in sorted(filter(addresses6.get, named - self._foreign_nodes)):
             entries[f"node {node}"] = {"address": node, "address6": addresses6[node]}
         return entries
 
     async def _apply(self, wanted: TablesByStem, addresses6: Mapping[str, str]) -> str:
-        """Send what differs. Returns why it was refused."""
+        """Send the entries that differ from the last change. Return why that was refused, or an empty string."""
         entries = self._entries(wanted, addresses6)
         if entries != self._sent:
             gone = sorted((self._sent or {}).keys() - entries.keys())
-            if self._sent is None or len(gone) > 500:  # their names would not fit into one message
+            if self._sent is None or len(gone) > 500:  # So many names would not fit into one message.
                 why = await self._send(entries, pb.ApplyConfigRequest(prune=True))
             else:
                 changed = {label: table for label, table in entries.items() if table != self._sent.get(label)}
                 why = await self._send(changed, pb.ApplyConfigRequest(remove=gone))
             if why:
                 return why
-        self._sent, self._ledger.logged = entries, {name: each for name, each in wanted.items() if each}
+        self._sent = entries
+        self._ledger.logged = {name: tables for name, tables in wanted.items() if tables}
         self.ranges = [text for pool in self._pools for text in pool["ranges"]]
         return ""
 
     async def _try(self, entries: Mapping[str, Json]) -> str:
-        """Return why gale-lb would refuse these entries in the place of all present ones."""
+        """Return why gale-lb would refuse these entries if they replaced all current ones, or an empty string."""
         return await self._send(entries, pb.ApplyConfigRequest(prune=True, dry_run=True))
 
     async def _send(self, entries: Mapping[str, Json], request: pb.ApplyConfigRequest) -> str:
-        """Returns why the change was refused. Raises StaleRevisionError and RemoteError."""
+        """Send a change, and return why it was refused, if it was. Raises StaleRevisionError and RemoteError."""
         tables = {"floating_address": self._pools, "service": [], "node": []}
         for label, table in entries.items():
             tables[label.split()[0]].append(table)
@@ -163,21 +183,32 @@ class ConfigOwner:
             if not await self._is_current():
                 raise StaleRevisionError from error
             return error.reason
-        if answer.differences and not request.dry_run:  # the answer's revision may be that of a later change
-            self.revision, self.mark = self.revision + 1, self.own_mark or self.mark
+        if answer.differences and not request.dry_run:
+            self.revision += 1  # The revision in the reply may already be that of a later change.
+            self.mark = self.own_mark or self.mark
         return ""
 
 
 def _places(tables: TablesByStem) -> list[tuple[str, str]]:
     """Return the mode and the address of all members."""
     return sorted(
-        {(table["mode"], node) for each in tables.values() for table in each for node in member_addresses(table)}
+        {
+            (table["mode"], node)
+            for service_tables in tables.values()
+            for table in service_tables
+            for node in member_addresses(table)
+        }
     )
 
 
 async def _culprits(items: list[T], refusal: Callable[[list[T]], Awaitable[str]]) -> dict[T, str]:
-    """Find the items that cause a refusal, by halving. Each is tried together with the earlier ones that passed."""
-    passed, found, batches = list[T](), dict[T, str](), [items] if items else []
+    """Find the items that cause a refusal by bisection, and return them with the reasons.
+
+    Each batch is tried together with the items that have already passed.
+    """
+    passed: list[T] = []
+    found: dict[T, str] = {}
+    batches = [items] if items else []
     while batches:
         batch = batches.pop()
         if not (why := await refusal(passed + batch)):

@@ -1,4 +1,7 @@
-"""Decides on each Service's status: its addresses, and the condition that says whether a node serves it. It is pure."""
+"""Decides each Service's status: its addresses, and the condition that says whether a node serves it.
+
+The functions are pure. "Condition" here means a Kubernetes status condition, not the type in gale/core/conditions.py.
+"""
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
@@ -10,15 +13,16 @@ from gale.kubernetes.translate import CLIENT_HIDDEN, SERVED, Translation
 
 CONDITION = "gale/Served"
 PENDING, UNREACHABLE, NO_PODS, UNCHECKED = "Pending", "Unreachable", "NoPods", "Unchecked"
-STATUS_OF = {SERVED: "True", CLIENT_HIDDEN: "True", UNCHECKED: "Unknown"}  # "False" for all other reasons
+# The status is "False" for all other reasons.
+STATUS_OF = {SERVED: "True", CLIENT_HIDDEN: "True", UNCHECKED: "Unknown"}
 
 
 @dataclass
 class Observations:
-    """These are the problems of each table, by its name. "" means none, and a missing entry means no result yet."""
+    """Observations has the problem of each table by name. It is empty if there is none, and missing if unknown."""
 
-    routing: Mapping[str, str] = field(default_factory=dict)  # by gale-lb's checks and floating addresses
-    node_ports: dict[str, str] = field(default_factory=dict)  # by connections to the node ports
+    routing: Mapping[str, str] = field(default_factory=dict)  # These come from gale-lb's checks and floating addresses.
+    node_ports: dict[str, str] = field(default_factory=dict)  # These come from connections to the node ports.
 
 
 def has_tcp_node_port(table: Json) -> bool:
@@ -26,11 +30,13 @@ def has_tcp_node_port(table: Json) -> bool:
 
 
 def condition_of(service: KubeService) -> Json:
-    return next((each for each in service.status.get("conditions") or () if each["type"] == CONDITION), {})
+    return next(
+        (condition for condition in service.status.get("conditions") or () if condition["type"] == CONDITION), {}
+    )
 
 
 def apply_observations(config: KubernetesConfig, found: Translation, seen: Observations, overdue: bool) -> Translation:
-    """Correct the reason of a Service in gale's log if no node serves it. `overdue`: it was Pending for too long."""
+    """Correct the reason of a committed Service if no node serves it. `overdue` means it was Pending for too long."""
     if found.reason not in (SERVED, CLIENT_HIDDEN):
         return found
     if found.missing_pods_reason:
@@ -40,7 +46,8 @@ def apply_observations(config: KubernetesConfig, found: Translation, seen: Obser
     old, addresses = condition_of(found.service), ", ".join(found.addresses)
     was_served = old.get("reason") in STATUS_OF and found.service.addresses == found.addresses
     problem = next(filter(None, results), "")
-    if problem or (None in results and not was_served):  # an instance that has just begun to write has no results
+    # An instance that has only just begun to write has no results yet.
+    if problem or (None in results and not was_served):
         if problem and (overdue or was_served or old.get("reason") == UNREACHABLE):
             return replace(found, reason=UNREACHABLE, message=f"not served at {addresses}: {problem}")
         if old.get("reason") == UNREACHABLE:
@@ -55,35 +62,35 @@ def apply_observations(config: KubernetesConfig, found: Translation, seen: Obser
 
 
 def new_status(config: KubernetesConfig, found: Translation, now: str) -> Json | None:
-    """Return a merge patch for the status of a Service of gale's, or None if the status is right."""
+    """Return a merge patch for the status of a Service that gale manages, or None if the status is right."""
     service, old = found.service, condition_of(found.service)
     # With VIP, kube-proxy takes packets for the address itself: l2 needs that, but they would lack the PROXY header.
-    mode = "Proxy" if any("proxy_protocol" in each for each in found.tables) else config.ip_mode
-    mode = "VIP" if any(each["mode"] == "l2" for each in found.tables) else mode
+    mode = "Proxy" if any("proxy_protocol" in table for table in found.tables) else config.ip_mode
+    mode = "VIP" if any(table["mode"] == "l2" for table in found.tables) else mode
     ingress = [{"ip": address, "ipMode": mode} for address in found.addresses]
     served = STATUS_OF.get(found.reason, "False")
     new = {"type": CONDITION, "status": served, "reason": found.reason, "message": found.told}
     new["lastTransitionTime"] = old["lastTransitionTime"] if old.get("status") == served else now
-    if new == old and ingress == [{"ipMode": mode} | each for each in service.ingress]:  # old servers drop ipMode
+    if new == old and ingress == [{"ipMode": mode} | current for current in service.ingress]:  # old servers drop ipMode
         return None
     return {"loadBalancer": {"ingress": ingress}, "conditions": [*_other_conditions(service), new]}
 
 
 def released_status(config: KubernetesConfig, service: KubeService, former: Container[str]) -> Json | None:
-    """Return a merge patch that removes gale's address and condition from a Service that is no longer gale's.
+    """Return a merge patch that removes gale's address and condition from a Service that it no longer manages.
 
-    Return None if it has neither, or if a second gale with another class serves it. `former`: addresses that this owner
-    had in the log, which may lie outside today's pools.
+    Return None if the Service has neither, or if a second gale with another class serves it. `former` has the addresses
+    that this owner has had in the log, which may lie outside the current pools.
     """
     old = condition_of(service)
-    ours = {address for address in service.addresses if config.pool_of(address) or address in former}
-    others = [address for address in service.addresses if address not in ours]
-    vouches = others and (old.get("status") == "False" or others[0] in old.get("message", ""))
-    if not old or (vouches and not ours):
+    own_addresses = {address for address in service.addresses if config.pool_of(address) or address in former}
+    others = [address for address in service.addresses if address not in own_addresses]
+    written_by_another = others and (old.get("status") == "False" or others[0] in old.get("message", ""))
+    if not old or (written_by_another and not own_addresses):
         return None
-    ingress = [each for each in service.ingress if each.get("ip") not in ours]
+    ingress = [entry for entry in service.ingress if entry.get("ip") not in own_addresses]
     return {"loadBalancer": {"ingress": ingress or None}, "conditions": _other_conditions(service)}
 
 
 def _other_conditions(service: KubeService) -> list[Json]:
-    return [each for each in service.status.get("conditions") or () if each["type"] != CONDITION]
+    return [condition for condition in service.status.get("conditions") or () if condition["type"] != CONDITION]

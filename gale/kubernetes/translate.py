@@ -1,4 +1,4 @@
-"""Translates Kubernetes' objects into tables of gale's API. It is pure."""
+"""Translates Kubernetes objects into the tables of gale's API. The functions are pure."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -22,74 +22,82 @@ STEM_MAX = 64 - len(".tcp-65535")
 
 @dataclass
 class ServiceLedger:
-    """What earlier rounds have left. Services are called by their stem."""
+    """The ServiceLedger holds what previous rounds have learned. It identifies a Service by its stem."""
 
-    logged: dict[str, list[Json]] = field(default_factory=dict)  # the tables in gale's log
-    refused: dict[str, str] = field(default_factory=dict)  # why gale-lb has refused other tables
-    unusable: dict[tuple[str, str], str] = field(default_factory=dict)  # why it has refused a mode and a Node's address
-    foreign: Collection[str] = ()  # addresses of other owners' services
-    last_used: dict[str, float] = field(default_factory=dict)  # by address
-    edited: Collection[str] = ()  # UIDs of Services whose annotations for other load balancers were seen to change
+    logged: dict[str, list[Json]] = field(default_factory=dict)  # These are the tables in gale's log.
+    refused: dict[str, str] = field(default_factory=dict)  # This says why gale-lb has refused a Service's newer tables.
+    # This says why gale-lb has refused a Node's address in a mode.
+    unusable: dict[tuple[str, str], str] = field(default_factory=dict)
+    foreign: Collection[str] = ()  # These are the addresses of other owners' services.
+    last_used: dict[str, float] = field(default_factory=dict)  # The key is the address.
+    # These are the UIDs of Services whose annotations for other load balancers were seen to change.
+    edited: Collection[str] = ()
     health_port_usable: bool = True
-    failure_keys: bool = False  # every load balancer knows `on_failure` and `rise`
+    failure_keys: bool = False  # Every load balancer knows the keys `on_failure` and `rise`.
 
     def summary(self) -> object:
-        """Return what a commit can change."""
+        """Return the parts that a commit can change, for comparison."""
         return self.logged, {*self.refused}, {*self.unusable}, self.failure_keys
 
 
 @dataclass(frozen=True)
 class Translation:
+    """A Translation is what one Service becomes in gale, and what its status should say."""
+
     service: KubeService
-    tables: list[Json]  # one for each port
+    tables: list[Json]  # There is one for each port.
     addresses: list[str]
-    reason: str  # of its condition and its Event, if nodes serve the tables (status.py)
+    reason: str  # This is the reason of its condition and its Event, provided that nodes serve the tables (status.py).
     message: str
     missing_pods_reason: str = ""
-    note: str = ""  # about an annotation that has no effect
+    note: str = ""  # This mentions an annotation that has no effect.
 
     @property
     def told(self) -> str:
-        """The message of its condition and its Event."""
+        """Return the message of its condition and its Event."""
         return "; ".join(filter(None, (self.message[:700], self.note[:300])))
 
 
 def stem(config: KubernetesConfig, service: KubeService) -> str:
-    """What the names of a Service's tables begin with."""
+    """Return the stem of a Service, which is how the names of its tables begin. A long one ends in a hash."""
     whole = f"{config.name}.{service.metadata.namespace}.{service.metadata.name}"
     return whole if len(whole) <= STEM_MAX else f"{whole[: STEM_MAX - 17]}_{sha256(whole.encode()).hexdigest()[:16]}"
 
 
 def is_managed(config: KubernetesConfig, service: KubeService) -> bool:
-    """A deleted Service is not, even if a finalizer keeps its object."""
+    """Return whether gale is to serve a Service. A deleted one is excluded, even if a finalizer keeps it."""
     asked = service.spec.type, service.spec.load_balancer_class
     return asked == ("LoadBalancer", config.load_balancer_class) and not service.metadata.deletion_timestamp
 
 
 def member_rules(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> MemberRules:
     nodes = {
-        mode: usable_nodes(objects.nodes.values(), {address for each, address in before.unusable if each == mode})
+        mode: usable_nodes(
+            objects.nodes.values(), {address for refused_mode, address in before.unusable if refused_mode == mode}
+        )
         for mode in ("l4", "l2")
     }
     return MemberRules(nodes, config.health_port if before.health_port_usable else 0, before.failure_keys)
 
 
 def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> dict[str, Translation]:
-    """By stem, for each Service that is gale's. The older Service wins a conflict."""
-    ours, foreign, slices = {}, [*before.foreign], defaultdict(list)
-    for service in sorted(objects.services.values(), key=lambda each: (each.metadata.creation_timestamp, each.path)):
+    """Return the translation of each managed Service by its stem. The older Service wins a conflict."""
+    ours: dict[str, KubeService] = {}
+    foreign = [*before.foreign]
+    slices = defaultdict(list)
+    for service in sorted(objects.services.values(), key=lambda item: (item.metadata.creation_timestamp, item.path)):
         if is_managed(config, service):
             ours[stem(config, service)] = service
         else:
             foreign += service.addresses
-    for each in objects.slices.values():
-        slices[each.service].append(each)
+    for endpoint_slice in objects.slices.values():
+        slices[endpoint_slice.service].append(endpoint_slice)
     ours = {
         name: ours[name] for name in sorted(ours, key=lambda name: (name not in before.logged, not ours[name].ingress))
     }
 
-    # Services give up what they no longer ask for, so that they can exchange addresses. One that is then refused keeps
-    # its addresses after all, and the others must be placed again.
+    # Services give up the addresses that they no longer ask for, so that two of them can swap. If one is then refused,
+    # it keeps its addresses after all, and the others must be placed again.
     leaving = {*ours}
     while True:
         placed, refused = _place(config, ours, foreign, before, leaving)
@@ -97,12 +105,13 @@ def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLed
             break
         leaving -= refused
 
-    rules, found = member_rules(config, objects, before), {}
-    for name, one in placed.items():
-        service, pods = one.service, slices[one.service.path]
-        tables = [rules.completed(table, service, pods, before.logged.get(name, [])) for table in one.tables]
-        found[name] = replace(one, tables=tables)
-        if one.reason != REFUSED:
+    rules = member_rules(config, objects, before)
+    found = {}
+    for name, translation in placed.items():
+        service, pods = translation.service, slices[translation.service.path]
+        tables = [rules.completed(table, service, pods, before.logged.get(name, [])) for table in translation.tables]
+        found[name] = replace(translation, tables=tables)
+        if translation.reason != REFUSED:
             nodes = rules.nodes[tables[0]["mode"]]
             reason, message = _remark(service, tables, nodes, before)
             lacking = next(
@@ -119,18 +128,23 @@ def _place(
     before: ServiceLedger,
     leaving: set[str],
 ) -> tuple[dict[str, Translation], set[str]]:
-    """Give each Service its addresses and its tables without members.
+    """Give each Service its addresses, and its tables without members.
 
-    Services in `leaving` do not reserve addresses that they give up. The second result names those that gave one up in
-    vain, because they were refused.
+    Services in `leaving` do not reserve the addresses that they give up. The second result names those that gave one up
+    in vain, because they were refused.
     """
-    allocator, asked, found, in_vain = Allocator(config, foreign, before.last_used), {}, {}, set()
+    allocator = Allocator(config, foreign, before.last_used)
+    asked = {}
+    found = {}
+    in_vain = set[str]()
     for name, service in ours.items():
         logged = before.logged.get(name, [])
         present = [*filter(config.pool_of, logged[0]["addresses"] if logged else service.addresses)]
         request, note = _request(config, service, present, before)
-        given_up = {each for each in present if name in leaving and request.gives_up(each, config.pool_of(each))}
-        held = allocator.hold(service, request, (each for each in present if each not in given_up))
+        given_up = {
+            address for address in present if name in leaving and request.gives_up(address, config.pool_of(address))
+        }
+        held = allocator.hold(service, request, (address for address in present if address not in given_up))
         ports = {_port_name(name, port) for port in service.spec.ports}
         staying = [
             table | {"addresses": [*{*table["addresses"]} - given_up]} for table in logged if table["name"] in ports
@@ -149,7 +163,8 @@ def _place(
             kept = _still_right(name, service, before.logged.get(name, []), held)
             message = f"{error}{'; its earlier ports stay served' if kept else ''}"
             found[name] = Translation(service, kept, held, REFUSED, message, note=note)
-            in_vain |= {name} if given_up else set()
+            if given_up:
+                in_vain.add(name)
     return found, in_vain
 
 
@@ -163,18 +178,19 @@ def _request(
     """
     request, own = AddressRequest.of(service), AddressRequest.of(service, foreign=False)
     edited = service.metadata.uid in before.edited
-    if request == own or edited or not any(request.gives_up(each, config.pool_of(each)) for each in present):
+    if request == own or edited or not any(request.gives_up(address, config.pool_of(address)) for address in present):
         return request, ""
     key, remedy = (request.key, ADDRESSES) if request.text else (request.pool_key, POOL)
     return own, f"{key} is ignored, because the Service has another address already: set {remedy} to move it"
 
 
 def _tables(name: str, service: KubeService, mode: str, addresses: list[str]) -> list[Json]:
-    """Raises ValueError."""
-    annotations, tables = service.metadata.annotations, []
-    for each in annotations:
-        known = each in ANNOTATIONS or not each.startswith("gale/")
-        require(known, each, None, f"unknown annotation: there are {', '.join(ANNOTATIONS)}")
+    """Return one table for each port of a Service, without members. Raises ValueError."""
+    annotations = service.metadata.annotations
+    tables = []
+    for annotation in annotations:
+        known = annotation in ANNOTATIONS or not annotation.startswith("gale/")
+        require(known, annotation, None, f"unknown annotation: there are {', '.join(ANNOTATIONS)}")
     mode = read_key(MODE, one_of("l4", "l2"), annotations.get(MODE, mode))
     proxy = read_key(PROXY, one_of("true", "false"), annotations.get(PROXY, "false")) == "true"
     require(not proxy or mode == "l4", PROXY, "true", "needs mode l4")
@@ -211,7 +227,10 @@ def _networks(texts: Collection[str]) -> list[str]:
 
 
 def _still_right(name: str, service: KubeService, logged: list[Json], held: list[str]) -> list[Json]:
-    """The tables that outlive a refused edit. None may admit an excluded client, or lead to a freed node port."""
+    """Return the tables that stay after a refused edit.
+
+    A table is dropped if it would admit a client that is now excluded, or lead to a node port that was freed.
+    """
     ports = {_port_name(name, port): port.node_port for port in service.spec.ports}
     with suppress(ValueError):
         return [
@@ -225,9 +244,13 @@ def _still_right(name: str, service: KubeService, logged: list[Json], held: list
 
 
 def _remark(service: KubeService, tables: list[Json], nodes: UsableNodes, before: ServiceLedger) -> tuple[str, str]:
+    """Return the reason and the message for a Service that has tables."""
     addresses, mode = ", ".join(tables[0]["addresses"]), tables[0]["mode"]
     if not nodes.ipv4:
-        refusal = next((f"; gale-lb refuses {why}" for (each, _), why in before.unusable.items() if each == mode), "")
+        refusal = next(
+            (f"; gale-lb refuses {why}" for (refused_mode, _), why in before.unusable.items() if refused_mode == mode),
+            "",
+        )
         return (
             NO_NODES,
             f"every node is being deleted, lacks a usable IPv4 address, or has the label {EXCLUDED}{refusal}",
@@ -235,6 +258,6 @@ def _remark(service: KubeService, tables: list[Json], nodes: UsableNodes, before
     if mode == "l4" and ":" in addresses and not nodes.ipv6:
         return NO_NODES, f"no node has an IPv6 address, which l4 needs at {addresses}"
     local = service.spec.external_traffic_policy == "Local"
-    if mode == "l4" and local and not any("proxy_protocol" in each for each in tables):
+    if mode == "l4" and local and not any("proxy_protocol" in table for table in tables):
         return CLIENT_HIDDEN, f'served at {addresses}, but l4 hides the client: set {MODE}: l2 or {PROXY}: "true"'
     return SERVED, f"served at {addresses}"

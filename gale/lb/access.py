@@ -1,4 +1,4 @@
-"""Opens the gRPC ports with their rules of access, and warns in the status while access is wider than it should be."""
+"""Opens the gRPC ports with their access rules, and warns while access is wider than it should be."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -18,10 +18,10 @@ from gale.rpc.relay import Relay
 from gale.rpc.server import GrpcServer, listen, listen_with_optional_tls
 
 INSTALLATION = "installation"
-"""The file in the state directory that says whether a release before 0.5.0 has written that directory."""
-NEW, UPGRADED = b"1 new\n", b"1 upgraded\n"  # the version of the format, and the answer
+"""This file in the state directory records whether a release before 0.5.0 has written that directory."""
+NEW, UPGRADED = b"1 new\n", b"1 upgraded\n"  # The content is the format's version, followed by the result.
 EARLIER_FILES = ("journal", "meta", "snapshot")
-NAMED_MAX = 10  # addresses in a warning
+NAMED_MAX = 10  # A warning names at most this many addresses.
 
 OPEN_TO_LOCAL_USERS = Condition(
     "open to local users",
@@ -42,7 +42,7 @@ def is_upgraded(directory: Path) -> bool:
         with suppress(FileNotFoundError):
             return record.read_bytes() == UPGRADED
         if any((directory / name).exists() for name in EARLIER_FILES):
-            with suppress(OSError):  # with a full disk, the next start finds the same files
+            with suppress(OSError):  # If the disk is full, the next start finds the same files.
                 write_durably(record, UPGRADED, 0o644)
             return True
         make_directory(directory)
@@ -53,7 +53,10 @@ def is_upgraded(directory: Path) -> bool:
 
 
 class Access(Feature):
-    """Follows `api.trust_local_users` and `tls.optional`. `config` returns the configuration as it was last loaded."""
+    """Access applies `api.trust_local_users` and `tls.optional` to the gRPC ports.
+
+    `config` returns the configuration as it was last loaded. `upgraded` is the result of `is_upgraded`.
+    """
 
     name = "access"
 
@@ -66,13 +69,17 @@ class Access(Feature):
     async def listen(
         self, addresses: Iterable[str], limits: Limits, refusals: Refusals, operators: Collection[str] | None = None
     ) -> list[GrpcServer]:
-        """Return a server for each "IP:PORT", bound but not started. `operators` is as for WithoutCertificate. Raises
-        HostError."""
-        servers, credentials = [], self._credentials
+        """Return a server for each "IP:PORT", bound but not started. Raises HostError.
+
+        `operators` has the same meaning as for WithoutCertificate.
+        """
+        servers = []
+        credentials = self._credentials
         for address in addresses:
             plain = WithoutCertificate(address, LocalUsers(self.trusts_local_users), operators)
             if credentials and credentials.optional:
-                self._relays.append(relay := Relay(address, limits, refusals))
+                relay = Relay(address, limits, refusals)
+                self._relays.append(relay)
                 servers.append(await listen_with_optional_tls(relay, limits, credentials, refusals, plain))
             else:
                 servers.append(await listen([address], limits, credentials, refusals, plain))
@@ -83,6 +90,7 @@ class Access(Feature):
             relay.close()
 
     def trusts_local_users(self) -> bool:
+        """Return whether every local user may give commands. By default, only an upgraded installation allows that."""
         chosen = self._config().trust_local_users
         return self._upgraded if chosen is None else chosen
 

@@ -1,4 +1,4 @@
-"""The data plane's settings, from the configuration and the addresses that this machine's interfaces have now."""
+"""Finds this machine's addresses, and derives the listen addresses and the data plane's settings from them."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -22,7 +22,7 @@ ADDRESS_POLL_S = 1.0
 
 
 def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
-    """The quorum entry of this machine: its IP address is one of the private interface's `addresses`."""
+    """Return this machine's entry in the list of load balancers, given the `addresses` of its private interface."""
     quorum, interface = config.quorum, config.private_interface
     if not quorum:
         if not addresses:
@@ -42,19 +42,22 @@ def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
 
 
 def own_public_addresses(config: LbConfig) -> tuple[str, ...]:
-    """Of IPv4, on all public interfaces. Only the first interface must exist."""
+    """Return the IPv4 addresses of all public interfaces. Only the first interface has to exist."""
     present = local_addresses() if config.more_public else {}
     more = (address for name in config.more_public for address in present.get(name, ()))
     return tuple(dict.fromkeys((*interface_addresses(config.public_interface), *more)))
 
 
 def node_listen_addresses(config: LbConfig, ip: str) -> list[str]:
-    """Where gale-lb listens for the checks of nodes. `ip`: its private address."""
+    """Return the addresses at which gale-lb receives the checks of nodes. `ip` is its private address."""
     return [f"{ip}:{config.node_port}"] if config.serves_nodes else []
 
 
 def api_listen_addresses(config: LbConfig, ip: str) -> list[str]:
-    """Where gale-lb serves its API. Nobody outside needs that of a load balancer by itself that only has [[node]]s."""
+    """Return the addresses at which gale-lb serves its API.
+
+    A standalone load balancer that has only listed nodes serves it on loopback only, because no other machine needs it.
+    """
     outside = [f"{ip}:{config.api_port}"] if config.serves_nodes or config.quorum else []
     return [*outside, f"127.0.0.1:{config.api_port}"]
 
@@ -62,7 +65,7 @@ def api_listen_addresses(config: LbConfig, ip: str) -> list[str]:
 def initial_settings(
     config: LbConfig, source_address: str, source_address6: str | None, public_addresses: tuple[str, ...]
 ) -> DataplaneSettings:
-    """The settings at a start of gale-lb."""
+    """Return the data plane's settings for a start of gale-lb."""
     return DataplaneSettings(
         public_interface=config.public_interface,
         private_interface=config.private_interface,
@@ -80,8 +83,10 @@ def initial_settings(
 
 
 def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneSettings:
-    """The running settings, brought in line with the addresses that the interfaces have now. Raises HostError for a
-    missing address without which clients get no answer."""
+    """Return the running settings, updated with the addresses that the interfaces have now.
+
+    Raises HostError if an address is missing without which clients get no reply.
+    """
     for setting in repair_neighbour_retries(config.private_interface):
         log.warning("a kernel setting had been reset: gale-lb has set it again", setting=setting)
     if running.source_address not in interface_addresses(config.private_interface):
@@ -104,12 +109,12 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
 
 
 def source_addresses(settings: DataplaneSettings) -> list[str]:
-    """This load balancer's addresses on the private interface: IPv4, and IPv6 if it has one."""
+    """Return this load balancer's addresses on the private interface: IPv4, and IPv6 if it has one."""
     return [address for address in (settings.source_address, settings.source_address6) if address]
 
 
 def endpoints(served: Iterable[Listener]) -> dict[str, tuple[str, ...]]:
-    """Service -> where it is served, as "address:port/protocol". Ports that follow each other make a range."""
+    """Return where each service is served, as "address:port/protocol". Consecutive ports are merged into a range."""
     ports: dict[tuple[str, str, str], list[int]] = {}
     for listener in served:
         address = f"[{listener.address}]" if ":" in listener.address else listener.address
@@ -121,7 +126,7 @@ def endpoints(served: Iterable[Listener]) -> dict[str, tuple[str, ...]]:
 
 
 class NewAddressError(Exception):
-    """gale-lb has stopped in order, and has to start again."""
+    """This machine has a new address. gale-lb shuts down cleanly and has to start again."""
 
 
 async def watch_address(config: LbConfig, ip: str, read_config: Callable[[], LbConfig]) -> None:
@@ -133,9 +138,9 @@ async def watch_address(config: LbConfig, ip: str, read_config: Callable[[], LbC
     """
     while True:
         await asyncio.sleep(ADDRESS_POLL_S)
-        with suppress(GaleError):  # the data plane reports the lost interface or address meanwhile
+        with suppress(GaleError):  # The data plane reports a lost interface or address in the meantime.
             present = await asyncio.to_thread(interface_addresses, config.private_interface)
             if present and ip not in present:
-                await asyncio.to_thread(read_config)  # a start with a broken file would end gale-lb
+                await asyncio.to_thread(read_config)  # A restart with a broken file would end gale-lb.
                 log.warning("this machine has a new address: gale-lb starts again", before=ip, address=present[0])
                 raise NewAddressError

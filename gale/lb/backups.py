@@ -1,4 +1,4 @@
-"""Makes backups of this load balancer's state, and puts restores into the log (gale.contracts.Backups)."""
+"""Creates backups of this load balancer's state, and restores them through the log."""
 
 import asyncio
 from collections.abc import Callable
@@ -26,8 +26,11 @@ from gale.runner import run_steps
 
 
 class StateBackups:
-    """`directory` gets a backup of the state that a restore replaces. `require_possible` raises ConfigError or
-    HostError for a configuration with which this machine would not start."""
+    """StateBackups implements gale.contracts.Backups.
+
+    Before a restore, the current state is saved in `directory`. `require_possible` raises ConfigError or HostError for
+    a configuration with which this machine would not start.
+    """
 
     def __init__(
         self,
@@ -36,9 +39,13 @@ class StateBackups:
         reserved: Reserved,
         require_possible: Callable[[SharedConfig], object] = lambda _: None,
     ) -> None:
-        self._controller, self._consensus, self._clock = controller, controller.consensus, controller.clock
-        self._directory, self._reserved, self._require_possible = directory, reserved, require_possible
-        self._turn = asyncio.Lock()  # the log collects the pieces of one restore at a time
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._clock = controller.clock
+        self._directory = directory
+        self._reserved = reserved
+        self._require_possible = require_possible
+        self._turn = asyncio.Lock()  # The log collects the pieces of only one restore at a time.
 
     async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
         origin = Origin(self._clock.wall_ms(), self._controller.address, self._controller.me.version)
@@ -50,6 +57,7 @@ class StateBackups:
     async def restore(
         self, backup: Backup, content: bytes, audit: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
+        """Validate a backup, save the current state, and commit the backup in its place."""
         async with self._turn:
             await self._consensus.propose(Barrier(self._clock.wall_ms()))
             before = self._consensus.state
@@ -71,21 +79,22 @@ class StateBackups:
             command = Restore(0, version=backup.origin.version, force=force, audit=audit)
             if isinstance(outcome := await self._propose(command, content), Rejected):
                 return outcome
-            # The outcome of a first attempt may have been lost, and its repetition counts as applied.
-            after, last = self._consensus.state, before.transitions[-1].sequence
-            if not any(each.subject == SUBJECT and each.sequence > last for each in after.transitions):
+            # The outcome of a first attempt may have been lost, and a retry is always reported as applied.
+            after = self._consensus.state
+            last_sequence = before.transitions[-1].sequence
+            if not any(event.subject == SUBJECT and event.sequence > last_sequence for event in after.transitions):
                 raise ConsensusError(
                     "another change was committed at the same time: gale-ctl events shows whether it was restored"
                 )
             return Restored(after.revision, lines, kept)
 
     def _unannounced(self, state: ClusterState) -> str:
-        """A load balancer that receives the log and has not announced its version may be too old for the command."""
+        """Return a refusal if a connected load balancer has not announced its version, because it may be too old."""
         unknown = sorted(self._consensus.status().connected - state.load_balancers.keys())
         return f"load balancer {unknown[0]} has not announced itself yet: try again" if unknown else ""
 
     def _checking(self, saved: ClusterState) -> Steps[None]:
-        """Hold a backup to the rules of every other change, and to this cluster's own addresses. Raises ValueError."""
+        """Validate a backup like any other change, and against this cluster's own addresses. Raises ValueError."""
         for owner, shared in saved.owners.items():
             for name, entry in shared.entries.items():
                 with within(f"{name}: "):
@@ -111,7 +120,8 @@ class StateBackups:
         """Commit the file piece by piece. After an interruption, remove the pieces from the state."""
         try:
             for part, start in enumerate(range(0, len(content), PART_BYTES)):
-                data, more = content[start : start + PART_BYTES], start + PART_BYTES < len(content)
+                data = content[start : start + PART_BYTES]
+                more = start + PART_BYTES < len(content)
                 piece = replace(command, time_ms=self._clock.wall_ms(), data=data, part=part, more=more)
                 if isinstance(outcome := await self._consensus.propose(piece), Rejected):
                     break

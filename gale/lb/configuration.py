@@ -1,4 +1,4 @@
-"""Puts changes of the shared configuration into the log: this load balancer's edited file, and operators' commands."""
+"""Commits changes of the cluster's configuration, which come from operators or from an edited lb.toml."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,7 +28,10 @@ from gale.types import ReloadEffects
 
 
 class Configurator(Feature):
-    """`require_possible` raises ConfigError or HostError for entries with which this machine would not start."""
+    """The Configurator implements gale.contracts.ConfigChanges, and lets FileSync follow lb.toml.
+
+    `require_possible` raises ConfigError or HostError for entries with which this machine would not start.
+    """
 
     def __init__(
         self,
@@ -39,8 +42,10 @@ class Configurator(Feature):
         file: FileVersion | None = None,
     ) -> None:
         self._require_possible = require_possible
-        self._controller, self._consensus, self._reserved = controller, controller.consensus, reserved
-        self._turn = asyncio.Lock()  # the log collects the parts of one change for each load balancer
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._reserved = reserved
+        self._turn = asyncio.Lock()  # The log collects the parts of only one change from each load balancer at a time.
         self.file = FileSync(
             controller,
             self._turn,
@@ -54,11 +59,15 @@ class Configurator(Feature):
     async def change(
         self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
-        """Raises ConsensusError if the outcome is unknown. The change may then be repeated."""
+        """Validate a change and commit it, unless it is a dry run or the review declines it.
+
+        Raises ConsensusError if the outcome is unknown. It is then safe to repeat the change.
+        """
         async with self._turn:
             if reason := self._consensus.state.why_unsupported(CONFIGURATION_SINCE):
                 return Rejected(reason)
-            # The state here may be behind. But the log itself refuses a change that is based on an old revision.
+            # The local state may be behind, so catch up first. The leader can skip that if the change names its base
+            # revision, because the log refuses a change that is based on an old one.
             leads = self._controller.leads and self._consensus.status().quorum
             if not (leads and 0 < change.base == self._consensus.state.revision):
                 await self._consensus.propose(Barrier(self._controller.clock.wall_ms()))
@@ -76,7 +85,7 @@ class Configurator(Feature):
                 outcome = await self._propose(command, pieces)
                 if isinstance(outcome, Rejected):
                     return outcome
-                # The first attempt's outcome may have been lost, and its repetition counts as applied.
+                # The outcome of a first attempt may have been lost, and a retry is always reported as applied.
                 if outcome == Applied() and (await run_steps(self._preparing(change)))[0].changed:
                     raise ConsensusError(
                         "another change was committed at the same time: gale-ctl config history shows what was applied"
@@ -85,9 +94,9 @@ class Configurator(Feature):
                 return Rejected(str(error))
             # Later changes may be committed by now, and the operator needs this one's number to undo it.
             own = (
-                each.number
-                for each in self._consensus.state.history
-                if each.number > state.revision and each.undo == preview.undo
+                revision.number
+                for revision in self._consensus.state.history
+                if revision.number > state.revision and revision.undo == preview.undo
             )
             return Changed(next(own, self._consensus.state.revision), effects(state, preview))
 
@@ -101,8 +110,13 @@ class Configurator(Feature):
         self.file.close()
 
     def _preparing(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
+        """Validate a change, and split it into parts that fit into log entries.
+
+        Raises InvalidKeyError, also for a key that an older load balancer in the cluster does not know.
+        """
         state = self._consensus.state
-        preview, pieces = (yield from preview_change(state, change, self._reserved)), []
+        preview = yield from preview_change(state, change, self._reserved)
+        pieces = []
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
             if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
@@ -113,8 +127,10 @@ class Configurator(Feature):
         return preview, pieces
 
     async def _propose(self, command: Configure, pieces: list[Change]) -> Outcome:
+        """Propose the parts in order, and return the outcome of the last one or of the first that is rejected."""
         for part, piece in enumerate(pieces):
-            time_ms, more = self._controller.clock.wall_ms(), part + 1 < len(pieces)
+            time_ms = self._controller.clock.wall_ms()
+            more = part + 1 < len(pieces)
             outcome = await self._consensus.propose(
                 replace(command, time_ms=time_ms, change=piece, part=part, more=more)
             )

@@ -1,4 +1,4 @@
-"""The control loop of a load balancer. It reports health checks to the log, and writes the committed state to the maps.
+"""Runs the control loop of a load balancer, which reports health to the log and writes the state to the maps.
 
     checks ──> health tracker ──> report ──> log ──> state ──> plan ──> writes ──> maps
 
@@ -42,7 +42,11 @@ NO_QUORUM = Condition(
 
 
 class Controller:
-    """`me`: how this load balancer announces itself to the others. `resumes`: it may start without a quorum."""
+    """The Controller steps the reconciler and the features, and proposes what this load balancer has to report.
+
+    `me` is how this load balancer announces itself to the others. With `resumes`, it may start from its stored log if
+    there is no quorum.
+    """
 
     def __init__(
         self, me: Announce, consensus: Consensus, dataplane: Dataplane, clock: Clock, resumes: bool = False
@@ -67,15 +71,16 @@ class Controller:
         self.wake()
 
     async def stepped(self) -> None:
-        """Returns after the next step."""
+        """Return after the next step."""
         await self._stepped.wait()
 
     async def leave(self) -> None:
-        """Before a planned stop: return when the features have handed their work over."""
+        """Return when the features have handed their work over. Call it before a planned stop."""
         for feature in self.features:
             await feature.leave()
 
     def policy(self) -> HealthPolicy:
+        """Return the cluster's health policy, or that of this load balancer's file while the log has none."""
         return self.consensus.state.shared.health if self.consensus.state.reference else self.me.shared.health
 
     @property
@@ -87,6 +92,7 @@ class Controller:
         return self.consensus.status().leader == self.address
 
     def local_status(self) -> LocalStatus:
+        """Collect this load balancer's status from all of its parts."""
         status = self.consensus.status()
         local = LocalStatus(
             address=self.me.load_balancer,
@@ -132,15 +138,17 @@ class Controller:
             self.wake()
 
     async def run(self) -> None:
-        """Take a step every 50 ms, and one at once after each commit. A failure is logged once, and the next step tries
-        again."""
+        """Take a step every 50 ms, and one immediately after each commit, until cancelled.
+
+        A failure is logged once, and the next step tries again.
+        """
         try:
             while True:
                 self._wake.clear()
                 self.step()
                 self._stepped.set()
                 self._stepped = asyncio.Event()
-                await asyncio.sleep(0)  # a task that wakes the loop at every step must not starve the others
+                await asyncio.sleep(0)  # A task that wakes the loop at every step must not starve the other tasks.
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._wake.wait(), self._pause_s())
         finally:
@@ -153,6 +161,7 @@ class Controller:
         return STEP_S if until_ms is None else min(STEP_S, until_ms / 1_000)
 
     def step(self) -> None:
+        """Write the committed state to the kernel, step each feature, and start the next proposal."""
         now_ms, state = self.clock.monotonic_ms(), self.state
         self.health.tick(state, self.policy(), self.leads, now_ms)
         self._log_health_events(now_ms)
@@ -164,7 +173,7 @@ class Controller:
         for feature in self.features:
             with self.conditions.catching(Condition(feature.name)):
                 feature.step(state)
-        # One report at a time: what happens meanwhile goes into the next one.
+        # Only one proposal runs at a time. Whatever happens meanwhile goes into the next one.
         if self._proposer.idle and (command := self._next_command(state, status, now_ms)):
             self._proposer.propose(command)
 
@@ -183,28 +192,29 @@ class Controller:
                     log.info("node passes its check", **fields)
 
     def _resume(self, now_ms: int) -> bool:
-        """Whether to go on from the stored log, as a load balancer does that has lost the quorum while it ran."""
+        """Return whether to continue from the stored log, like a load balancer that has lost its quorum."""
         status = self.consensus.status()
         if self._waits_since_ms is None or status.quorum or status.learner or status.ignored:
             self._waits_since_ms = now_ms
         if self._resumes and not self._resumed and self.state.reference and now_ms - self._waits_since_ms >= LEADER_MS:
             self._resumed = True
             log.warning("no leader since the start: continuing from the stored log", generation=self.state.generation)
-        return self._resumed and not status.quorum  # with a leader, it catches up first
+        return self._resumed and not status.quorum  # Once there is a leader, it has to catch up first.
 
     def _next_command(self, state: ClusterState, status: ConsensusStatus, now_ms: int) -> Command | None:
+        """Return the next command to propose, if any. Housekeeping comes before this load balancer's health report."""
         if not status.quorum:
             self.conditions.report(NO_QUORUM)
             return None
         self.conditions.clear(NO_QUORUM)
         wall_ms, me = self.clock.wall_ms(), self.me.load_balancer
         leads = status.leader == me
-        duty = next_proposal(
+        housekeeping = next_proposal(
             state, self.me, leads=leads, connected=status.connected, time_ms=wall_ms, secret=token_bytes(SECRET_BYTES)
         )
-        # A learner cannot vote yet. Its announcement could put a list in force of which it is a member.
-        if duty and not status.learner:
-            return duty
+        # A learner cannot vote yet, and its announcement could put a list into force that counts it as a voter.
+        if housekeeping and not status.learner:
+            return housekeeping
         if state.ignored(me):
             return None
         return self.health.node_report(state, wall_ms, now_ms)

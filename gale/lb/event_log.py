@@ -1,4 +1,4 @@
-"""Log lines for committed changes: one for each change of a node's phase, of the leader, and so on."""
+"""Writes a log line for each committed change, such as a node's new phase or a new leader."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ from gale.log import LogRateLimiter
 
 log = structlog.get_logger()
 
-CHANGES_MAX = 100  # lines in a second
+CHANGES_MAX = 100  # This is the limit of lines per second.
 
 # A transition has no code. Its subject is a phrase, which is part of the replicated state and must replay equally in
 # every release. These two tables and `classify_stored_subject` are the only place where gale-lb interprets it.
@@ -33,6 +33,8 @@ SUBJECT_PREFIXES = (
 
 
 class EventLog:
+    """The EventLog logs each transition of the replicated state once."""
+
     def __init__(self) -> None:
         self._last_sequence = 0
         self._lines = LogRateLimiter(
@@ -40,7 +42,10 @@ class EventLog:
         )
 
     def write(self, transitions: Sequence[Transition], now_ms: int, *, replayed: bool) -> None:
-        """Log the transitions since the last call. `replayed`: they were logged before this program was restarted."""
+        """Log the transitions that are new since the last call.
+
+        Pass `replayed` while the replica catches up. Those transitions were logged before the restart, and are skipped.
+        """
         self._lines.settle(now_ms)
         if not transitions or transitions[-1].sequence == self._last_sequence:
             return

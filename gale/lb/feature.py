@@ -1,4 +1,4 @@
-"""The interface of the optional parts of gale-lb. `Controller.features` has those in use."""
+"""Defines the interface of gale-lb's optional parts. `Controller.features` lists the ones in use."""
 
 from collections.abc import Iterable
 
@@ -8,15 +8,18 @@ from gale.types import LocalStatus
 
 
 class Feature:
-    """A feature overrides what it needs."""
+    """A Feature is a part of gale-lb that the controller steps. A subclass overrides only the methods that it needs."""
 
-    name = ""  # of its problem in the status
+    name = ""  # This is the code of the problem that is reported if `step` fails.
 
     def step(self, state: ClusterState) -> None:
-        """Every 50 ms and after each commit, once the log is read. A DataplaneError or OSError becomes its problem."""
+        """Do this feature's work. This is called every 50 ms and after each commit, once the log has been read.
+
+        A DataplaneError or OSError becomes a problem with the feature's name, until a later step succeeds.
+        """
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        """The status with this feature's fields."""
+        """Return the status with this feature's fields filled in."""
         return status
 
     def conditions(self) -> Iterable[Condition]:
@@ -27,7 +30,7 @@ class Feature:
         return ()
 
     async def leave(self) -> None:
-        """Hand work over before a planned stop. Steps go on meanwhile."""
+        """Hand work over to other load balancers before a planned stop. Steps continue meanwhile."""
 
     def close(self) -> None:
-        """After the last step."""
+        """Release everything after the last step."""

@@ -1,4 +1,4 @@
-"""Brings edits of this load balancer's lb.toml into the replicated log, and previews them."""
+"""Previews edits of this load balancer's lb.toml, and commits them to the replicated log."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -40,8 +40,10 @@ FILE_NOT_IN_FORCE = Condition("configuration")
 
 
 class FileSync:
-    """The part of the Configurator that follows lb.toml. It uses the Configurator's functions to prepare and propose a
-    change, and its lock `turn`."""
+    """FileSync is the part of the Configurator that follows lb.toml.
+
+    It shares the Configurator's lock `turn`, and its functions for preparing and proposing a change.
+    """
 
     def __init__(
         self,
@@ -53,14 +55,20 @@ class FileSync:
         loaded: LoadedFiles,
         file: FileVersion,
     ) -> None:
-        self._controller, self._consensus, self._turn = controller, controller.consensus, turn
-        self._preparing, self._propose, self._require_possible = preparing, propose, require_possible
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._turn = turn
+        self._preparing = preparing
+        self._propose = propose
+        self._require_possible = require_possible
         self._loaded = loaded
         self._started_with = self._file = file
-        self._admitted: FileVersion | None = None  # by a reload that the controller may not know of yet
+        # A reload has accepted this file, and the controller may not know of it yet.
+        self._admitted: FileVersion | None = None
         self._task: asyncio.Task[None] | None = None
-        self._refused: tuple[str, str] = ("", "")  # digest of a file, and why; it waits for the next reload
-        self._settled: tuple[object, ...] = ()  # for this, the file needs no proposal
+        # These are the digest of a refused file and the reason. It is retried only after a reload.
+        self._refused: tuple[str, str] = ("", "")
+        self._settled: tuple[object, ...] = ()  # In this situation, the file is known to need no proposal.
 
     def preview(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
         """Return what a reload of this file would do, or None while the log holds no configuration.
@@ -79,25 +87,27 @@ class FileSync:
 
     def admit(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
         """Do the same as `preview`, for a file that is being reloaded."""
-        found = self.preview(file, enforces)
+        effects_of_reload = self.preview(file, enforces)
         self._admitted = file
-        return found
+        return effects_of_reload
 
     def step(self, state: ClusterState) -> None:
+        """Report whether the file is in force, and start to propose it if it has changed and that is possible now."""
         me, status = self._controller.address, self._consensus.status()
         file = self._current_file()
         digest = file.shared.digest
         self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
-        leads, busy = status.leader == me, self._task and not self._task.done()
+        leads = status.leader == me
+        busy = self._task and not self._task.done()
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
         if busy or situation == self._settled or self._refused[0] == digest or not status.quorum or status.learner:
             return
         if state.why_unsupported(CONFIGURATION_SINCE) or me not in state.load_balancers:
             return
-        # A load balancer that has not announced itself may be an older one.
-        if not state.config_in_log and not (
-            leads and state.leader == me and status.connected <= set(state.load_balancers)
-        ):
+        # Only the leader puts the first configuration into the log. It waits until every connected load balancer has
+        # announced itself, because one that has not may run an older version.
+        all_announced = status.connected <= set(state.load_balancers)
+        if not state.config_in_log and not (leads and state.leader == me and all_announced):
             return
         if is_due(state, me, file.shared, leads=leads):
             self._task = asyncio.get_running_loop().create_task(self._propose_file(file))
@@ -114,13 +124,20 @@ class FileSync:
         """Return the file that the controller announces. A reload gives a refused file another try."""
         shared, admitted = self._controller.me.shared, self._admitted
         if admitted and admitted.shared.digest == shared.digest:
-            self._file, self._admitted, self._refused, self._settled = admitted, None, ("", ""), ()
+            self._file = admitted
+            self._admitted = None
+            self._refused = ("", "")
+            self._settled = ()
         elif self._file.shared.digest != shared.digest:
-            self._file, self._refused = FileVersion(shared), ("", "")
+            self._file = FileVersion(shared)
+            self._refused = ("", "")
         return self._file
 
     def _problem(self, state: ClusterState, file: SharedConfig) -> str:
-        if reason := self._refused[1] if self._refused[0] == file.digest else _too_new(state, file):
+        """Return why the file is not in force, or which check command it lacks. The text is empty if all is well."""
+        refused_digest, refusal = self._refused
+        reason = refusal if refused_digest == file.digest else _too_new(state, file)
+        if reason:
             return f"lb.toml is not in force: {reason}"
         if foreign := state.shared.commands - file.commands:
             program = program_of(min(foreign))
@@ -184,7 +201,7 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
 
 
 def _too_new(state: ClusterState, file: SharedConfig) -> str:
-    """Why the file cannot come into force while an older load balancer is there."""
+    """Return why an older load balancer keeps this file from taking effect, or an empty string."""
     reason = state.why_unsupported(CONFIGURATION_SINCE, "this configuration")
     waits = state.config_in_log or (reason and announced(file, state.members).abridged)
     return reason if waits else ""

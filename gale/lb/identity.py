@@ -26,8 +26,9 @@ def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
     """Load the files of [tls], and check that the certificate is that of the load balancer at `ip`. Raises HostError.
 
     `ip` is None if the file is for another machine. The certificate of any load balancer on the list is then right."""
-    tls, names = config.tls, (ip,) if ip else config.load_balancers
-    if tls and not names:  # a load balancer by itself has no list
+    tls = config.tls
+    names = (ip,) if ip else config.load_balancers
+    if tls and not names:  # A standalone load balancer has no list.
         who, _ = pair(tls.ca, tls.cert, tls.key)
         if who.role is not Role.LOAD_BALANCER:
             raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")

@@ -1,6 +1,6 @@
-"""gale-lb: starts the parts of one load balancer in order, runs them, and stops them in reverse order.
+"""Starts the parts of one load balancer in order, runs them, and stops them in reverse order.
 
-The BPF programs stay attached when gale-lb stops, so the kernel goes on forwarding.
+The BPF programs stay attached when gale-lb stops, so the kernel keeps forwarding.
 """
 
 import asyncio
@@ -92,15 +92,18 @@ from gale.web.site import Site
 
 log = structlog.get_logger()
 
-SERVER_STOP_S = 0.2  # for gRPC calls that are under way
+SERVER_STOP_S = 0.2  # Running gRPC calls get this long to finish.
 
 
 class LoadBalancerDaemon:
-    """One gale-lb. `run` calls the steps in order. Each step registers its own clean-up; they run in reverse order."""
+    """The LoadBalancerDaemon is one running gale-lb.
+
+    `run` calls the start-up steps in order. Each step registers its own clean-up, and those run in reverse order.
+    """
 
     def __init__(self, config: LbConfig, read_config: Callable[[], LbConfig], service_manager: ServiceManager) -> None:
         self._config = config
-        self._read_config = read_config  # reads the configuration file again, at SIGHUP
+        self._read_config = read_config  # This reads the configuration file again at SIGHUP.
         self._service_manager = service_manager
         self._cleanup = AsyncExitStack()
 
@@ -126,7 +129,7 @@ class LoadBalancerDaemon:
         lock = lock_interfaces(config.public_interface, config.private_interface)
         self._mesh = None
         if config.wireguard:
-            self._cleanup.enter_context(lock)  # before the tunnel is changed
+            self._cleanup.enter_context(lock)  # The lock must be held before the tunnel is changed.
             self._mesh = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
             self._cleanup.enter_context(self._mesh.tunnel.locked())
             self._mesh.open()
@@ -144,12 +147,13 @@ class LoadBalancerDaemon:
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
         self._credentials = own_credentials(config, self._ip)
         if not config.wireguard:
-            self._cleanup.enter_context(lock)  # last, so that a file's faults are named beside a running gale-lb too
+            # Lock last, so that errors in the file are reported even while another gale-lb runs.
+            self._cleanup.enter_context(lock)
         self._cleanup.enter_context(leak_guard(config.public_interface, config.private_interface))
         self._cleanup.enter_context(fast_neighbour_retries(config.private_interface))
 
     async def bind_ports(self) -> None:
-        """Take the ports before the BPF programs are compiled: a port that is in use is reported at once."""
+        """Bind the ports before the BPF programs are compiled, so that a port that is in use is reported at once."""
         config, ip = self._config, self._ip
         node_addresses, api_addresses = node_listen_addresses(config, ip), api_listen_addresses(config, ip)
         require_free(node_addresses, "private_interface.node_port")
@@ -162,7 +166,7 @@ class LoadBalancerDaemon:
         self._access = access = Access(lambda: self._config, self._credentials, is_upgraded(config.state_directory))
         self._cleanup.callback(access.close_relays)
         self._node_servers = await access.listen(node_addresses, node_limits, self._refusals["checks"])
-        # WireGuard proves addresses. Nodes reach this port, too, and may not give commands.
+        # WireGuard authenticates source addresses. Nodes can reach this port too, and must not give commands.
         operators = {"127.0.0.1", *config.load_balancers} if self._mesh else None
         self._api_servers = [
             *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
@@ -176,8 +180,7 @@ class LoadBalancerDaemon:
             self._cleanup.callback(listener.close)
 
     def load_dataplane(self) -> None:
-        """Load the BPF programs. Compiling them blocks the event loop, so this comes before the load balancer joins
-        Raft."""
+        """Load the BPF programs. Compiling them blocks the event loop, so this must happen before joining Raft."""
         config = self._config
         private6 = [self._mesh.address6] if self._mesh else interface_addresses(config.private_interface, 6)
         source_address6 = next(filter(None, private6), None)
@@ -221,8 +224,9 @@ class LoadBalancerDaemon:
         self._cleanup.push_async_callback(self._consensus.stop)
 
     def build_controller(self) -> None:
+        """Create the controller and the features that do not depend on the API. Features are stepped in this order."""
         self._announcement = Announce(
-            time_ms=0,  # the controller fills in the time, and whether this load balancer leads
+            time_ms=0,  # The controller fills in the time and `leads`.
             load_balancer=self._address,
             api=f"{self._ip}:{self._config.api_port}",
             version=gale.__version__,
@@ -313,11 +317,12 @@ class LoadBalancerDaemon:
         return self._programs().handshake_counts(service)
 
     def _sources(self) -> OwnSources:
+        """Return the addresses from which health checks can be sent now."""
         settings = self._dataplane.settings
         return OwnSources(settings.source_address, settings.source_address6 or "", self._floating.leases().keys())
 
     async def start(self) -> None:
-        """Answer on all ports, and join Raft."""
+        """Start serving on all ports, and join Raft."""
         for server in (*self._node_servers, *self._api_servers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
@@ -359,7 +364,7 @@ class LoadBalancerDaemon:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                task.result()  # raises the error of a task that failed: only `stopping` ends without one
+                task.result()  # This raises the error of a failed task. Only `stopping` ends without one.
             await self._controller.leave()
         finally:
             for task in tasks:
@@ -372,13 +377,15 @@ class LoadBalancerDaemon:
             await self._reload_config()
 
     def _require_possible(self, shared: SharedConfig) -> None:
+        """Raise ConfigError or HostError if gale-lb could not start on this machine with these entries."""
         require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
         validate_placement(replace(self._config, shared=shared))
 
     async def _reload_config(self) -> None:
+        """Read lb.toml again, and announce it to the other load balancers if it has changed."""
         running = self._config
         compare = partial(reload_lb, admit=lambda new: self._configurator.file.admit(new.version, new.enforces))
-        # Reading a large file takes longer than a lease lasts.
+        # This runs in a thread, because reading a large file takes longer than a lease lasts.
         self._config = await asyncio.to_thread(reread, running, self._read_config, compare, self._service_manager)
         if self._config is not running:
             if not self._consensus.status().quorum:
@@ -388,14 +395,14 @@ class LoadBalancerDaemon:
             self._consensus.introduce(replace(self._hello, shared=shared, enforces=enforces))
 
     def _effective_config(self) -> EffectiveConfig:
-        """The configuration in force, for `gale-ctl config`."""
-        config, served, state = self._config, endpoints(self._dataplane.listeners), self._controller.state
-        # The file may lag behind. Where one configuration is enforced, operators must see what each file has.
-        shown = (
-            config
-            if config.enforces or state.enforced or not state.config_in_log
-            else replace(config, shared=state.file)
-        )
+        """Return the configuration that is in force, for `gale-ctl config`."""
+        config = self._config
+        state = self._controller.state
+        served = endpoints(self._dataplane.listeners)
+        # The file may lag behind the cluster, so show the cluster's entries. But if a single configuration is enforced,
+        # operators need to see what each file contains.
+        shows_file = config.enforces or state.enforced or not state.config_in_log
+        shown = config if shows_file else replace(config, shared=state.file)
         return EffectiveConfig(
             shown.must_agree,
             shown.shared.hash,
@@ -409,7 +416,7 @@ class LoadBalancerDaemon:
 
 
 def service_status(controller: Controller) -> str:
-    """The status line of `systemctl status gale-lb`."""
+    """Return the status line that `systemctl status gale-lb` shows."""
     consensus, nodes = controller.local_status().consensus, nodes_to_show(controller.state).values()
     if not controller.reconciler.attached:
         missing = "catching up with the log" if consensus.quorum else "waiting for a majority of the load balancers"
@@ -420,23 +427,28 @@ def service_status(controller: Controller) -> str:
 
 
 def tune_gc() -> None:
-    """Keep full garbage collections away: with ten thousand nodes one blocks the event loop for a second, which is
-    longer than an election takes."""
+    """Make full garbage collections rare.
+
+    With ten thousand nodes, a full collection blocks the event loop for a second, which is longer than an election
+    takes.
+    """
     gc.collect()
-    gc.freeze()  # later collections skip what exists now
-    gc.set_threshold(700, 10, 1_000)  # a full one follows after about seven million net allocations
+    gc.freeze()  # Later collections skip all objects that exist now.
+    gc.set_threshold(700, 10, 1_000)  # A full collection follows after about seven million net allocations.
 
 
 def raise_open_files_limit() -> int:
-    """Raise the limit of open files as far as allowed, and return it. Every connection is an open file, and the usual
-    limit of 1024 is lower than the number of nodes may be."""
+    """Raise the limit of open files as far as allowed, and return it.
+
+    Every connection is an open file, and there may be more nodes than the usual limit of 1024.
+    """
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     return hard_limit
 
 
 def _capped(limits: Limits, connections: int) -> Limits:
-    """The limits with at most so many connections. Strangers who fill one port then leave open files for the others."""
+    """Cap a port's connections, so that clients who fill it leave file descriptors for the other ports."""
     return replace(limits, connections=min(limits.connections, connections))
 
 
@@ -455,8 +467,10 @@ def require_free(addresses: Iterable[str], key: str) -> None:
 
 
 def compile_for(config: LbConfig) -> None:
-    """Compile the BPF programs for this configuration, so that the first start need not. An interface that does not
-    exist yet counts as one without IPv6, unless gale makes it."""
+    """Compile the BPF programs for this configuration, so that the first start does not have to.
+
+    An interface that does not exist yet is assumed to have no IPv6 address, unless gale creates it.
+    """
     present = {name for _, name in socket.if_nameindex()}
     addresses6 = interface_addresses(config.private_interface, 6) if config.private_interface in present else ()
     addresses6 = addresses6 or (("::",) if config.wireguard else ())

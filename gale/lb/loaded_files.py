@@ -1,4 +1,4 @@
-"""Keeps the last versions of lb.toml that this load balancer has loaded, so that it can tell what an edit changed."""
+"""Keeps the last loaded versions of lb.toml, so that gale-lb can find out what an edit has changed."""
 
 import asyncio
 from pathlib import Path
@@ -16,10 +16,11 @@ RECENT = 3  # A proposal whose outcome was unknown may still be committed after 
 
 
 class LoadedFiles:
-    """The versions, the newest first. Without a directory they are only kept in memory.
+    """LoadedFiles holds the versions, the newest first. Without a directory, they are kept only in memory.
 
-    A failure of the disk is no reason to stop: a lost version can usually be rebuilt from the history, and otherwise
-    the next edit is refused with an explanation."""
+    A disk failure is no reason to stop. A lost version can usually be rebuilt from the history, and otherwise the next
+    edit is refused with an explanation.
+    """
 
     def __init__(self, directory: Path | None = None) -> None:
         self._path = directory / NAME if directory else None
@@ -31,17 +32,18 @@ class LoadedFiles:
             log.warning("the copy of the last loaded lb.toml cannot be read", file=str(self._path), reason=str(error))
 
     def has(self, file: FileVersion) -> bool:
-        """Whether this file is the newest version."""
-        return any(
-            (each.shared.digest, each.exported) == (file.shared.digest, file.exported) for each in self.versions[:1]
-        )
+        """Return whether this file is the newest version."""
+        if not self.versions:
+            return False
+        newest = self.versions[0]
+        return (newest.shared.digest, newest.exported) == (file.shared.digest, file.exported)
 
     async def keep(self, file: FileVersion, noted: str | None) -> None:
-        """Add a version before the log hears of it. The one that the log has, `noted`, always stays."""
+        """Add a version before it is proposed. The version whose digest the log has, `noted`, is never dropped."""
         if self.has(file):
             return
-        others = [each for each in self.versions if each.shared.digest != file.shared.digest]
-        kept = (each for place, each in enumerate(others, 1) if place < RECENT or each.shared.digest == noted)
+        others = [version for version in self.versions if version.shared.digest != file.shared.digest]
+        kept = (version for age, version in enumerate(others, 1) if age < RECENT or version.shared.digest == noted)
         self.versions = versions = (file, *kept)
         if path := self._path:
             try:

@@ -1,4 +1,4 @@
-"""Queries and commands of operators (gale.contracts.Operator)."""
+"""Answers operators' queries and commits their commands, for the gRPC API and the status page."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -15,15 +15,21 @@ from gale.runner import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited")
-"""Verdicts for a client's packet in the middle of an unknown flow."""
+"""A client's packet gets one of these verdicts if it is from the middle of an unknown flow."""
 
 
 class Operations:
+    """Operations implements gale.contracts.Operator, whose methods are documented there."""
+
     def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
-        self._consensus, self._dataplane = controller.consensus, controller.dataplane
-        self._clock, self._reconciler = controller.clock, controller.reconciler
-        self.address, self.local_status = controller.address, controller.local_status
-        self.verify, self.hand_over = self._reconciler.verify, self._consensus.hand_over
+        self._consensus = controller.consensus
+        self._dataplane = controller.dataplane
+        self._clock = controller.clock
+        self._reconciler = controller.reconciler
+        self.address = controller.address
+        self.local_status = controller.local_status
+        self.verify = self._reconciler.verify
+        self.hand_over = self._consensus.hand_over
         self.stream_flows = floating.exchange.tell
 
     @property
@@ -41,13 +47,14 @@ class Operations:
         return self._reconciler.member_flows_left(self.state, service, numbers)
 
     async def counters(self) -> Counters:
-        """A node's traffic includes that of its members with ports of their own."""
-        counted, nodes = await self._dataplane.inspection.counters(), dict[int, Traffic]()
-        main = {number: node.number for node in self.state.nodes.values() for number in node.ports.values()}
-        async for number, traffic in in_slices(counted.nodes.items()):
-            node = main.get(number, number)
+        """Return all counters. A node's traffic includes that of its members with ports of their own."""
+        counters = await self._dataplane.inspection.counters()
+        node_of_member = {number: node.number for node in self.state.nodes.values() for number in node.ports.values()}
+        nodes: dict[int, Traffic] = {}
+        async for number, traffic in in_slices(counters.nodes.items()):
+            node = node_of_member.get(number, number)
             nodes[node] = nodes[node] + traffic if node in nodes else traffic
-        return replace(counted, nodes=nodes)
+        return replace(counters, nodes=nodes)
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         explanation = await self._dataplane.inspection.explain(question)
@@ -63,7 +70,8 @@ class Operations:
         if reason := why_command_unsupported(self.state, order):
             return Rejected(reason)
         outcome = await self._consensus.propose(replace(truncate_texts(order), time_ms=self._clock.wall_ms()))
-        # The first attempt's rejection may have been lost, and its repetition counts as applied.
+        # The rejection of a first attempt may have been lost, and a retry is always reported as applied. So apply the
+        # command to a copy of the state, to see whether it is rejected.
         again = apply_admin_command(StateBuilder(self.state, 0), order)
         return again if isinstance(again, Rejected) else outcome
 

@@ -1,4 +1,4 @@
-"""Proposes commands in the background, one at a time. A lost one is made again, because its cause remains."""
+"""Proposes commands in the background, one at a time."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,10 +14,14 @@ log = structlog.get_logger()
 
 
 class Proposer:
-    """`decided` gets each command that was committed, and its outcome."""
+    """A Proposer commits one command at a time, and calls `decided` with the command and its outcome.
+
+    It does not retry. If a proposal is lost, its cause remains, so the caller makes it again in a later step.
+    """
 
     def __init__(self, consensus: Consensus, decided: Callable[[Command, Outcome], None]) -> None:
-        self._consensus, self._decided = consensus, decided
+        self._consensus = consensus
+        self._decided = decided
         self._task: asyncio.Task[None] | None = None
 
     @property

@@ -1,4 +1,4 @@
-"""Shows operators when this load balancer's copy of the state is at fault: in the status, the metrics and /readyz."""
+"""Reports faults of this load balancer's copy of the replicated state in the status, the metrics and /readyz."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,17 +16,26 @@ LOOK_MS = 2_000
 
 
 class ReplicaMonitor(Feature):
-    """`directory` is the state directory, where the replica keeps a backup of each state that it has replaced."""
+    """The ReplicaMonitor reports a failing disk, a diverged state, and a state that had to be replaced.
+
+    `directory` is the state directory, where the replica saves each state before replacing it. That problem lasts until
+    an operator moves the saved file away.
+    """
 
     def __init__(self, controller: Controller, directory: Path) -> None:
-        self._controller, self._consensus, self._directory = controller, controller.consensus, directory
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._directory = directory
         self._replacements = 0
         self._look_at_ms = 0
 
     def step(self, state: ClusterState) -> None:
-        now_ms, replacements = self._controller.clock.monotonic_ms(), self._consensus.status().replacements
-        if replacements != self._replacements:  # the new state may have the same generation as the old one
-            self._replacements, self._look_at_ms = replacements, now_ms
+        now_ms = self._controller.clock.monotonic_ms()
+        replacements = self._consensus.status().replacements
+        if replacements != self._replacements:
+            self._replacements = replacements
+            self._look_at_ms = now_ms
+            # The new state may have the same generation as the old one, so the reconciler would not notice it.
             self._controller.reconciler.plan_again()
         if now_ms < self._look_at_ms:
             return

@@ -1,6 +1,6 @@
-"""The WireGuard interface of a load balancer, where gale makes it ([private_interface.wireguard]).
+"""Manages a load balancer's WireGuard interface, if [private_interface.wireguard] asks gale to create it.
 
-Its peers are the other load balancers, from lb.toml, and the nodes that the log knows (core/wireguard/nodes.py).
+The peers are the other load balancers, which lb.toml lists, and the nodes in the log (core/wireguard/nodes.py).
 """
 
 import asyncio
@@ -31,42 +31,49 @@ log = structlog.get_logger()
 
 STEP_S = 0.05
 LOOK_S = 1.0
-"""Between two comparisons of the interface with the log, while nothing changes."""
+"""The interface is compared with the log this often while nothing changes."""
 SILENT_S = 3.0
-"""A load balancer that is silent for so long is called at its configured endpoint, not where it was last heard."""
+"""After this much silence, a load balancer is contacted at its configured endpoint instead of its last known one."""
 KEEPALIVE_S = 25
-"""So that a load balancer that has moved tells the others, also if Raft waits for their call."""
+"""Keepalives let the others learn a load balancer's new endpoint, even if Raft is waiting for them to connect."""
 ROUTES_MAX = 16
-"""Nodes whose routes count for the MTU."""
+"""The routes to at most this many nodes are considered when the MTU is chosen."""
 AWAITED_S = 20.0
-"""After its machine was restarted, a load balancer can only wait for nodes behind a NAT. They call within seconds."""
+"""For this long after its start, a load balancer is not ready while tunnels to healthy nodes are missing.
+
+After a reboot, it can only wait for nodes behind a NAT to contact it, which they do within seconds.
+"""
 
 PEERS_NOT_SET = Condition("wireguard", severity=Severity.WARNING, event="WireGuard peers cannot be set, trying again")
 TUNNELS_PENDING = Condition("tunnels pending", severity=Severity.STATE, blocks_readiness=True)
 
 
 class LoadBalancerWireGuard(Feature):
-    """`open` comes first: the load balancer's address is on this interface."""
+    """LoadBalancerWireGuard keeps the interface's peers up to date, and commits the key changes of nodes.
+
+    Call `open` before anything else, because the load balancer's private address is on this interface.
+    """
 
     def __init__(self, config: WireGuardConfig, interface: str, state_directory: Path) -> None:
         self.config = config
         self._interface = TunnelInterface(interface, state_directory / "wireguard")
         addresses = [member.ip for member in config.members]
         self.tunnel = ManagedTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
-        self._heard: dict[str, tuple[int, float]] = {}  # key of a load balancer -> bytes from it, and when they came
+        # For each load balancer's key, these are the bytes received from it and when they last changed.
+        self._heard: dict[str, tuple[int, float]] = {}
         self._others: tuple[WireGuardPeer, ...] = ()
-        self._known = frozenset[str]()  # keys of the peers
-        self._asked: set[str] = set()  # nodes that an operator wants to have new keys
-        self._proposing: dict[str, asyncio.Task[None]] = {}  # by node
+        self._known = frozenset[str]()  # These are the keys of all peers.
+        self._asked: set[str] = set()  # An operator wants these nodes to renew their keys.
+        self._proposing: dict[str, asyncio.Task[None]] = {}  # The key is the node's name.
         self._operator: Operator | None = None
         self._begin_s = time.monotonic()
-        self._reached = frozenset[str]()  # keys of peers with a session
+        self._reached = frozenset[str]()  # These are the keys of the peers that have completed a handshake.
         self._conditions = ConditionTracker()
         self.address6 = ""
-        """This load balancer's, on the interface; empty if IPv6 is off here."""
+        """This is the load balancer's IPv6 address on the interface. It is empty if IPv6 is disabled here."""
 
     def open(self) -> None:
-        """Make the interface, or go on with that of an earlier start. Raises ConfigError or HostError."""
+        """Create the interface, or take over the one from a previous run. Raises ConfigError or HostError."""
         private_key = read_key(self.config.key_file)
         own = own_member(self.config, private_key)
         self._others = tuple(
@@ -74,9 +81,10 @@ class LoadBalancerWireGuard(Feature):
             for member in self.config.members
             if member != own
         )
-        device, port = self.tunnel.open(), int(own.endpoint.rpartition(":")[2])
+        device = self.tunnel.open()
+        port = int(own.endpoint.rpartition(":")[2])
         device.set_key(private_key, port)
-        # Peers of before a restart stay: the log, which tells the nodes, is read later.
+        # Keep the peers from before a restart, because the log, which lists the nodes, is only read later.
         present = device.read().peers
         device.change(PeerChanges(written=peer_changes(self._others, present).written))
         self._own = (own.key, port)
@@ -85,34 +93,35 @@ class LoadBalancerWireGuard(Feature):
         self.address6 = self.tunnel.address6
 
     def _endpoints(self, present: Mapping[str, PeerState]) -> list[str]:
-        """With its own, by which nodes come."""
+        """Return the endpoints whose routes determine the MTU. This includes its own, through which nodes arrive."""
         learned = sorted(known.peer.endpoint for known in present.values() if known.peer.endpoint)
         return [*(member.endpoint for member in self.config.members), *learned[:ROUTES_MAX]]
 
     def _silent(self, present: Mapping[str, PeerState]) -> set[str]:
-        """Keys of load balancers."""
+        """Return the keys of the load balancers from which nothing has arrived for SILENT_S."""
         now_s = time.monotonic()
         for key in present.keys() & {peer.key for peer in self._others}:
             if key not in self._heard or self._heard[key][0] != present[key].received_bytes:
                 self._heard[key] = (present[key].received_bytes, now_s)
-        return {key for key, (_, heard_s) in self._heard.items() if now_s - heard_s >= SILENT_S}
+        return {key for key, (_, received_s) in self._heard.items() if now_s - received_s >= SILENT_S}
 
     def remove(self) -> None:
         """Remove the interface. Raises HostError."""
         self.tunnel.remove()
 
     async def run(self, operator: Operator) -> None:
-        """Keep the peers as the log has them."""
-        self._operator, loop = operator, asyncio.get_running_loop()
+        """Keep the peers equal to those in the log, until cancelled."""
+        self._operator = operator
+        loop = asyncio.get_running_loop()
         applied: Mapping[str, MeshNode] | None = None
-        looked_s = 0.0
+        compared_s = 0.0
         while True:
             members = operator.state.mesh
             changing = any(member.next_key for member in members.values())
-            if members is not applied or changing or loop.time() - looked_s >= LOOK_S:
+            if members is not applied or changing or loop.time() - compared_s >= LOOK_S:
                 try:
                     changed = await asyncio.to_thread(self._follow, members)
-                    applied, looked_s = members, loop.time()
+                    applied, compared_s = members, loop.time()
                     self._conditions.clear(PEERS_NOT_SET)
                     for node, key in changed:
                         self._propose(Rekey(0, node, key, done=True))
@@ -121,7 +130,7 @@ class LoadBalancerWireGuard(Feature):
             await asyncio.sleep(STEP_S)
 
     def _follow(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
-        """Set the peers. Returns the nodes that use their next keys, with those."""
+        """Repair the interface and set its peers. Return each node that now uses its next key, with that key."""
         device = self.tunnel.open()
         state = device.read()
         if not state.private_key or (public_key(state.private_key), state.port) != self._own:
@@ -144,14 +153,17 @@ class LoadBalancerWireGuard(Feature):
             yield TUNNELS_PENDING.because("it has no tunnel yet to these healthy nodes", ", ".join(missing))
 
     async def read_peers(self) -> Mapping[str, PeerState]:
-        """By key. Raises HostError."""
+        """Return the kernel's state of each peer, by its key. Raises HostError."""
         return (await asyncio.to_thread(lambda: self._interface.open().read())).peers
 
-    # For nodes that change their keys.
+    # The following methods serve nodes that change their keys.
 
     def offer(self, node: str, address: str, key: str) -> tuple[str, bool]:
-        """Take the next key of a node. Returns it if this load balancer accepts packets with it by now, and whether an
-        operator wants the node to offer a new one."""
+        """Handle the next key that a node offers with its check.
+
+        Return the key if this load balancer already accepts packets with it, and otherwise an empty string. The second
+        result says whether an operator wants the node to offer a new key.
+        """
         member = self._operator.state.mesh.get(node) if self._operator else None
         if member is None or member.address != address:
             return "", False
@@ -162,11 +174,11 @@ class LoadBalancerWireGuard(Feature):
         return key if key in self._known else "", node in self._asked
 
     def renew(self, node: str) -> None:
-        """Ask a node for a new key, in the answer to its next check."""
+        """Ask a node for a new key in the reply to its next check."""
         self._asked.add(node)
 
     def _propose(self, command: Rekey) -> None:
-        """One at a time for each node. A lost one is made again, because its cause remains."""
+        """Start a proposal, unless one is running for this node. A lost one is repeated, because its cause remains."""
         if command.node not in self._proposing:
             task = asyncio.get_running_loop().create_task(self._commit(command))
             self._proposing[command.node] = task

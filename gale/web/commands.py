@@ -1,6 +1,7 @@
 """Accepts drain requests from the status page.
 
-They need TLS and the certificate of an operator. A header that other sites cannot set protects against forged requests.
+They need TLS and an operator's certificate. A custom header, which other sites cannot set, protects against cross-site
+request forgery.
 """
 
 from urllib.parse import urlsplit
@@ -22,7 +23,7 @@ JSON = "application/json"
 
 
 class DrainRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to drain or undrain a node."""
+    """A DrainRequest is the JSON body of a request to drain or undrain a node."""
 
     node: str
     drain: bool
@@ -56,7 +57,7 @@ async def take(request: Request, operator: Operator) -> Response:
 
 
 def foreign(request: Request) -> str:
-    """Why a request may come from another site's page; empty when it comes from our own."""
+    """Return why a request may come from another site's page, or an empty string if it comes from gale's own."""
     headers = request.headers
     if headers.get(HEADER) != "1" or headers.get("content-type") != JSON:
         return f"without {HEADER}: 1 and content-type: {JSON}"

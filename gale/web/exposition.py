@@ -1,4 +1,4 @@
-"""Metrics in Prometheus' text format, written by its own library in small steps between the loop's other work."""
+"""Renders metrics in Prometheus' text format, in small steps so that the event loop stays responsive."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -13,8 +13,8 @@ from prometheus_client.registry import Collector
 from gale.core.steps import Steps
 from gale.runner import run_steps
 
-STEP = 250
-HEAD_LINES = 2
+STEP = 250  # This many rows are rendered in one step.
+HEAD_LINES = 2  # Each family begins with a HELP line and a TYPE line.
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 _process = ProcessCollector(registry=None)
@@ -22,6 +22,8 @@ _process = ProcessCollector(registry=None)
 
 @dataclass(frozen=True, slots=True)
 class Family:
+    """A Family declares one metric. It is a counter if its name ends in "_total", and otherwise a gauge."""
+
     name: str
     help: str
     labels: tuple[str, ...] = ()
@@ -36,28 +38,29 @@ FamilyRows = tuple[Family, Iterable[Row]]
 
 
 def one(value: float, *labels: str) -> list[Row]:
+    """Return the rows of a metric that has a single value."""
     return [(labels, value)]
 
 
 async def exposition(measured: Iterable[FamilyRows]) -> list[bytes]:
-    """The families, and those of this process."""
+    """Render these families, followed by the standard metrics of this process."""
     return await run_steps(_render(measured))
 
 
 def _render(measured: Iterable[FamilyRows]) -> Steps[list[bytes]]:
     pieces = []
     for family, rows in measured:
-        for place, part in enumerate(_parts(rows)):
-            # Only the first part of a long family keeps its head.
+        for part_number, part in enumerate(_parts(rows)):
+            # Only the first part of a long family keeps its HELP and TYPE lines.
             text = generate_latest(_Given([_metric(family, part)]))
-            pieces.append(text.split(b"\n", HEAD_LINES)[HEAD_LINES] if place else text)
+            pieces.append(text.split(b"\n", HEAD_LINES)[HEAD_LINES] if part_number else text)
             yield
     pieces.append(generate_latest(_process))
     return pieces
 
 
 def _parts(rows: Iterable[Row]) -> Iterator[list[Row]]:
-    """At least one, so that a family without rows is named all the same."""
+    """Split the rows into parts. There is always a first part, so that a family without rows is still declared."""
     source = iter(rows)
     yield list(islice(source, STEP))
     while part := list(islice(source, STEP)):
@@ -73,7 +76,7 @@ def _metric(family: Family, rows: Iterable[Row]) -> Metric:
 
 
 class _Given(Collector):
-    """What generate_latest asks a registry for."""
+    """This collector passes a fixed list of metrics to generate_latest, which expects a registry."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
         self._metrics = metrics

@@ -1,4 +1,4 @@
-"""HTTP/1.1 by h11, with a limit on every size and time, because it shares the loop with Raft."""
+"""Serves HTTP/1.1 with h11. Every size and time is limited, because the server shares the event loop with Raft."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -20,15 +20,15 @@ BOUNDS = Bounds(connections=128, per_source=32, read_ahead=16 * 1024)
 PACE = Limits(calls_per_s=50, burst=100, open_per_source=32, open_total=128, connections=128)
 HEAD_MAX = 16 * 1024
 BODY_MAX = 4 * 1024
-READ_S = 5.0  # for a whole request, from its first byte
-IDLE_S = 30.0  # between two requests of a connection
-WRITE_S = 30.0  # for the client to take an answer
+READ_S = 5.0  # A whole request must arrive within this time after its first byte.
+IDLE_S = 30.0  # A connection may be idle for this long between two requests.
+WRITE_S = 30.0  # The client must read a response within this time.
 LINGER_S = 1.0
 FIELDS_MAX = 10
 PIECE = 64 * 1024
 
 TEXT = "text/plain; charset=utf-8"
-# Nothing from elsewhere is loaded, nobody may frame what is shown, and what is read elsewhere stays there.
+# These headers forbid loading anything from other origins, framing the page, and reading responses from other origins.
 ALWAYS = {
     "cache-control": "no-store",
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
@@ -41,7 +41,10 @@ ALWAYS = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """`headers`: names in lower case. `who`: whom the caller's certificate names; None without one."""
+    """A Request is one parsed HTTP request.
+
+    The names of `headers` are in lower case. `who` is the identity in the client's certificate, or None if it has none.
+    """
 
     method: str
     path: str
@@ -53,7 +56,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """`body`: in one piece or many."""
+    """A Response is one HTTP response. Its body is a text, or a sequence of pieces that are sent in order."""
 
     body: str | Sequence[bytes]
     code: int = 200
@@ -69,25 +72,26 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Http:
-    """Serves the connections of one LimitedListener. `asked`: answers requests."""
+    """Http serves the connections of one LimitedListener, and passes each request to a handler."""
 
     def __init__(self, asked: Handler) -> None:
         self._asked = asked
         self._sources = Sources(PACE)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
-        """One connection, until it ends. Raises ValueError for what is no HTTP, or takes too long."""
+        """Serve one connection until it ends. Raises ValueError if the client is too slow or does not speak HTTP."""
         try:
             await self._converse(reader, writer, source)
             async with asyncio.timeout(WRITE_S):
                 writer.close()
                 await writer.wait_closed()
         except ConnectionError:
-            return  # it has left in the middle, as people do
+            return  # The client has disconnected in the middle, which is normal.
         except TimeoutError:
             raise ValueError("it does not read the response") from None
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+        """Respond to one request after another, for as long as the connection is kept alive."""
         who = _who(writer)
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_MAX)
         wait_s = READ_S
@@ -100,7 +104,7 @@ class Http:
                 raise ValueError(f"not a valid HTTP request: {error}") from None
             except TimeoutError:
                 if connection.our_state is h11.IDLE and not connection.trailing_data[0]:
-                    return  # it has nothing to ask, or nothing more
+                    return  # The connection is simply idle.
                 await _refuse(connection, reader, writer, "the request takes too long", 408)
                 raise ValueError("its request takes too long") from None
             if request is None:
@@ -114,12 +118,12 @@ class Http:
     async def _answer(
         self, connection: h11.Connection, writer: asyncio.StreamWriter, source: str, request: Request
     ) -> None:
-        # An address that asks faster than PACE allows is answered more slowly.
+        # A source address that exceeds the rate limit gets its responses later.
         delay_s = self._sources.enter(source, asyncio.get_running_loop().time())
         try:
             await asyncio.sleep(delay_s)
-            answer = await self._asked(request)
-            await _send(connection, writer, answer, whole=request.method != "HEAD")
+            response = await self._asked(request)
+            await _send(connection, writer, response, whole=request.method != "HEAD")
         finally:
             self._sources.leave(source)
 
@@ -127,8 +131,11 @@ class Http:
 async def _refuse(
     connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, reason: str, code: int
 ) -> None:
-    """Answer what is no request. What still arrives is read for a while: a connection that is closed before would be
-    reset, and the answer with it."""
+    """Respond to an invalid request with an error.
+
+    Further data is read and discarded for a while. Closing a socket with unread data would reset the connection, and
+    the client would lose the response.
+    """
     if connection.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
         return
     await _send(connection, writer, Response(f"{reason}\n", code, headers={"connection": "close"}))
@@ -147,7 +154,10 @@ async def _request(
     who: "Identity | None",
     limit: asyncio.Timeout,
 ) -> Request | None:
-    """The next one; None at the end. From its first byte on it has READ_S."""
+    """Read the next request, or return None if the client has closed the connection.
+
+    The first byte moves the deadline `limit` to READ_S from then.
+    """
     head: h11.Request | None = None
     body = b""
     begun = False
@@ -180,19 +190,23 @@ def _require_small(body_bytes: int) -> None:
 
 
 def _read(head: h11.Request, body: bytes, who: "Identity | None") -> Request:
-    """Raises h11.RemoteProtocolError. A target with a host of its own counts before the header (RFC 9112, 3.2.2)."""
+    """Parse a request. Raises h11.RemoteProtocolError.
+
+    A host in the request target takes precedence over the Host header (RFC 9112, section 3.2.2).
+    """
     headers = {name.decode("ascii"): value.decode("latin-1") for name, value in head.headers}
-    path, _, asked = head.target.decode("ascii").partition("?")
+    path, _, query_string = head.target.decode("ascii").partition("?")
     try:
-        if not path.startswith("/") and (whole := urlsplit(path)).netloc:
-            headers["host"], path = whole.netloc, whole.path or "/"
-        query = dict(parse_qsl(asked, max_num_fields=FIELDS_MAX))
+        if not path.startswith("/") and (url := urlsplit(path)).netloc:
+            headers["host"], path = url.netloc, url.path or "/"
+        query = dict(parse_qsl(query_string, max_num_fields=FIELDS_MAX))
     except ValueError as error:
         raise h11.RemoteProtocolError(f"the target is malformed: {error}") from None
     return Request(head.method.decode("ascii"), path, query, headers, body, who)
 
 
 async def _send(connection: h11.Connection, writer: asyncio.StreamWriter, answer: Response, whole: bool = True) -> None:
+    """Send a response in pieces, waiting for the client to read each. Without `whole`, the body is left out."""
     pieces = answer.pieces
     headers = {
         **ALWAYS,
@@ -213,11 +227,11 @@ async def _send(connection: h11.Connection, writer: asyncio.StreamWriter, answer
 
 
 def _who(writer: asyncio.StreamWriter) -> "Identity | None":
-    """Raises ValueError when a certificate is shown that is not of gale."""
+    """Return the identity in the client's certificate, if any. Raises ValueError if it is not one of gale's."""
     tls = writer.get_extra_info("ssl_object")
-    shown = tls.getpeercert(binary_form=True) if tls else None
-    if not shown:
+    certificate = tls.getpeercert(binary_form=True) if tls else None
+    if not certificate:
         return None
-    from gale.net.tls import identity  # 10 MB, which a program without TLS saves
+    from gale.net.tls import identity  # This import costs 10 MB, which a program without TLS can save.
 
-    return identity(shown)
+    return identity(certificate)

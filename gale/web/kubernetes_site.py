@@ -1,4 +1,4 @@
-"""The metrics and the health of gale-kubernetes."""
+"""Serves the metrics, health and readiness of gale-kubernetes."""
 
 from dataclasses import dataclass, field
 
@@ -15,6 +15,8 @@ BY_REASON = Family("gale_kubernetes_services", "Services by the reason of their 
 
 @dataclass
 class KubernetesSite:
+    """The KubernetesSite answers HTTP requests from its fields, which the loop of gale-kubernetes keeps up to date."""
+
     problem: str = "it has not listed the cluster yet"
     active: bool = False
     services: dict[str, int] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""The metrics of a load balancer, and their values at one moment. Nothing is counted here."""
+"""Declares the metrics of a load balancer, and derives their values from a snapshot. Nothing is counted here."""
 
 from array import array
 from collections import Counter
@@ -136,28 +136,27 @@ PROBLEM_CODES = (
     "services",
     "verification",
 )
-"""Parts that are told as 0, too. Any other appears while it has a problem."""
+"""gale_trouble always has a series for these codes. Any other code appears only while its problem lasts."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsInput:
-    """What is known at one moment. `actions`: verdict -> what becomes of such a packet; `refused`: by port; `killed`:
-    flows; `certificate_ends_s`: None without TLS."""
+    """The MetricsInput is a snapshot of everything that the metrics are derived from."""
 
     state: ClusterState
     local: LocalStatus
     counters: Counters
-    actions: Mapping[str, str]
-    refused: Mapping[str, int]
+    actions: Mapping[str, str]  # For each verdict, this says what happens to such a packet.
+    refused: Mapping[str, int]  # This counts the refused connections of each port.
     ready: bool
-    killed: int = 0
-    certificate_ends_s: float | None = None
-    ended: Mapping[str, int] = field(default_factory=dict)  # flows, by reason
+    killed: int = 0  # This counts the flows that operators have ended.
+    certificate_ends_s: float | None = None  # This is when the certificate expires. It is None without TLS.
+    ended: Mapping[str, int] = field(default_factory=dict)  # This counts the ended flows by reason.
     awaiting_reset: int = 0
 
 
 def measured(seen: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
-    """Every metric with its values. `nodes`: also those of single nodes, seven series each."""
+    """Yield every metric with its rows. With `nodes`, this includes seven series for each node."""
     yield from _of_itself(seen)
     yield from _of_raft(seen)
     yield from _of_traffic(seen)
@@ -167,17 +166,20 @@ def measured(seen: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
 
 
 def _of_itself(seen: MetricsInput) -> Iterator[FamilyRows]:
+    """Yield the metrics of this load balancer's own state, its interfaces and its floating addresses."""
     state, local = seen.state, seen.local
     yield BUILD, one(1, local.version)
     yield READY, one(seen.ready)
     problems = local.problems
     yield PROBLEM, [((code,), code in problems) for code in sorted({*PROBLEM_CODES, *problems})]
-    yield UNANSWERED, [(each, 1) for each in sorted(local.unanswered.items())]
+    yield UNANSWERED, [(labels, 1) for labels in sorted(local.unanswered.items())]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)
     yield ATTACHED, [((interface, how), 1) for interface, how in sorted(local.attachments.items())]
-    ways = {interface: "redirect" if how == REDIRECTED else "tc" for interface, how in local.node_interfaces.items()}
-    yield NODE_INTERFACE, [(way, 1) for way in sorted(ways.items())]
+    node_interfaces = {
+        interface: "redirect" if how == REDIRECTED else "tc" for interface, how in local.node_interfaces.items()
+    }
+    yield NODE_INTERFACE, [(labels, 1) for labels in sorted(node_interfaces.items())]
     names = [address.name for address in state.shared.floating]
     yield HELD, [((name,), name in local.leases) for name in names]
     yield LEASE, [((name,), local.leases.get(name, 0) / 1_000) for name in names]
@@ -219,44 +221,46 @@ def _of_traffic(seen: MetricsInput) -> Iterator[FamilyRows]:
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
     yield DEGRADED, one(len(seen.local.degraded))
     yield SERVICE_NODES, (((name,), owners(state.tables.get(name))) for name in services)
-    yield SERVICE_MOVED, [((name,), many) for name, many in counters.moved.items() if name in services]
+    yield SERVICE_MOVED, [((name,), slots) for name, slots in counters.moved.items() if name in services]
     yield PACKETS, [((name, action), counters.verdicts.get(name, 0)) for name, action in seen.actions.items()]
     yield from _moved((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
 
 
 def _of_members(seen: MetricsInput) -> Iterator[FamilyRows]:
-    """The members are found while their rows are written, because that happens in slices of time."""
+    """Yield the metrics of failed members. They are found lazily, so that the search runs in time slices too."""
     listed, counted = tee(failed_members(seen.state, Reasons(seen.local.not_serving, seen.local.check_reasons)))
 
     def counts() -> Iterator[Row]:
-        failed = Counter(each.service for each in counted)
+        failed = Counter(failure.service for failure in counted)
         yield from (((name,), failed[name]) for name in seen.state.shared.by_name)
 
-    yield MEMBER_FAILED, (((each.service, each.member, each.cause), 1) for each in listed)
+    yield MEMBER_FAILED, (((failure.service, failure.member, failure.cause), 1) for failure in listed)
     yield MEMBERS_FAILED, counts()
 
 
 def _of_nodes(seen: MetricsInput) -> Iterator[FamilyRows]:
     nodes = nodes_to_show(seen.state)
-    moved = {
+    traffic = {
         name: seen.counters.nodes[node.number] for name, node in nodes.items() if node.number in seen.counters.nodes
     }
     yield NODE_PHASE, (((name, node.phase.value), 1) for name, node in nodes.items())
     yield NODE_FAILS, (((name,), node.fails) for name, node in nodes.items())
-    yield from _moved((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), moved)
+    yield from _moved((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), traffic)
 
 
-def _moved(families: tuple[Family, Family, Family], moved: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
+def _moved(families: tuple[Family, Family, Family], traffic: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
+    """Yield the packets, bytes and flows of each service or node."""
     packets, octets, flows = families
-    yield packets, (row for name, t in moved.items() for row in both(name, t.in_packets, t.out_packets))
-    yield octets, (row for name, t in moved.items() for row in both(name, t.in_bytes, t.out_bytes))
-    yield flows, (((name,), t.flows) for name, t in moved.items())
+    items = traffic.items()
+    yield packets, (row for name, total in items for row in _in_and_out(name, total.in_packets, total.out_packets))
+    yield octets, (row for name, total in items for row in _in_and_out(name, total.in_bytes, total.out_bytes))
+    yield flows, (((name,), total.flows) for name, total in items)
 
 
-def both(name: str, there: int, back: int) -> tuple[Row, Row]:
-    return ((name, "in"), there), ((name, "out"), back)
+def _in_and_out(name: str, inbound: int, outbound: int) -> tuple[Row, Row]:
+    return ((name, "in"), inbound), ((name, "out"), outbound)
 
 
 def owners(table: SlotTable | None) -> int:
-    """How many nodes own a slot."""
+    """Return how many nodes own at least one slot."""
     return len(set(array("H", table.owners)) - {NO_NODE}) if table else 0

@@ -1,4 +1,7 @@
-"""The metrics of gale-node: its checks, the probes of its service, and its changes to this machine."""
+"""Serves the metrics and the readiness of gale-node: its checks, its service's probes and its host changes.
+
+The site uses plain HTTP, because a node's certificate is valid only for clients.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -40,74 +43,75 @@ KINDS = ("address", "program", "setting")
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancerChecks:
-    """A load balancer. `phase`: of this node, as it says; empty while it does not answer. `reason`: why this node does
-    not serve, `hindrance`: what of it is for want of preparation; each empty if there is nothing."""
+    """LoadBalancerChecks describes this node's session with one load balancer."""
 
     address: str
     checks: CheckCounters
+    # This is the node's phase as the load balancer reports it. It is empty while that does not respond.
     phase: str = ""
-    reason: str = ""
-    hindrance: str = ""
+    reason: str = ""  # This says why the node does not serve. It is empty if it does.
+    hindrance: str = ""  # This is the part of the reason that is due to the machine not being prepared.
 
 
 @dataclass(frozen=True, slots=True)
 class NodeMetricsInput:
-    """What a node knows of itself at one moment. `probes`: by result; `changes`: on its machine, by kind; `tunnel`:
-    packets by verdict and what becomes of such a packet."""
+    """The NodeMetricsInput is a snapshot of what a node knows about itself."""
 
     version: str
     load_balancers: Sequence[LoadBalancerChecks]
     well: bool
-    probes: Mapping[str, Timing]
-    changes: Mapping[str, int] = field(default_factory=dict)
-    tunnel: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    probes: Mapping[str, Timing]  # The key is the result of the probes.
+    changes: Mapping[str, int] = field(default_factory=dict)  # This counts the changes to this machine by kind.
+    tunnel: Mapping[tuple[str, str], int] = field(default_factory=dict)  # This counts packets by verdict and action.
     refused: int = 0
     certificate_ends_s: float | None = None
 
 
 def collect_node_metrics(seen: NodeMetricsInput) -> Iterator[FamilyRows]:
-    """Every metric with its values."""
-    ends = seen.load_balancers
+    """Yield every metric with its rows."""
+    sessions = seen.load_balancers
     yield BUILD, one(1, seen.version)
-    yield SENT, [((end.address,), end.checks.sent) for end in ends]
-    yield ANSWERS, [((end.address,), end.checks.answers) for end in ends]
-    yield REFUSALS, [((end.address,), end.checks.refusals) for end in ends]
-    yield FAILED, [((end.address,), end.checks.failed) for end in ends]
-    yield HEARD, [((end.address,), bool(end.phase)) for end in ends]
-    yield PHASE, [((end.address, end.phase), 1) for end in ends if end.phase]
-    yield SERVING, [((end.address,), not end.reason) for end in ends]
-    yield PREPARED, [((end.address,), not end.hindrance) for end in ends]
+    yield SENT, [((session.address,), session.checks.sent) for session in sessions]
+    yield ANSWERS, [((session.address,), session.checks.answers) for session in sessions]
+    yield REFUSALS, [((session.address,), session.checks.refusals) for session in sessions]
+    yield FAILED, [((session.address,), session.checks.failed) for session in sessions]
+    yield HEARD, [((session.address,), bool(session.phase)) for session in sessions]
+    yield PHASE, [((session.address, session.phase), 1) for session in sessions if session.phase]
+    yield SERVING, [((session.address,), not session.reason) for session in sessions]
+    yield PREPARED, [((session.address,), not session.hindrance) for session in sessions]
     yield CHANGES, [((kind,), seen.changes.get(kind, 0)) for kind in KINDS]
     yield TUNNEL, list(seen.tunnel.items())
     yield SERVICE_HEALTHY, one(seen.well)
-    yield PROBES, [((result,), spent.times) for result, spent in seen.probes.items()]
-    yield PROBE_SECONDS, [((result,), spent.seconds) for result, spent in seen.probes.items()]
+    yield PROBES, [((result,), timing.times) for result, timing in seen.probes.items()]
+    yield PROBE_SECONDS, [((result,), timing.seconds) for result, timing in seen.probes.items()]
     yield REFUSED, one(seen.refused, "web")
     if seen.certificate_ends_s is not None:
         yield CERTIFICATE, one(seen.certificate_ends_s)
 
 
 def node_not_ready_reasons(seen: NodeMetricsInput) -> tuple[str, ...]:
-    """Why this node is sent no new flows by some load balancer, a line each; empty when all that answer route to it."""
-    if not any(end.phase for end in seen.load_balancers):
+    """Return a line for each load balancer that responds but sends this node no new flows, or one if none responds."""
+    responding = [session for session in seen.load_balancers if session.phase]
+    if not responding:
         return ("no load balancer answers",)
-    return tuple(
-        f"{end.address}: this node is {end.phase}{end.reason and ': '}{end.reason}"
-        for end in seen.load_balancers
-        if end.phase not in ("", Phase.ROUTING)
-    )
+    reasons = []
+    for session in responding:
+        if session.phase != Phase.ROUTING:
+            line = f"{session.address}: this node is {session.phase}"
+            reasons.append(f"{line}: {session.reason}" if session.reason else line)
+    return tuple(reasons)
 
 
 class NodeSite:
-    """`look`: what there is to be seen now."""
+    """The NodeSite answers the HTTP requests of gale-node. `take_snapshot` returns the node's current state."""
 
     def __init__(self, look: Callable[[], NodeMetricsInput]) -> None:
         self._look = look
         self._metrics = CachedResult(self._exposition)
         self._paths: Mapping[str, Handler] = {
             "/metrics": self._tell_metrics,
-            "/healthz": alive,  # 200 while the loop turns
-            "/readyz": self._tell_readiness,  # 200 while every load balancer that answers routes to this node
+            "/healthz": alive,  # This is 200 while the event loop runs.
+            "/readyz": self._tell_readiness,  # This is 200 while every load balancer that responds sends traffic here.
         }
 
     async def answer(self, request: Request) -> Response:
@@ -121,6 +125,6 @@ class NodeSite:
 
     async def _tell_readiness(self, request: Request) -> Response:
         seen = self._look()
-        routing = sum(end.phase == Phase.ROUTING for end in seen.load_balancers)
+        routing = sum(session.phase == Phase.ROUTING for session in seen.load_balancers)
         ready = f"{routing} of {len(seen.load_balancers)} load balancers send traffic to this node"
         return readiness(node_not_ready_reasons(seen), ready)

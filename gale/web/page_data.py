@@ -1,4 +1,4 @@
-"""The data of the status page at one moment. The page itself computes rates from two moments."""
+"""Builds the JSON of the status page from a snapshot. The page computes rates from two snapshots."""
 
 import asyncio
 from collections import Counter
@@ -25,7 +25,7 @@ OUT_MAX = 5
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """`clock_s`: of the counters, by a clock that never runs backwards."""
+    """A Snapshot is a load balancer's state at one moment. `clock_s` is the monotonic time of its counters."""
 
     clock_s: float
     state: ClusterState
@@ -35,7 +35,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class NodeFilter:
-    """Which nodes: a part of the name or address, and a phase; empty: any."""
+    """A NodeFilter selects nodes by a part of their name or address, and by phase. An empty field matches all."""
 
     find: str = ""
     phase: str = ""
@@ -47,24 +47,25 @@ class NodeFilter:
     def fits(self, node: Node) -> bool:
         if self.phase and node.phase != self.phase:
             return False
-        return not self.find or self.find in node.info.id.lower() or any(self.find in a for a in node.info.addresses)
+        return self.find in node.info.id.lower() or any(self.find in address for address in node.info.addresses)
 
 
 class PageData:
-    """Builds the page's JSON."""
+    """PageData builds the JSON that the status page polls. Its keys are public."""
 
     def __init__(self) -> None:
         self._verdicts = verdicts()
         self._drawing = asyncio.Lock()
 
     async def draw(self, moment: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
-        """`with_clients` says whether the visitor may learn the addresses of clients."""
+        """Return the page's data. `with_clients` says whether the visitor may learn the addresses of clients."""
         state, local = moment.state, moment.local
-        by_service, by_node = dict[str, list[FailedMember]](), dict[str, list[FailedMember]]()
+        by_service: dict[str, list[FailedMember]] = {}
+        by_node: dict[str, list[FailedMember]] = {}
         async with self._drawing:
-            async for each in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
-                by_service.setdefault(each.service, []).append(each)
-                by_node.setdefault(each.node, []).append(each)
+            async for failure in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
+                by_service.setdefault(failure.service, []).append(failure)
+                by_node.setdefault(failure.node, []).append(failure)
         phases, matching, shown = await self._nodes(moment, wanted, by_node)
         return {
             "address": local.address,
@@ -85,19 +86,7 @@ class PageData:
             "load_balancers": [_load_balancer(address, moment) for address in _members(moment)],
             "without_holder": [name for name, floating in state.floating.items() if not floating.holder],
             "services": [
-                {
-                    "name": service.name,
-                    "nodes": owners(state.tables.get(service.name)),
-                    "port": service.port,
-                    "ports": service.ports,
-                    "protocols": service.protocols,
-                    "mode": service.mode,
-                    "owner": owner_of(state, f"service {service.name}"),
-                    "out": _members_out(state, service),
-                    "failed": len(failed := by_service.get(service.name, [])),
-                    "failures": [{"member": each.member, "reason": each.reason} for each in failed[:OUT_MAX]],
-                    **asdict(moment.counters.services.get(service.name, Traffic())),
-                }
+                _service(service, moment, by_service.get(service.name, []))
                 async for service in in_slices(state.shared.services)
             ],
             "verdicts": _counted(self._verdicts, moment.counters.verdicts),
@@ -105,36 +94,59 @@ class PageData:
             "found": matching,
             "nodes": [_node(node, moment, by_node.get(node.info.id, [])) for node in shown],
             "events": [
-                asdict(redact_event(each, with_clients=with_clients))
-                for each in reversed(state.transitions[-EVENTS_MAX:])
+                asdict(redact_event(event, with_clients=with_clients))
+                for event in reversed(state.transitions[-EVENTS_MAX:])
             ],
         }
 
     async def _nodes(
         self, moment: Snapshot, wanted: NodeFilter, failing: Iterable[str]
     ) -> tuple[Counter[Phase], int, list[Node]]:
-        """Nodes by phase, how many match the filter, and up to NODES_MAX of these, those with problems first.
+        """Return the node count of each phase, the number of matching nodes, and up to NODES_MAX of those.
 
-        Requests take turns, so that many of them wait for each other and not the loop for them.
+        Nodes with problems come first. Requests take turns, so that many of them delay each other and not the event
+        loop.
         """
-        phases, amiss, well, matching = Counter[Phase](), list[Node](), list[Node](), 0
-        troubled = frozenset((*moment.local.degraded, *failing))
+        phases = Counter[Phase]()
+        healthy: list[Node] = []
+        unhealthy: list[Node] = []
+        matching = 0
+        with_failures = frozenset((*moment.local.degraded, *failing))
         async with self._drawing:
             async for node in in_slices(nodes_to_show(moment.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1
-                    side = well if node.phase is Phase.ROUTING and node.info.id not in troubled else amiss
-                    if len(side) < NODES_MAX:
-                        side.append(node)
-        return phases, matching, [*amiss, *well][:NODES_MAX]
+                    is_healthy = node.phase is Phase.ROUTING and node.info.id not in with_failures
+                    group = healthy if is_healthy else unhealthy
+                    if len(group) < NODES_MAX:
+                        group.append(node)
+        return phases, matching, [*unhealthy, *healthy][:NODES_MAX]
+
+
+def _service(service: Service, moment: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
+    """Return the row of one service."""
+    state = moment.state
+    return {
+        "name": service.name,
+        "nodes": owners(state.tables.get(service.name)),
+        "port": service.port,
+        "ports": service.ports,
+        "protocols": service.protocols,
+        "mode": service.mode,
+        "owner": owner_of(state, f"service {service.name}"),
+        "out": _members_out(state, service),
+        "failed": len(failed),
+        "failures": [{"member": failure.member, "reason": failure.reason} for failure in failed[:OUT_MAX]],
+        **asdict(moment.counters.services.get(service.name, Traffic())),
+    }
 
 
 def _members_out(state: ClusterState, service: Service) -> list[str]:
-    """Members that take no new flows, where the list of nodes does not show it."""
+    """Return the members that get no new flows, if the table of nodes does not show that already."""
     members = state.members_of(service) if service.nodes or service.check or state.shared.nodes else ()
-    out = (each for each in members if not each.node or each.state != each.node.phase)
-    return [f"{each.name} {each.state if each.node else 'joining'}" for each in out][:OUT_MAX]
+    out = (member for member in members if not member.node or member.state != member.node.phase)
+    return [f"{member.name} {member.state if member.node else 'joining'}" for member in out][:OUT_MAX]
 
 
 def _members(moment: Snapshot) -> list[str]:
@@ -142,7 +154,7 @@ def _members(moment: Snapshot) -> list[str]:
 
 
 def _load_balancer(address: str, moment: Snapshot) -> dict[str, Any]:
-    """As this one knows it."""
+    """Return the row of one load balancer, as this one sees it."""
     state, local = moment.state, moment.local
     replicated, raft = state.load_balancers.get(address), local.consensus
     here = address == local.address
@@ -161,8 +173,13 @@ def _load_balancer(address: str, moment: Snapshot) -> dict[str, Any]:
 
 
 def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
+    """Return the row of one node."""
     name = node.info.id
-    why = moment.local.not_serving.get(name, failed[0].reason if failed else "")
+    reason = moment.local.not_serving.get(name, failed[0].reason if failed else "")
+    if reason:
+        remark = f"does not serve: {reason}"
+    else:
+        remark = node.stop_reason or node.info.why_not_in_all_services(moment.state.shared.services)
     return {
         "name": name,
         "addresses": node.info.addresses,
@@ -172,10 +189,8 @@ def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str,
         "drained": node.drained,
         "fails": node.fails,
         "banned_until_ms": node.banned_until_ms,
-        "why": f"does not serve: {why}"
-        if why
-        else node.stop_reason or node.info.why_not_in_all_services(moment.state.shared.services),
-        "failed_in": list(dict.fromkeys(each.service for each in failed))[:OUT_MAX],
+        "why": remark,
+        "failed_in": list(dict.fromkeys(failure.service for failure in failed))[:OUT_MAX],
         "taken_away": name in moment.local.degraded,
         **asdict(moment.counters.nodes.get(node.number, Traffic())),
     }
@@ -183,7 +198,12 @@ def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str,
 
 def _counted(all_verdicts: Iterable[Verdict], counted: Mapping[str, int]) -> list[dict[str, Any]]:
     return [
-        {"name": v.name, "action": v.action.value, "meaning": v.meaning, "packets": counted[v.name]}
-        for v in all_verdicts
-        if counted.get(v.name)
+        {
+            "name": verdict.name,
+            "action": verdict.action.value,
+            "meaning": verdict.meaning,
+            "packets": counted[verdict.name],
+        }
+        for verdict in all_verdicts
+        if counted.get(verdict.name)
     ]

@@ -1,4 +1,4 @@
-"""Opens gale's HTTP ports, and answers requests that only read.
+"""Opens gale's HTTP ports, and provides the read-only handlers that all daemons share.
 
 The loopback address always uses plain HTTP, so that local programs need no certificate.
 """
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class CachedResult(Generic[T]):
-    """Computes a result at most once a second, and shares it between all requests."""
+    """A CachedResult is computed at most once a second, and shared between all requests."""
 
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
         self._make = make
@@ -52,19 +52,19 @@ async def read(request: Request, paths: Mapping[str, Handler]) -> Response:
 
 
 async def alive(request: Request) -> Response:
-    """/healthz: an answer means that the event loop runs."""
+    """Answer /healthz. Any response proves that the event loop runs."""
     return Response("ok\n")
 
 
 def readiness(reasons: Sequence[str], ready: str) -> Response:
-    """/readyz: 503 with one line for each reason, or 200 with the line `ready`."""
+    """Return the response of /readyz: 503 with a line for each reason, or 200 with the line `ready`."""
     if reasons:
         return Response("".join(f"{reason}\n" for reason in reasons), 503)
     return Response(f"{ready}\n")
 
 
 def resolve_web_addresses(address: str, private: str) -> tuple[str, ...]:
-    """The addresses that `web.address` stands for. `private`: this machine's private address."""
+    """Return the addresses that `web.address` stands for. `private` is this machine's private address."""
     if address == "off":
         return ()
     if address == "loopback":
@@ -75,7 +75,7 @@ def resolve_web_addresses(address: str, private: str) -> tuple[str, ...]:
 def create_listeners(
     at: Iterable[str], port: int, refusals: Refusals, credentials: "Credentials | None"
 ) -> Iterator[LimitedListener]:
-    """One listener for each address. Raises HostError."""
+    """Bind one listener for each address, without serving yet. Raises HostError."""
     for address in at:
         try:
             listener = socket.create_server((address, port), backlog=128)
@@ -87,11 +87,11 @@ def create_listeners(
         )
 
 
-def start_listeners(create_listeners: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
-    """`names`: by which this machine is called where there is no TLS, beside its host name."""
+def start_listeners(listeners: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
+    """Start serving. Without TLS, requests must name this machine by an address, its host name or one of `names`."""
     plain = require_known_host(asked, own_names(socket.gethostname(), names))
-    for door in create_listeners:
-        door.open(partial(_serve, Http(asked), Http(plain)))
+    for listener in listeners:
+        listener.open(partial(_serve, Http(asked), Http(plain)))
 
 
 async def _serve(
@@ -101,14 +101,16 @@ async def _serve(
 
 
 def own_names(host: str, more: Iterable[str] = ()) -> frozenset[str]:
-    """In lower case, as `is_known_host` compares them; by mDNS a machine is called by the first part of its host
-    name."""
+    """Return this machine's names in lower case. Its mDNS name is the first part of its host name with ".local"."""
     return frozenset(name.lower() for name in ("localhost", host, f"{host.partition('.')[0]}.local", *more))
 
 
 def require_known_host(asked: Handler, names: Container[str]) -> Handler:
-    """Refuse other host names. Else another site could read our pages by DNS rebinding, through a visitor's
-    browser. Requests without a host do not come from browsers."""
+    """Wrap a handler so that it refuses unknown host names.
+
+    Otherwise another site could read gale's pages through a visitor's browser, by DNS rebinding. A request without a
+    Host header does not come from a browser, and is accepted.
+    """
 
     async def answer(request: Request) -> Response:
         host = request.headers.get("host")
@@ -121,7 +123,7 @@ def require_known_host(asked: Handler, names: Container[str]) -> Handler:
 
 
 def is_known_host(host: str, names: Container[str]) -> bool:
-    """`host`: as a request says it, perhaps with a port."""
+    """Return whether a Host header, which may include a port, is an IP address or one of `names`."""
     try:
         name = (urlsplit(f"//{host}").hostname or "").removesuffix(".")
         return name in names or bool(ipaddress.ip_address(name))

@@ -1,8 +1,7 @@
-"""The web pages of a load balancer: status page, metrics, health and drain requests."""
+"""Routes the HTTP requests of a load balancer: the status page, metrics, health probes and drain requests."""
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -30,7 +29,7 @@ FILES = {
 
 
 class Site:
-    """`refusals`: the refused connections of each port."""
+    """The Site answers the HTTP requests of gale-lb. `refusals` counts the refused connections of each port."""
 
     def __init__(
         self, operator: Operator, refusals: Mapping[str, Refusals], credentials: Credentials | None = None
@@ -46,13 +45,13 @@ class Site:
         self._files = {path: Response((STATIC / name).read_text(), kind=kind) for path, (name, kind) in FILES.items()}
         self._paths: Mapping[str, Handler] = {
             **dict.fromkeys(FILES, self._file),
-            # The data of the status page.
+            # The status page polls this for its data.
             "/page.json": self._page,
-            # For Prometheus. /metrics?nodes=no leaves out the metrics of each node.
+            # Prometheus scrapes this. /metrics?nodes=no leaves out the metrics of each node.
             "/metrics": self._metrics_page,
-            # 200 while the event loop runs, for supervisors that restart gale-lb.
+            # Supervisors that restart gale-lb use this. It is 200 while the event loop runs.
             "/healthz": alive,
-            # 200 while clients may use this load balancer, else 503 and the reasons, for routers.
+            # Routers use this. It is 200 while clients may use this load balancer, and otherwise 503 with the reasons.
             "/readyz": self._readyz,
         }
 
@@ -67,14 +66,16 @@ class Site:
         return self._files[request.path]
 
     async def _page(self, request: Request) -> Response:
-        moment = await self._snapshot.get()
-        drawn = await self._page_data.draw(moment, NodeFilter.of(request.query), self._may_see_clients(request, moment))
-        drawn["may_order"] = may_send_commands(request.who)
-        drawn["who"] = str(request.who or "")
-        return Response([msgspec.json.encode(drawn)], kind=JSON)
+        snapshot = await self._snapshot.get()
+        data = await self._page_data.draw(
+            snapshot, NodeFilter.of(request.query), self._may_see_clients(request, snapshot)
+        )
+        data["may_order"] = may_send_commands(request.who)
+        data["who"] = str(request.who or "")
+        return Response([msgspec.json.encode(data)], kind=JSON)
 
     def _may_see_clients(self, request: Request, moment: Snapshot) -> bool:
-        """Return whether the API would show this visitor the bans of clients. In WireGuard it may be a node."""
+        """Return whether the API would show this visitor the bans of clients. Over WireGuard, it may be a node."""
         if self._credentials:
             return request.who is not None and request.who.role in NOT_NODES
         return not moment.state.mesh
@@ -94,17 +95,27 @@ class Site:
                 return Response("nodes must be yes or no\n", 400)
 
     async def _exposition(self, nodes: bool) -> list[bytes]:
-        counters, local, state = await self._operator.counters(), self._operator.local_status(), self._operator.state
-        ends = self._credentials.valid_until.timestamp() if self._credentials else None
-        refused = {port: refusals.count for port, refusals in self._refusals.items()}
-        ready, flows = not local.not_ready_reasons, self._operator.flows
-        seen = MetricsInput(state, local, counters, self._actions, refused, ready, flows.killed, ends)
-        seen = replace(seen, ended=flows.ended, awaiting_reset=flows.awaiting_reset)
-        return await exposition(measured(seen, nodes))
+        counters = await self._operator.counters()
+        local = self._operator.local_status()
+        flows = self._operator.flows
+        snapshot = MetricsInput(
+            state=self._operator.state,
+            local=local,
+            counters=counters,
+            actions=self._actions,
+            refused={port: refusals.count for port, refusals in self._refusals.items()},
+            ready=not local.not_ready_reasons,
+            killed=flows.killed,
+            certificate_ends_s=self._credentials.valid_until.timestamp() if self._credentials else None,
+            ended=flows.ended,
+            awaiting_reset=flows.awaiting_reset,
+        )
+        return await exposition(measured(snapshot, nodes))
 
     async def _readyz(self, request: Request) -> Response:
         local = self._operator.local_status()
         ready = "ready" if local.consensus.quorum else "ready, without a quorum: forwarding continues"
-        if fault := local.consensus.disk or local.consensus.diverged:  # no other load balancer is known to do better
+        # It stays ready while no other load balancer is known to do better.
+        if fault := local.consensus.disk or local.consensus.diverged:
             ready = f"{ready}, but {fault}"
         return readiness(local.not_ready_reasons, ready)

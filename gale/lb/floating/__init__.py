@@ -1,1 +1,9 @@
-"""Floating addresses in gale-lb: leases, routes, and the flows that load balancers share."""
+"""Serves floating addresses (VIPs), and lets their connections survive a failover.
+
+The log says which load balancer holds each address, and the holder also needs a short lease from the leader.
+floating.py writes the end of each lease into the kernel, so that a dead or stalled gale-lb loses its addresses. With
+`announce = "route"`, routes.py decides whether routers send clients here.
+
+A holder streams its flows to all other load balancers, so that any of them can continue the connections.
+flow_sharing.py coordinates one FlowSender with a FlowReceiver for each peer. The rules are in gale/core/floating.
+"""

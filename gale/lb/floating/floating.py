@@ -1,6 +1,7 @@
-"""Answers for the floating addresses that this load balancer holds, and as the leader gives addresses away.
+"""Answers for the floating addresses that this load balancer holds, and assigns addresses while it is the leader.
 
-core/floating/assignment.py and lease.py have the rules. This class brings the leases to the data plane, and proposes.
+The rules are in core/floating/assignment.py and lease.py. This module writes the leases to the data plane and makes the
+proposals.
 """
 
 import asyncio
@@ -31,14 +32,19 @@ log = structlog.get_logger()
 CONFLICT = Condition("address conflict")
 NO_HOLDER_YET = Condition("no holder", severity=Severity.STATE, blocks_readiness=True)
 STOPPING = Condition("stopping", "it stops", severity=Severity.STATE, blocks_addresses=True)
-HAND_OVER_S = 1.0  # before a stop
-TAKE_S = 5.0  # before a stop without a quorum; enough for the last load balancer of the longest list
-UNKNOWN = -1  # an earlier start may have told the kernel something
-UNHELD_MS = 500  # for addresses without a lease, renewed at every turn
+HAND_OVER_S = 1.0  # A planned stop waits this long for others to take over the addresses.
+# Without a quorum, a stop waits this long to retake its addresses. That suffices for the last load balancer of the
+# longest list.
+TAKE_S = 5.0
+UNKNOWN = -1  # A previous run may have left a lease in the kernel.
+UNHELD_MS = 500  # An address without a lease is served for this long, which is renewed at every step.
 
 
 class FloatingAddresses(Feature):
-    """`takes_over_without_quorum`: it takes addresses that nobody answers for while there is no quorum."""
+    """FloatingAddresses is the feature that serves floating addresses and hands them over.
+
+    With `takes_over_without_quorum`, it also takes addresses that nobody answers for while there is no quorum.
+    """
 
     name = "floating addresses"
 
@@ -56,29 +62,34 @@ class FloatingAddresses(Feature):
         self._dataplane = dataplane
         self._clock = clock
         self.exchange = FlowExchange(self._me, lambda: dataplane.sharing, self.leases, clock, flow_source)
-        self._until_ms = [UNKNOWN] * len(self._addresses)  # what the data plane was told last
+        # These are the deadlines that were last written to the data plane.
+        self._until_ms = [UNKNOWN] * len(self._addresses)
         self.stopping = False
         self._left_to_kernel: list[str] = []
-        self._was_served = False  # some address had a holder since this start, or there was none to hold
-        self._begun = False  # a proposal of this start is in the log, so that those of earlier starts have no effect
+        self._was_served = False  # Some address has had a holder since this start, or there was none to hold.
+        # A proposal of this run is in the log, so proposals of previous runs no longer have any effect.
+        self._begun = False
         self._proposer = Proposer(consensus, self._decided)
-        # Of each address: the assignment that ends, and the task that sends the last news of flows.
+        # For each address, these are the assignment that is ending and the task that sends the last flow updates.
         self._leaving: list[tuple[int, asyncio.Task[None] | None]] = [(0, None)] * len(self._addresses)
 
     def step(self, state: ClusterState) -> None:
+        """Serve the leased addresses, declare this load balancer's eligibility, and propose the next move."""
         reconciler = self._controller.reconciler
         if reconciler.floating is not None and reconciler.floating != self._addresses:
             self._renumber(reconciler.floating)
         self._was_served = not self._awaits_first_holder
         if not self._addresses:
             return
-        forwards, quorum = reconciler.attached, self._consensus.status().quorum
+        forwards = reconciler.attached
+        quorum = self._consensus.status().quorum
         if forwards:
             self._look_for_unheld(quorum)
             self._report_conflicts()
             held = self.leases().keys()
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
-        idle, time_ms = self._proposer.idle, self._clock.wall_ms()
+        idle = self._proposer.idle
+        time_ms = self._clock.wall_ms()
         if not self._begun:
             self._consensus.leases.declare(STARTING.message, lends=not self._unheld.held)
             if idle and quorum:
@@ -86,8 +97,10 @@ class FloatingAddresses(Feature):
             return
         self._consensus.leases.declare(self._ineligible_reason(), lends=not self._unheld.held)
         command: Command | None = self._answer(time_ms) if forwards else None
-        if idle and quorum and (command := command or self._consensus.leases.next_assignment(time_ms)):
-            self._proposer.propose(command)
+        if idle and quorum:
+            command = command or self._consensus.leases.next_assignment(time_ms)
+            if command:
+                self._proposer.propose(command)
 
     def _ineligible_reason(self) -> str:
         """Return why the leader must not give floating addresses to this load balancer, or an empty string."""
@@ -98,17 +111,20 @@ class FloatingAddresses(Feature):
         return ineligible_reason([*controller.reconciler.conditions(), *controller.conditions, flows_missing])
 
     def _renumber(self, addresses: tuple[FloatingAddress, ...]) -> None:
-        """The cluster has other addresses now. The data plane has given up those that are gone."""
-        before = [next((at for at, old in enumerate(self._addresses) if old.same(new)), None) for new in addresses]
-        self._until_ms = [UNKNOWN if at is None else self._until_ms[at] for at in before]
-        self._leaving = [(0, None) if at is None else self._leaving[at] for at in before]
-        self._addresses, self._is_routed = addresses, any(each.routed for each in addresses)
+        """Switch to a new list of addresses. The data plane has already dropped those that are gone."""
+        old_indexes = [
+            next((index for index, old in enumerate(self._addresses) if old.same(new)), None) for new in addresses
+        ]
+        self._until_ms = [UNKNOWN if index is None else self._until_ms[index] for index in old_indexes]
+        self._leaving = [(0, None) if index is None else self._leaving[index] for index in old_indexes]
+        self._addresses = addresses
+        self._is_routed = any(address.routed for address in addresses)
         self._unheld = UnheldAddresses(len(addresses), sum(other < self._me for other in self._controller.me.members))
         if not addresses:
             self.exchange.step(replace(self._consensus.state, load_balancers={}), set(), serves=False)
 
     def _answer(self, time_ms: int) -> Release | None:
-        """Bring the leases to the data plane. Returns what is to be proposed for an address that moves away."""
+        """Write the leases to the data plane. Return the Release to propose if an address is moving away."""
         release = None
         for number, address in enumerate(self._addresses):
             held = assignment(self._consensus.state, address, self._me)
@@ -125,12 +141,15 @@ class FloatingAddresses(Feature):
         return release
 
     def _has_told(self, number: int, index: int) -> bool:
-        """Whether the other load balancers have the last news of flows. This one answers for the address until then,
-        but never beyond its lease."""
+        """Return whether the other load balancers have the last flow updates for an address that is moving away.
+
+        The first call starts to send them. Until they are sent, this one keeps serving the address, but never beyond
+        its lease.
+        """
         if self._leaving[number][0] != index:
             self._leaving[number] = index, self.exchange.start_flush()
-        telling = self._leaving[number][1]
-        return telling is None or telling.done()
+        flushing = self._leaving[number][1]
+        return flushing is None or flushing.done()
 
     def _look_for_unheld(self, quorum: bool) -> None:
         """Without a quorum, answer for addresses that nobody else answers for."""
@@ -149,13 +168,14 @@ class FloatingAddresses(Feature):
                 log.warning("no quorum: this load balancer answers for an address that nobody holds", address=name)
 
     def _report_conflicts(self) -> None:
+        """Report other machines that claim an address which is held here."""
         claims = [f"{mac} claims {address}" for address, mac in sorted(self._dataplane.conflicts().items())]
         message = f"{', '.join(claims)}, and clients may go there" if claims else ""
         remedy = "remove the address from that machine, or choose an unused one"
         self._controller.conditions.report(CONFLICT.because(message, remedy))
 
     def leases(self) -> dict[str, int]:
-        """Address that this load balancer answers for -> milliseconds for which it may still do so."""
+        """Return the remaining milliseconds of each address that this load balancer answers for."""
         now_ms = self._clock.monotonic_ms()
         ends = zip(self._addresses, self._until_ms, strict=True)
         return {address.name: until_ms - now_ms for address, until_ms in ends if until_ms > now_ms}
@@ -225,12 +245,12 @@ class FloatingAddresses(Feature):
 
     @property
     def _is_alone(self) -> bool:
-        """Whether this is the only load balancer, both in its file and in the log."""
+        """Return whether this is the only load balancer, both in its file and in the log."""
         return {*self._controller.me.members, *self._consensus.state.members} <= {self._me}
 
     @property
     def _to_take_again(self) -> bool:
-        """Whether the log gives it an address that it is about to take without a quorum."""
+        """Return whether the log assigns it an address that it is about to retake without a quorum."""
         state = self._consensus.state
         if not self._takes_unheld or not self._controller.reconciler.attached or self._consensus.status().quorum:
             return False
@@ -241,14 +261,18 @@ class FloatingAddresses(Feature):
 
     @property
     def to_hand_over(self) -> bool:
-        """Whether it holds an address that another load balancer could take."""
+        """Return whether it holds an address that another load balancer could take over."""
         state = self._consensus.state
         others = any(known.alive for address, known in state.load_balancers.items() if address != self._me)
-        others = others and not self._unheld.held  # without a quorum nobody can
+        others = others and not self._unheld.held  # Without a quorum, nobody can take over.
         return others and any(assignment(state, address, self._me) for address in self._addresses)
 
     def _stop_serving(self, number: int) -> None:
-        """The data plane opens flows for a moment longer if this is the end of a lease, and not if there was none."""
+        """Stop answering for an address.
+
+        If this ends a lease, the data plane keeps opening flows for a moment longer. If there was no lease, it does
+        not.
+        """
         now_ms = self._clock.monotonic_ms()
         if self._until_ms[number] == UNKNOWN:
             self._serve(number, 0)

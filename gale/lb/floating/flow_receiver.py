@@ -1,4 +1,4 @@
-"""Hears the flows of one other load balancer, and enters them here."""
+"""Receives the flows of one other load balancer, and inserts them into the local flow table."""
 
 import asyncio
 import random
@@ -16,10 +16,10 @@ from gale.runner import in_slices
 from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 Assignments = frozenset[tuple[str, int]]
-"""Floating addresses, each with the index of the entry that gave it to its holder."""
-GIVE_UP_S = 3.0  # without a message, of which there are four a second
-QUIET_TRIES = 4  # One that stops or restarts is no problem.
-STRAYS = 128  # entered together: some milliseconds
+"""Assignments are floating addresses, each with the index of the log entry that gave it to its holder."""
+GIVE_UP_S = 3.0  # A connection is closed after this long without a message. A healthy peer sends four per second.
+QUIET_TRIES = 4  # Failures are logged only after this many attempts, because a peer may simply be restarting.
+STRAYS = 128  # Inserting this many pinned connections takes a few milliseconds.
 NOT_RECEIVING = Condition(
     "not receiving flows",
     severity=Severity.NOTICE,
@@ -29,7 +29,7 @@ NOT_RECEIVING = Condition(
 
 
 def portions(flows: SharedFlows) -> Iterator[SharedFlows]:
-    """The same in parts that take a few milliseconds each."""
+    """Split a batch into parts that take only a few milliseconds each to insert."""
     yield replace(flows, strays=b"")
     size = STRAYS * SHARED_PINNED_SIZE
     for start in range(0, len(flows.strays), size):
@@ -37,10 +37,12 @@ def portions(flows: SharedFlows) -> Iterator[SharedFlows]:
 
 
 class FlowReceiver:
-    """`api`: address of the other load balancer's API. `adopt` enters flows, and may raise DataplaneError.
+    """A FlowReceiver keeps one connection to the API of another load balancer, at the address `api`.
 
-    `held` returns the assignments of the addresses that the other one holds now. `told_all` is called with those that
-    it has held for so many seconds, in which it has told every flow of theirs."""
+    It passes the flows to `adopt`, which may raise DataplaneError. `held` returns the assignments that the peer has
+    now. After each full synchronisation, `on_complete` is called with the assignments that the peer has had throughout,
+    and with the seconds that it took.
+    """
 
     def __init__(
         self,
@@ -55,9 +57,12 @@ class FlowReceiver:
         self.api = api
         self._address = address
         self._source = source
-        self._adopt, self._held, self._told_all = adopt, held, told_all
+        self._adopt = adopt
+        self._held = held
+        self._told_all = told_all
         self._clock = clock
-        self._heard_ms: int | None = clock.monotonic_ms()  # the last message, or the start; None after a failure
+        # This is the time of the last message or of the start. It is None after a failure.
+        self._heard_ms: int | None = clock.monotonic_ms()
         self._complete = False
         self._conditions = ConditionTracker()
         self._task = asyncio.get_running_loop().create_task(self._run())
@@ -66,44 +71,47 @@ class FlowReceiver:
         self._task.cancel()
 
     def hearing(self) -> SyncProgress:
+        """Return whether all of the peer's flows have arrived, are still arriving, or the peer is silent."""
         if self._complete:
             return SyncProgress.COMPLETE
         silent = self._heard_ms is None or self._clock.monotonic_ms() - self._heard_ms > SILENT_MS
         return SyncProgress.SILENT if silent else SyncProgress.IN_PROGRESS
 
     async def _run(self) -> None:
-        """Follow, and connect again after growing pauses."""
+        """Receive flows until cancelled, and reconnect with an exponential back-off."""
         attempt = 0
         while True:
             begin_ms = self._clock.monotonic_ms()
-            trouble = await self._follow()
+            reason = await self._follow()
             lasted = self._heard_ms is not None and self._heard_ms - begin_ms > SILENT_MS
             self._heard_ms = None
             attempt = 0 if lasted else attempt + 1
             if attempt >= QUIET_TRIES:
-                self._conditions.report(NOT_RECEIVING.because(trouble, address=self._address))
+                self._conditions.report(NOT_RECEIVING.because(reason, address=self._address))
             await asyncio.sleep(backoff_s(attempt, random.random()))
 
     async def _follow(self) -> str:
-        """Take what the other one tells. Returns why that has ended."""
-        begin_ms, held, complete = self._clock.monotonic_ms(), self._held(), False
+        """Receive flows over one connection, and return why it has ended."""
+        begin_ms = self._clock.monotonic_ms()
+        held = self._held()
+        complete = False
         try:
             async with aclosing(self._source(self.api)) as messages:
                 while True:
                     async with asyncio.timeout(GIVE_UP_S):
-                        told = await anext(messages)
-                    async for flows in in_slices(portions(told.flows)):
+                        message = await anext(messages)
+                    async for flows in in_slices(portions(message.flows)):
                         self._adopt(flows)
                     self._heard_ms = self._clock.monotonic_ms()
-                    if told.complete and not complete:
+                    if message.complete and not complete:
                         await self._told_all(held & self._held(), (self._heard_ms - begin_ms) / 1_000)
-                    elif complete and not told.complete:
+                    elif complete and not message.complete:
                         begin_ms, held = self._heard_ms, self._held()
-                    complete = told.complete
+                    complete = message.complete
                     self._complete |= complete
                     self._conditions.clear(NOT_RECEIVING)
         except UnknownCallError:
-            self._complete = True  # there is nothing to wait for
+            self._complete = True  # There is nothing to wait for.
             return "it runs an older version, which does not send flows"
         except TimeoutError:
             return f"it was silent for {GIVE_UP_S:g} s"

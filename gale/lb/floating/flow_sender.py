@@ -1,7 +1,7 @@
-"""Tells other load balancers the flows of the floating addresses that this one holds.
+"""Sends the flows of the floating addresses held here to the other load balancers.
 
-A follower gets every flow first, and then what is new. Every flow is told again within ten minutes, which repairs what
-was lost and keeps long-lived flows from looking dead.
+A peer first gets every flow, and then the changes. Every flow is sent again within ten minutes, which repairs losses
+and keeps long-lived flows from looking dead.
 """
 
 import asyncio
@@ -25,11 +25,11 @@ from gale.types import FlowSyncMessage, SharedFlows
 log = structlog.get_logger()
 
 MESSAGE_FLOWS = 2_048
-WAITING_MAX = 1 << 18  # flows for one follower: 12 MiB, or 16
-AGAIN_S = 300.0  # A pass over all flows takes so long, so a flow is told again after 600 s at most.
-SIGN_S = 0.25  # A follower hears something at least this often.
-REST_S = 0.004  # after each slice of the first pass
-LATE_S = 1.0  # A follower is behind when something has been waiting for so long.
+WAITING_MAX = 1 << 18  # At most this many flows are queued for one peer, which takes 12 to 16 MiB.
+AGAIN_S = 300.0  # A background pass over all flows takes this long, so a flow is resent after 600 s at most.
+SIGN_S = 0.25  # A peer gets a message at least this often.
+REST_S = 0.004  # This is the pause after each time slice of the first pass.
+LATE_S = 1.0  # A peer counts as behind when its queue has not been empty for this long.
 LAST_NEWS_S = 0.2
 FLOWS_UNREADABLE = Condition(
     "flows unreadable", severity=Severity.WARNING, event="new flows cannot be read for the other load balancers"
@@ -37,40 +37,43 @@ FLOWS_UNREADABLE = Condition(
 
 
 Place = tuple[str, int, str]
-"""Address, port and protocol of a listener."""
+"""This identifies a listener by its address, port and protocol."""
 
 
 def _agree(some: Mapping[int, object], others: Mapping[int, object]) -> bool:
-    """No number stands for two things."""
+    """Return whether no number has different meanings in the two tables."""
     return all(some.get(number, named) == named for number, named in others.items())
 
 
 class PeerQueue:
-    """What one load balancer has not been told yet, in the order in which it was read."""
+    """A PeerQueue holds the flows that still have to be sent to one peer, in the order in which they were read."""
 
     def __init__(self) -> None:
         self.closed = False
-        self.complete = False  # it has been told every flow once
-        self.changed = asyncio.Event()  # something waits
-        self.sent = asyncio.Event()  # nothing waits
+        self.complete = False  # Every flow has been sent at least once.
+        self.changed = asyncio.Event()  # This is set while there is something to send.
+        self.sent = asyncio.Event()  # This is set while the queue is empty.
         self._parts = deque[SharedFlows]()
-        self._waiting = 0  # flows in _parts
-        self._current_s = time.monotonic()  # when nothing waited last
+        self._waiting = 0  # This counts the flows in `_parts`.
+        self._current_s = time.monotonic()  # The queue was last empty at this time.
         self._source: FlowSharing | None = None
-        self._pass: Iterator[SharedFlows] | None = None  # the present pass over all flows
-        self._steps = self._read = self._total = 0  # steps and flows of this pass, flows of the last one
-        self._parts_read = 0  # in all passes together
-        self._pause_s = self._due_s = 0.0  # between two steps; when the next one is due
+        self._pass: Iterator[SharedFlows] | None = None  # This is the current pass over all flows.
+        self._steps = 0  # The current pass has taken this many steps.
+        self._read = 0  # The current pass has read this many flows.
+        self._total = 0  # The previous pass has read this many flows.
+        self._parts_read = 0  # This counts the parts of all passes together.
+        self._pause_s = 0.0  # This is the pause between two steps.
+        self._due_s = 0.0  # The next step is due at this time.
 
     @property
     def behind(self) -> int:
-        """How many flows it should have by now and has not. During the first pass this is an estimate."""
+        """Return how many flows the peer should have by now but does not. During the first pass, it is an estimate."""
         if not self.complete:
             return self._waiting + max(1, self._total - self._read)
         return self._waiting if time.monotonic() - self._current_s >= LATE_S else 0
 
     def put(self, flows: SharedFlows) -> bool:
-        """Add flows. False if too many wait: they are dropped, and it will be told every flow again."""
+        """Queue flows. Return False if the queue overflows: it is then dropped, and all flows are sent again."""
         if flows.records:
             self._parts.append(flows)
             self._waiting += flows.records
@@ -82,6 +85,7 @@ class PeerQueue:
         return False
 
     def start_again(self) -> None:
+        """Drop the queue, and begin a new first pass over all flows."""
         self._parts.clear()
         self._waiting = self._read = 0
         self._pause_s = self._due_s = 0.0
@@ -93,8 +97,10 @@ class PeerQueue:
         self.changed.set()
 
     def take(self) -> SharedFlows:
-        """The next message. It is empty if nothing waits."""
-        parts, listeners, sources = list[SharedFlows](), dict[int, Place](), dict[int, bytes]()
+        """Remove and return the next message. It is empty if nothing is queued."""
+        parts: list[SharedFlows] = []
+        listeners: dict[int, Place] = {}
+        sources: dict[int, bytes] = {}
         count = 0
         while self._parts and count < MESSAGE_FLOWS:
             part = self._parts[0]
@@ -109,24 +115,29 @@ class PeerQueue:
             self._current_s = time.monotonic()
             self.changed.clear()
             self.sent.set()
-        entries, strays = b"".join(part.entries for part in parts), b"".join(part.strays for part in parts)
-        ways, cookies = b"".join(part.ways for part in parts), b"".join(part.cookies for part in parts)
-        return SharedFlows(listeners, entries, sources, strays, ways, cookies)
+        entries = b"".join(part.entries for part in parts)
+        pinned = b"".join(part.strays for part in parts)
+        return_routes = b"".join(part.ways for part in parts)
+        cookies = b"".join(part.cookies for part in parts)
+        return SharedFlows(listeners, entries, sources, pinned, return_routes, cookies)
 
     def due_in_s(self) -> float:
         return max(0.0, self._due_s - time.monotonic())
 
     def read_on(self, sharing: FlowSharing | None) -> None:
-        """Take one step of the pass over all flows, when nothing waits. What changes after it becomes news, so nothing
-        is lost in between. Raises DataplaneError."""
-        every = self._pass
-        if every is None or sharing is not self._source:
+        """Take one step of the pass over all flows. Call it only while the queue is empty. Raises DataplaneError.
+
+        A flow that changes after it was read is sent as a change, so nothing is lost in between.
+        """
+        all_flows = self._pass
+        if all_flows is None or sharing is not self._source:
             self._source = sharing
-            self._pass = every = sharing.everything() if sharing else iter(())
+            self._pass = all_flows = sharing.everything() if sharing else iter(())
             self._steps = self._read = 0
         read_before = self._parts_read
-        run_slice(self._queue_parts(every))
-        ended = self._parts_read == read_before  # in a step of its own, so that the flows before it have been sent
+        run_slice(self._queue_parts(all_flows))
+        # The end takes a step of its own, so that all flows before it have been sent.
+        ended = self._parts_read == read_before
         self._steps += 1
         if ended:
             self.complete, self._pass, self._total = True, None, self._read
@@ -145,22 +156,25 @@ class PeerQueue:
 
 
 class FlowSender:
-    """`sharing` returns the present Dataplane.sharing. `lacks_lease` says whether this load balancer is the holder of
-    an address whose lease has run out. The kernel then leaves out the flows of that address."""
+    """The FlowSender polls the data plane for changed flows, and feeds one PeerQueue for each connected peer.
+
+    `sharing` returns the current Dataplane.sharing. `lease_expired` says whether this load balancer holds an address
+    whose lease has run out. The kernel then leaves out the flows of that address.
+    """
 
     def __init__(self, sharing: Callable[[], FlowSharing | None], lacks_lease: Callable[[], bool]) -> None:
         self._lacks_lease = lacks_lease
-        self.serves = False  # whether clients of a floating address may come here
-        self.told = 0  # flows, to all followers together
+        self.serves = False  # This is true while clients of a floating address may arrive here.
+        self.told = 0  # This counts the flows sent to all peers together.
         self._sharing = sharing
         self._followers: dict[str, PeerQueue] = {}
-        self._looking = asyncio.Lock()  # one look for news at a time
+        self._looking = asyncio.Lock()  # Only one poll for changes runs at a time.
         self._looks: asyncio.Task[None] | None = None
         self.conditions = ConditionTracker()
 
     @property
     def behind(self) -> dict[str, int]:
-        """Follower -> flows that it has not been told yet."""
+        """Return the number of flows that still have to be sent to each peer."""
         return {address: follower.behind for address, follower in self._followers.items()}
 
     def close(self) -> None:
@@ -170,43 +184,47 @@ class FlowSender:
             follower.close()
 
     def start_again(self) -> None:
-        """Tell every flow to everybody."""
+        """Send every flow to every peer again."""
         for follower in self._followers.values():
             follower.start_again()
 
     async def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
-        """What this load balancer is to be told, without end. A later call for the same one ends an earlier one. Raises
-        DataplaneError."""
-        if earlier := self._followers.get(load_balancer):
-            earlier.close()
+        """Yield the messages for one peer, endlessly. A second call for the same peer ends the first.
+
+        Raises DataplaneError.
+        """
+        if previous := self._followers.get(load_balancer):
+            previous.close()
         follower = self._followers[load_balancer] = PeerQueue()
         if self._looks is None or self._looks.done():
             self._looks = asyncio.get_running_loop().create_task(self._look_again_and_again())
-        sign_s, complete = 0.0, False
+        keepalive_due_s, complete = 0.0, False
         try:
             async for _ in in_slices(repeat(None), REST_S):
                 if follower.closed:
                     break
                 flows = follower.take()
-                if flows.records or follower.complete != complete or time.monotonic() >= sign_s:
+                if flows.records or follower.complete != complete or time.monotonic() >= keepalive_due_s:
                     complete = follower.complete
                     yield FlowSyncMessage(flows, complete)
                     self.told += flows.count
-                    sign_s = time.monotonic() + SIGN_S
-                elif due_s := SIGN_S if self._lacks_lease() else follower.due_in_s():
+                    keepalive_due_s = time.monotonic() + SIGN_S
+                    continue
+                due_s = SIGN_S if self._lacks_lease() else follower.due_in_s()
+                if due_s:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(min(due_s, SIGN_S)):
                             await follower.changed.wait()
                 else:
                     follower.read_on(self._sharing())
                     if not complete and self._lacks_lease():
-                        follower.start_again()  # The follower would end the flows that this step has missed.
+                        follower.start_again()  # Otherwise, the peer would end the flows that this step has missed.
         finally:
             if self._followers.get(load_balancer) is follower:
                 del self._followers[load_balancer]
 
     async def flush(self) -> None:
-        """Send the news of now. Returns when they are sent, or after 200 ms."""
+        """Send the latest changes. Return when they are sent, or after 200 ms."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_NEWS_S):
                 if self._followers:
@@ -225,8 +243,8 @@ class FlowSender:
         self.conditions.clear(FLOWS_UNREADABLE)
 
     async def _look(self) -> float:
-        """Read the news, for all followers. Returns the processor's time that this took."""
-        busy_s, trouble = 0.0, ""
+        """Queue the changed flows for all peers. Return the CPU time that reading them took."""
+        busy_s, failure = 0.0, ""
         async with self._looking:
             sharing = self._sharing()
             changes = sharing.changes() if sharing else iter(())
@@ -239,8 +257,8 @@ class FlowSender:
                         break
                     self._put(part)
             except DataplaneError as error:
-                trouble = str(error)
-        self.conditions.report(FLOWS_UNREADABLE.because(trouble))
+                failure = str(error)
+        self.conditions.report(FLOWS_UNREADABLE.because(failure))
         return busy_s
 
     def _put(self, changes: SharedFlows) -> None:

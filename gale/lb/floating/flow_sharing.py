@@ -1,6 +1,6 @@
-"""Exchanges flows of floating addresses with the other load balancers: a flow goes on wherever its address goes.
+"""Synchronises the flows of floating addresses between load balancers, so that a flow follows its address.
 
-flow_sender.py tells the flows of the addresses held here; there is one flow_receiver.py for each other load balancer.
+One FlowSender sends the flows of the addresses held here, and there is one FlowReceiver for each other load balancer.
 """
 
 import asyncio
@@ -21,13 +21,16 @@ from gale.types import FlowSyncMessage, SharedFlows, SharingStatus
 log = structlog.get_logger()
 
 MARGIN_S = 2.0
-"""A flow that is told again renews its time only when that is older than a second."""
+"""This is added before flows expire, because a resent flow renews its timestamp only if that is over a second old."""
 FLOWS_MISSING = Condition("flows missing", severity=Severity.STATE, blocks_addresses=True)
 
 
 class FlowExchange:
-    """`sharing` returns the present Dataplane.sharing. `source` connects to another load balancer; without it this one
-    follows nobody. `leased` returns the addresses whose leases are valid at this moment."""
+    """The FlowExchange runs the sender, and starts and stops a receiver for each peer.
+
+    `sharing` returns the current Dataplane.sharing, and `leased` the addresses whose leases are valid at this moment.
+    `source` connects to another load balancer. Without it, no flows are received.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,8 @@ class FlowExchange:
         self._me = me
         self._sharing = sharing
         self._leased = leased
-        self._had_leases = set[tuple[str, int]]()  # assignments to this load balancer that have had a lease
+        # These assignments to this load balancer have had a lease at some time.
+        self._had_leases = set[tuple[str, int]]()
         self._clock = clock
         self._source = source
         self._teller = FlowSender(sharing, self._lacks_lease)
@@ -48,30 +52,41 @@ class FlowExchange:
         self._following: dict[str, FlowReceiver] = {}
         self._begin_ms: int | None = None
         self._heard = self._not_adopted = 0
-        self._early = set[tuple[str, int, str]]()  # listeners whose flows were told before the maps here had them
+        # Flows of these listeners arrived before the local maps had the listeners.
+        self._early = set[tuple[str, int, str]]()
         self._state, self._held = ClusterState(), frozenset[str]()
 
     def step(self, state: ClusterState, held: Set[str], serves: bool) -> None:
-        """At every turn of the controller, once the programs are attached. `held`: floating addresses. `serves`:
-        clients of one may come here."""
+        """Update the sender and the receivers. Call it at every step once the programs are attached.
+
+        `held` has the floating addresses that are served here. `serves` says whether clients of one may arrive here.
+        """
         if self._begin_ms is None:
             self._begin_ms = self._clock.monotonic_ms()
         if held - self._held:
-            self._teller.start_again()  # an earlier holder may have died before it had told everybody
-        self._held, self._state = frozenset(held), state
-        self._had_leases = {each for each in self._held_by(self._me) if each[0] in held or each in self._had_leases}
+            self._teller.start_again()  # The previous holder may have died before it had sent its flows to everybody.
+        self._held = frozenset(held)
+        self._state = state
+        self._had_leases = {
+            (address, index)
+            for address, index in self._held_by(self._me)
+            if address in held or (address, index) in self._had_leases
+        }
         self._teller.serves = serves
         wanted = flow_sync_peers(state, self._me) if self._sharing() and self._source else {}
-        again = self._early and (sharing := self._sharing()) and not self._early.isdisjoint(sharing.destinations())
-        if again:  # a new call begins with all flows
+        # Reconnect when the maps get a listener whose flows came too early. A new connection starts with all flows.
+        sharing = self._sharing()
+        reconnects = sharing and self._early and not self._early.isdisjoint(sharing.destinations())
+        if reconnects:
             self._early.clear()
-        for address in [a for a, follower in self._following.items() if again or wanted.get(a) != follower.api]:
-            self._following.pop(address).close()
+        for address, receiver in tuple(self._following.items()):
+            if reconnects or wanted.get(address) != receiver.api:
+                self._following.pop(address).close()
         for address in wanted.keys() - self._following.keys():
             assert self._source
-            theirs = partial(self._held_by, address)
+            peer_assignments = partial(self._held_by, address)
             self._following[address] = FlowReceiver(
-                address, wanted[address], self._source, self._adopt, theirs, self._expire, self._clock
+                address, wanted[address], self._source, self._adopt, peer_assignments, self._expire, self._clock
             )
 
     def flows_missing(self, state: ClusterState) -> Condition:
@@ -79,18 +94,20 @@ class FlowExchange:
         if not self._following or self._begin_ms is None:
             return FLOWS_MISSING
         holders = {floating.holder for floating in state.floating.values()}
-        heard = {address: follower.hearing() for address, follower in self._following.items()}
-        return FLOWS_MISSING.because(why_flows_incomplete(holders, heard, self._clock.monotonic_ms() - self._begin_ms))
+        progress_by_peer = {address: receiver.hearing() for address, receiver in self._following.items()}
+        return FLOWS_MISSING.because(
+            why_flows_incomplete(holders, progress_by_peer, self._clock.monotonic_ms() - self._begin_ms)
+        )
 
     def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
         return self._teller.tell(load_balancer)
 
     async def flush(self) -> None:
-        """Before an address moves away: return when the followers have all news, or after 200 ms."""
+        """Return when the peers have the latest changes, or after 200 ms. Call it before an address moves away."""
         await self._teller.flush()
 
     def start_flush(self) -> asyncio.Task[None] | None:
-        """As `flush`, in a task. None if nobody follows."""
+        """Run `flush` in a task, and return the task. Return None if no peer is connected."""
         return asyncio.get_running_loop().create_task(self.flush()) if self._teller.behind else None
 
     def status(self, state: ClusterState) -> SharingStatus:
@@ -111,23 +128,23 @@ class FlowExchange:
             self._early |= set(flows.listeners.values()) - sharing.destinations()
 
     def _lacks_lease(self) -> bool:
-        """Say whether a lease has run out. A first lease is not awaited, because it may depend on a complete pass."""
+        """Return whether a lease has run out. A first lease does not count, because it may wait for a complete pass."""
         leased = self._leased()
         return any(name not in leased for name, _ in self._had_leases)
 
     def _held_by(self, load_balancer: str) -> Assignments:
         floating = self._state.floating.items()
-        return frozenset((name, each.index) for name, each in floating if each.holder == load_balancer)
+        return frozenset((name, assigned.index) for name, assigned in floating if assigned.holder == load_balancer)
 
-    async def _expire(self, told: Assignments, within_s: float) -> None:
-        """End the flows that are only here: they ended while this load balancer was away."""
-        if told and (sharing := self._sharing()):
+    async def _expire(self, synchronised: Assignments, within_s: float) -> None:
+        """End the flows that a full synchronisation did not contain. They ended while this side was disconnected."""
+        if synchronised and (sharing := self._sharing()):
             ended = 0
-            async for count in in_slices(sharing.expire({name for name, _ in told}, within_s + MARGIN_S)):
+            async for count in in_slices(sharing.expire({name for name, _ in synchronised}, within_s + MARGIN_S)):
                 ended += count
             if ended:
                 log.info(
                     "removed flows that had ended while this load balancer was disconnected",
-                    addresses=sorted(name for name, _ in told),
+                    addresses=sorted(name for name, _ in synchronised),
                     flows=ended,
                 )

@@ -1,6 +1,7 @@
-"""Whether routers lead clients to this load balancer: announce = "route".
+"""Decides whether routers send clients to this load balancer, for addresses with `announce = "route"`.
 
-A routing daemon on this machine announces the public addresses while gale keeps them on the loopback interface.
+A routing daemon on this machine announces the public addresses for as long as gale keeps them on the loopback
+interface.
 """
 
 from dataclasses import replace
@@ -20,25 +21,33 @@ NO_SOURCE = "it holds no floating source address for new connections: configure 
 
 
 class RouteAnnouncements(Feature):
+    """RouteAnnouncements announces the routed addresses while this load balancer can serve their clients."""
+
     name = "routes"
 
     def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
-        self._dataplane, self._floating = controller.dataplane, floating
-        self._clock, self._local_status = controller.clock, controller.local_status
+        self._dataplane = controller.dataplane
+        self._floating = floating
+        self._clock = controller.clock
+        self._local_status = controller.local_status
         self._renewed_ms: int | None = None
         self._holders: dict[str, int] = {}
         self.refusal: str | None = None
-        """Why the addresses are not announced; empty while they are. None: gale does not announce them."""
+        """This says why the addresses are not announced. It is empty while they are, and None if none is routed."""
 
     def step(self, state: ClusterState) -> None:
-        routed = [address for each in self._dataplane.view.floating if each.routed for address in each.public]
+        """Renew or withdraw the announcement every 400 ms. A stop withdraws it at once."""
+        routed = [
+            address for floating in self._dataplane.view.floating if floating.routed for address in floating.public
+        ]
         if not routed:
             self.refusal = None
             return
-        if (holders := {name: each.index for name, each in state.floating.items()}) != self._holders:
+        if (holders := {name: floating.index for name, floating in state.floating.items()}) != self._holders:
             self._holders = holders
             self._dataplane.expect_flow_updates()
-        now_ms, stops = self._clock.monotonic_ms(), self._floating.stopping and self.refusal != STOPPING.message
+        now_ms = self._clock.monotonic_ms()
+        stops = self._floating.stopping and self.refusal != STOPPING.message
         if self._renewed_ms is not None and now_ms - self._renewed_ms < RENEW_MS and not stops:
             return
         refusal = self._refusal(state)
@@ -56,6 +65,7 @@ class RouteAnnouncements(Feature):
         return replace(status, unannounced=self.refusal)
 
     def _refusal(self, state: ClusterState) -> str:
+        """Return why the addresses must not be announced, or an empty string."""
         local = self._local_status()
         if self._floating.stopping:
             return STOPPING.message

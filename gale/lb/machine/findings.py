@@ -1,4 +1,7 @@
-"""What is in the way of a valid configuration on this machine. gale-lb and --check say the same."""
+"""Finds what keeps a valid configuration from working on this machine.
+
+gale-lb and its option --check both use these functions, so they report the same findings.
+"""
 
 import os
 import time
@@ -27,16 +30,21 @@ from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.systemd import ServiceManager
 
-BOOT_S = 120.0  # Later, a missing interface or address is an error at once.
+BOOT_S = 120.0  # After this time since the boot, a missing interface or address is an error at once.
 BOOT_POLL_S = 0.1
 _LOWER_UP = 1 << 16  # linux/if.h
 
 
 def validate_placement(config: LbConfig, here: bool = True) -> LbConfig:
-    """Raises ConfigError for nodes and interfaces that a service's mode cannot have. `here`: this is the machine."""
+    """Return the configuration, or raise ConfigError if a service's mode rules out one of its nodes or interfaces.
+
+    Pass False for `here` if the file is meant for another machine, whose addresses are unknown.
+    """
     shared = config.shared
-    floating = {ip for each in shared.floating for ip in (*each.public, *each.source)}
-    own = {*config.load_balancers, *(each.address for each in (dumps.addresses() if here else ()))}
+    floating = {
+        ip for floating_address in shared.floating for ip in (*floating_address.public, *floating_address.source)
+    }
+    own = {*config.load_balancers, *(assigned.address for assigned in (dumps.addresses() if here else ()))}
     for node in shared.listed.values():
         if taken := floating & {node.address, node.address6}:
             raise ConfigError(f"node {node.name}: {min(taken)} is a floating address: use the machine's own address")
@@ -52,8 +60,11 @@ def validate_placement(config: LbConfig, here: bool = True) -> LbConfig:
 
 
 def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
-    """For --check: each finding, after whether it is sure to make gale fail. Changes nothing."""
-    # Other users only check the file: the unit has rights of its own.
+    """Yield the findings for --check, without changing anything.
+
+    Each is a pair of whether gale is certain to fail because of it, and a line for the operator.
+    """
+    # Capabilities are only checked for root. Other users just check the file, and the unit has its own capabilities.
     rules: list[Callable[[], object]] = [require_capabilities] if os.geteuid() == 0 else []
     rules.append(partial(validate_placement, config))
     for require in rules:
@@ -67,9 +78,9 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
         yield True, str(error)
         return
     except GaleError:
-        return  # an interface or an address is missing, which --check tells by its key
+        return  # An interface or an address is missing, which --check reports with its configuration key.
     yield from ((True, line) for line in _interface_obstacles(settings))
-    nodes = nodes_at({each.address for each in dumps.addresses()}, ClusterState(), config.shared)
+    nodes = nodes_at({assigned.address for assigned in dumps.addresses()}, ClusterState(), config.shared)
     servers = servers_of(nodes, config.shared, settings)
     yield from ((True, line) for line in loopback_only_warnings(servers))
     yield from ((False, line) for line in cautions(settings, servers))
@@ -78,15 +89,16 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
 
 
 def detect_settings(config: LbConfig) -> DataplaneSettings:
-    """What a start would find now. Raises GaleError as it would."""
+    """Return the settings that a start would use now. Raises the same GaleError as that start would."""
     public = own_public_addresses(config)
-    if config.wireguard:  # gale-lb makes the private interface
+    if config.wireguard:  # gale-lb creates the private interface itself.
         return initial_settings(config, "0.0.0.0", "::", public)
     source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
     return initial_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
 
 
 def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
+    """Yield a line for each interface that is down, or that another program or another gale-lb uses."""
     public, private = settings.public_interface, settings.private_interface
     for link in dumps.interfaces().values():
         if link.name in (public, private) and not link.flags & _LOWER_UP:
@@ -99,13 +111,15 @@ def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
 
 
 def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) -> Iterator[str]:
-    """What works otherwise than the machine's operator may expect."""
-    of_nodes = {server[1:] for server in servers}
-    yield from conflicts(each for each in settings.listeners if (each.port, each.protocol) not in of_nodes)
+    """Yield a line for each thing that behaves differently than the machine's operator may expect."""
+    server_ports = {server[1:] for server in servers}
+    yield from conflicts(
+        listener for listener in settings.listeners if (listener.port, listener.protocol) not in server_ports
+    )
     if settings.more_public:
-        for name in sorted(set(settings.more_public) - {each.name for each in dumps.interfaces().values()}):
+        for name in sorted(set(settings.more_public) - {link.name for link in dumps.interfaces().values()}):
             yield f"public_interface.net_interface_public: there is no interface {name}: gale serves it once it exists"
-        if direct := next((each for each in settings.listeners if each.mode != "l4"), None):
+        if direct := next((listener for listener in settings.listeners if listener.mode != "l4"), None):
             yield f"service {direct.service}: mode {direct.mode} serves only clients on {settings.public_interface}"
     if where := find_input_filter():
         yield (
@@ -115,40 +129,43 @@ def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) ->
 
 
 def routes_to(addresses: Iterable[str], settings: DataplaneSettings) -> dict[str, NextHop]:
-    """Sends nothing. Raises DataplaneError."""
+    """Look up the next hop of each address without sending any packet. Raises DataplaneError."""
     sources = filter(None, (settings.source_address, settings.source_address6))
     with closing(Resolver(None, settings.private_interface, sources)) as resolver:
         return resolver.resolve(addresses, with_macs=False)
 
 
 def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tuple[bool, str]]:
-    """About the routes to listed nodes: whether it is sure to fail, and a line for all nodes with one finding."""
-    ways = routes_to([ip for node in config.nodes for ip in (node.address, node.address6) if ip], settings)
+    """Yield the findings about the routes to listed nodes, as `survey` does. Nodes with one finding share a line."""
+    next_hops = routes_to([ip for node in config.nodes for ip in (node.address, node.address6) if ip], settings)
     modes = {service.name: service.mode for service in config.shared.services}
-    found = defaultdict[tuple[bool, str], list[str]](list)
+    addresses_by_finding = defaultdict[tuple[bool, str], list[str]](list)
     for node in config.nodes:
-        own = {modes.get(name) for name in node.services} or set(modes.values())
+        node_modes = {modes.get(name) for name in node.services} or set(modes.values())
         for address in filter(None, (node.address, node.address6)):
-            way = ways[address]
-            if way.error:
-                found[True, way.error].append(address)
-            elif "l2" in own and address == node.address and not way.on_link:
-                found[True, "behind a router, which mode l2 cannot pass: use l3 or l4"].append(address)
-            elif "l4" in own and way.other_interface:
-                found[not way.can_receive_replies(settings), describe_detour(way, settings)].append(address)
-    for (fails, text), (first, *others) in found.items():
-        yield fails, f"node {first}{f' and {len(others)} more' if others else ''}: {text}"
+            next_hop = next_hops[address]
+            if next_hop.error:
+                addresses_by_finding[True, next_hop.error].append(address)
+            elif "l2" in node_modes and address == node.address and not next_hop.on_link:
+                addresses_by_finding[True, "behind a router, which mode l2 cannot pass: use l3 or l4"].append(address)
+            elif "l4" in node_modes and next_hop.other_interface:
+                addresses_by_finding[
+                    not next_hop.can_receive_replies(settings), describe_detour(next_hop, settings)
+                ].append(address)
+    for (fails, text), (first, *others) in addresses_by_finding.items():
+        more = f" and {len(others)} more" if others else ""
+        yield fails, f"node {first}{more}: {text}"
 
 
-def describe_detour(way: NextHop, settings: DataplaneSettings) -> str:
-    """What a node of l4 needs that is behind another interface than the private one."""
-    remedy = f'set private_interface.net_interface_private = "{way.other_interface}"'
-    if way.can_receive_replies(settings):
+def describe_detour(next_hop: NextHop, settings: DataplaneSettings) -> str:
+    """Describe what a node of mode l4 needs if it is behind an interface other than the private one."""
+    remedy = f'set private_interface.net_interface_private = "{next_hop.other_interface}"'
+    if next_hop.can_receive_replies(settings):
         return (
-            f"behind {way.other_interface}, where replies need"
+            f"behind {next_hop.other_interface}, where replies need"
             f" a route to {settings.source_address}: without one, {remedy}"
         )
-    return f"behind {way.other_interface}, but gale receives replies on {settings.private_interface}: {remedy}"
+    return f"behind {next_hop.other_interface}, but gale receives replies on {settings.private_interface}: {remedy}"
 
 
 def await_interfaces(config: LbConfig, manager: ServiceManager, until_s: float = BOOT_S) -> None:

@@ -1,4 +1,4 @@
-"""Tells the packet path which members are on this machine (bpf/hairpin.c), and what is wrong with their servers."""
+"""Finds the servers that run on a load balancer's own machine, which packets reach through bpf/hairpin.c."""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -10,30 +10,32 @@ from gale.linux.ports import listening
 
 
 def nodes_at(addresses: Collection[str], state: ClusterState, shared: SharedConfig) -> list[NodeInfo]:
-    """Also listed nodes that have not passed a check yet."""
-    listed = (each for each in shared.listed.values() if each.address in addresses)
+    """Return the nodes at these addresses, including listed nodes that have not passed a check yet."""
+    listed = (node for node in shared.listed.values() if node.address in addresses)
     known = (state.nodes[name].info for address in sorted(addresses) for name in state.addresses.get(address, ()))
     return [
-        *(NodeInfo(each.name, each.address, address6=each.address6, agentless=True) for each in listed),
+        *(NodeInfo(node.name, node.address, address6=node.address6, agentless=True) for node in listed),
         *(info for info in known if not info.agentless or state.nodes[info.id].phase.forwards),
     ]
 
 
 def servers_of(nodes: Iterable[NodeInfo], shared: SharedConfig, settings: DataplaneSettings) -> set[Endpoint]:
-    """Where flows of l4 arrive at these nodes."""
-    return {
-        (address, member.port or listener.target_port, listener.protocol)
-        for node in nodes
-        for service, member in shared.members_on(node.id, node.address, node.services)
-        for listener in settings.by_service.get(service.name, ())
-        if listener.mode == "l4" and (address := node.address6 if ":" in listener.address else node.address)
-    }
+    """Return the address, port and protocol of each endpoint at which flows of mode l4 arrive at these nodes."""
+    servers = set[Endpoint]()
+    for node in nodes:
+        for service, member in shared.members_on(node.id, node.address, node.services):
+            for listener in settings.by_service.get(service.name, ()):
+                address = node.address6 if ":" in listener.address else node.address
+                if listener.mode == "l4" and address:
+                    servers.add((address, member.port or listener.target_port, listener.protocol))
+    return servers
 
 
 def loopback_only_warnings(servers: Collection[Endpoint]) -> Iterator[str]:
+    """Yield a line for each server that listens only on a loopback address, where gale's packets do not arrive."""
     sockets = listening() if servers else set()
     hidden = {(port, protocol): ip for ip, port, protocol in sockets if ip == "::1" or ip.startswith("127.")}
-    for address, port, protocol in sorted(each for each in servers if each[1:] in hidden):
+    for address, port, protocol in sorted(server for server in servers if server[1:] in hidden):
         if not sockets & {(ip, port, protocol) for ip in (address, "::", "::" if ":" in address else "0.0.0.0")}:
             yield (
                 f"node {address}: its server listens on {hidden[port, protocol]} port {port}/{protocol} only, where no"

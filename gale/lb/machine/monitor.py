@@ -1,4 +1,4 @@
-"""Follows the servers on this machine, and tells the findings about it while gale-lb runs."""
+"""Monitors this machine while gale-lb runs, and keeps the hairpin informed of the servers on it."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
@@ -61,14 +61,20 @@ class MachineDataplane(Protocol):
 
 
 class MachineMonitor(Feature):
-    """Logs cautions when services change. Not ready while `net_interface_private` or the hairpin is missed."""
+    """The MachineMonitor reports what keeps services from working on this machine.
+
+    It logs cautions whenever the services change. It makes the load balancer unready if `net_interface_private` must be
+    set, or if traffic needs a hairpin that is missing.
+    """
 
     name = "machine"
 
     def __init__(self, controller: Controller, dataplane: MachineDataplane) -> None:
-        self._controller, self._dataplane = controller, dataplane
+        self._controller = controller
+        self._dataplane = dataplane
         self._conditions = ConditionTracker()
-        self._lack, self._returned_before = "", self._returned()
+        self._lack = ""
+        self._returned_before = self._returned()
         self._started_ms = self._looked_ms = controller.clock.monotonic_ms()
         self._own = _own_addresses()
         shared = controller.me.shared
@@ -76,8 +82,9 @@ class MachineMonitor(Feature):
             nodes_at(self._own, ClusterState(), shared), shared, dataplane.settings
         )
         self._written_for: tuple[object, ...] = ()
-        self._former_servers: dict[Endpoint, None] = {}  # the newest last
-        self._caution(dataplane.settings)  # now: the programs may take the port of the operator's session
+        self._former_servers: dict[Endpoint, None] = {}  # The newest comes last.
+        # Warn now, because the programs may take over the port of the operator's session.
+        self._caution(dataplane.settings)
 
     def step(self, state: ClusterState) -> None:
         now_ms = self._controller.clock.monotonic_ms()
@@ -100,7 +107,11 @@ class MachineMonitor(Feature):
         return self._conditions
 
     def check_source(self, address: str, source: str) -> str:
-        """From where to check a node. From its own address, the check of a shared port would be a client's packet."""
+        """Return the source address for checking a node.
+
+        If a local server shares its port with a listener, a check from the machine's own address would look like a
+        client's packet. Such a check is sent from the loopback address.
+        """
         if address in self._dataplane.inspection.hairpin.shared:
             return "::1" if ":" in address else "127.0.0.1"
         return source
@@ -113,24 +124,26 @@ class MachineMonitor(Feature):
         return replace(condition, blocks_readiness=bool(self._servers or settings.more_public))
 
     def _follow_servers(self, state: ClusterState) -> None:
+        """Give the hairpin the current and former local servers, and the addresses of the other load balancers."""
         shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
-        others = {each.rpartition(":")[0] for each in (*state.members, *self._controller.me.members)} - self._own
+        others = {member.rpartition(":")[0] for member in (*state.members, *self._controller.me.members)} - self._own
         hairpin, machines = self._dataplane.inspection.hairpin, self._own | others
         known = [state.nodes[name] for address in machines for name in state.addresses.get(address, ())]
         inputs = hairpin, shared, settings, machines, {(node.info, node.phase.forwards) for node in known}
         if inputs == self._written_for:
-            self._written_for = inputs  # the same objects compare at once
+            # Keep the new objects, because identical objects compare faster than equal ones.
+            self._written_for = inputs
             return
         servers = servers_of(nodes_at(self._own, state, shared), shared, settings)
-        # Connections of a former member go on to their end, or are reset. Both need the path to its server.
-        former = [each for each in (*self._former_servers, *self._servers) if each not in servers]
+        # The connections of a former member either run to their end or are reset. Both need the path to its server.
+        former = [server for server in (*self._former_servers, *self._servers) if server not in servers]
         self._servers, self._former_servers = servers, dict.fromkeys(former[-FORMER_SERVERS_MAX:])
         senders = others | {address for node in nodes_at(others, state, shared) for address in node.addresses}
-        senders.update(source for each in shared.floating for source in each.source)
+        senders.update(source for floating in shared.floating for source in floating.source)
         listeners = settings.listeners if servers or self._former_servers else ()
-        listening = {(each.address, each.port, each.protocol) for each in listeners}
+        listening = {(listener.address, listener.port, listener.protocol) for listener in listeners}
         reached = servers | (self._former_servers.keys() - listening)
-        hairpin.set_servers(reached, senders, {each[0] for each in servers & listening})
+        hairpin.set_servers(reached, senders, {server[0] for server in servers & listening})
         self._written_for = inputs
 
     def _caution(self, settings: DataplaneSettings) -> None:
@@ -141,9 +154,14 @@ class MachineMonitor(Feature):
         self._conditions.report_all(kind, (kind.because(line, subject=line) for line in lines))
 
     def _returned(self) -> int:
+        """Return how many replies of nodes have been forwarded to clients."""
         return self._dataplane.inspection.verdicts()["returned"]
 
     def _lacking_key(self, state: ClusterState) -> str:
+        """Return a message if replies cannot arrive because the nodes are behind another interface.
+
+        That can happen when only one interface is configured. The message is empty once any reply has been forwarded.
+        """
         settings = self._settings
         if settings.private_interface != settings.public_interface or self._returned() != self._returned_before:
             return ""
@@ -153,12 +171,17 @@ class MachineMonitor(Feature):
         routing = (node.info.address for node in state.nodes.values() if node.phase is Phase.ROUTING)
         passed = list(islice(routing, NODES_ASKED))
         listed = [node.address for node in shared.nodes[:NODES_ASKED] if node.address]
-        ways = list(routes_to(passed or listed, settings).values())
-        if not ways or any(not way.other_interface or (passed and way.can_receive_replies(settings)) for way in ways):
+        next_hops = list(routes_to(passed or listed, settings).values())
+        if not next_hops or any(
+            not next_hop.other_interface or (passed and next_hop.can_receive_replies(settings))
+            for next_hop in next_hops
+        ):
             return ""
-        return f"no node answers: they are {describe_detour(ways[0], settings)}"
+        return f"no node answers: they are {describe_detour(next_hops[0], settings)}"
 
 
 def _own_addresses() -> set[str]:
-    """Of IPv4, without loopback and floating addresses."""
-    return {each.address for each in dumps.addresses() if each.version == 4 and each.scope != _SCOPE_HOST}
+    """Return this machine's IPv4 addresses, without loopback and floating addresses."""
+    return {
+        assigned.address for assigned in dumps.addresses() if assigned.version == 4 and assigned.scope != _SCOPE_HOST
+    }

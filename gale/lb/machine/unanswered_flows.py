@@ -1,4 +1,4 @@
-"""Watches whether clients are answered (gale/core/unanswered.py). It never makes a load balancer unready."""
+"""Reports services whose new flows get no reply. gale/core/unanswered.py makes the decision."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -14,7 +14,7 @@ from gale.lb.feature import Feature
 from gale.runner import Job
 from gale.types import LocalStatus
 
-ROUND_S = 1.0  # from the start of one round to the next; a round over many busy services may take longer
+ROUND_S = 1.0  # A round starts this long after the previous one started. With many busy services, it may take longer.
 TOLD_MAX = 3
 UNANSWERED = Condition("answers")
 
@@ -23,6 +23,11 @@ ReadHandshakeCounts = Callable[[str], Mapping[str, HandshakeCounts]]
 
 
 class UnansweredFlowsMonitor(Feature):
+    """The UnansweredFlowsMonitor reads each service's handshake counters once a second.
+
+    It never makes the load balancer unready, because anybody can forge the packets that it counts.
+    """
+
     name = "answers"
 
     def __init__(self, read_counts: ReadHandshakeCounts, clock: Clock) -> None:
@@ -31,7 +36,8 @@ class UnansweredFlowsMonitor(Feature):
         self._rounds = Job(self._round, clock=lambda: clock.monotonic_ms() / 1_000)
         self._rounds.request(after_s=ROUND_S)
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
-        self._found: dict[str, tuple[str, str]] = {}  # service -> cause, and a line about it
+        # For each service, these are the cause and a line that explains it.
+        self._found: dict[str, tuple[str, str]] = {}
         self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
@@ -59,15 +65,17 @@ class UnansweredFlowsMonitor(Feature):
             yield
 
     def _judge(self, service: Service) -> None:
-        seen, histories = self._read_counts(service.name), self._histories[service.name]
-        histories |= {kind: HandshakeHistory() for kind in seen.keys() - histories.keys()}
+        """Add the last second to a service's histories, and update its finding."""
+        counts, histories = self._read_counts(service.name), self._histories[service.name]
+        histories |= {kind: HandshakeHistory() for kind in counts.keys() - histories.keys()}
         causes: dict[str, list[str]] = {}
         for kind, history in sorted(histories.items()):
-            history.add(seen.get(kind, {}))
+            history.add(counts.get(kind, {}))
             if cause := history.cause(service, kind.startswith("UDP")):
                 causes.setdefault(cause, []).append(kind)
         self._found.pop(service.name, None)
         if causes:
-            cause = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))  # the surest
+            # Prefer a cause that is more certain than these two.
+            cause = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))
             flows = f"new flows of {service.name} ({', '.join(causes[cause])})"
             self._found[service.name] = cause, f"{flows} get no answer: {describe_cause(cause, service)}"

@@ -1,4 +1,4 @@
-"""Watches for services at addresses that no load balancer has, so that no client's packet may ever arrive."""
+"""Reports services at addresses that no load balancer has, where clients' packets may never arrive."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -15,16 +15,17 @@ from gale.linux.netlink import dumps
 from gale.linux.ports import listening
 from gale.runner import in_slices
 
-PAUSE_MS, PAUSE_MAX_MS = 3_000, 15_000  # between two rounds
+PAUSE_MS = 3_000  # This is the shortest pause between two rounds.
+PAUSE_MAX_MS = 15_000
 PAUSE_FACTOR = 20  # A round over thousands of addresses is followed by a pause that is this many times as long.
-NAMED_MAX = 3  # addresses in the problem's text
+NAMED_MAX = 3  # The problem's text names at most this many addresses.
 UNHELD = Condition("service addresses")
 
 
 def describe_host(public: tuple[str, ...], sockets: bool) -> Host:
-    """Read this machine's addresses, and if asked the sockets of its programs. Raises HostError."""
-    usable = (each for each in dumps.addresses() if not _is_local(each.address))
-    interfaces = tuple(f"{each.address}/{each.prefix}" for each in usable)
+    """Read this machine's addresses and, if `sockets` is true, its listening sockets. Raises HostError."""
+    usable = (assigned for assigned in dumps.addresses() if not _is_local(assigned.address))
+    interfaces = tuple(f"{assigned.address}/{assigned.prefix}" for assigned in usable)
     return Host("", "", interfaces, public, frozenset(listening() if sockets else ()))
 
 
@@ -34,22 +35,25 @@ def _is_local(address: str) -> bool:
 
 
 class UnassignedAddressMonitor(Feature):
-    """Reports service addresses that are neither floating nor on any load balancer's interface.
+    """This feature reports service addresses that are neither floating nor on any load balancer's interface.
 
     Routers may send such an address to the load balancers, which gale cannot see until a client arrives. So only an
-    address in the load balancers' own subnet is a problem. Any other is a note in the status.
-    Both end with the first client."""
+    address in the load balancers' own subnet is a problem, and any other is a note in the status. Both end when the
+    first client arrives.
+    """
 
     name = "service addresses"
 
     def __init__(self, clock: Clock, ask_hosts: Callable[[bool, bool], Awaitable[Sequence[Host]]]) -> None:
-        self._clock, self._ask_hosts = clock, ask_hosts
+        self._clock = clock
+        self._ask_hosts = ask_hosts
         self._task: asyncio.Task[None] | None = None
         self._shared: SharedConfig | None = None
         self._due_ms = 0
-        self._baselines: dict[str, int] | None = None  # address -> its services' flows when it was found
-        self._reached = set[str]()  # addresses at which clients have arrived
-        self.found: Mapping[str, str] = {}  # address -> what it means for clients
+        # For each address, this is its services' flow count when it was found missing.
+        self._baselines: dict[str, int] | None = None
+        self._reached = set[str]()  # Clients have arrived at these addresses.
+        self.found: Mapping[str, str] = {}  # For each unassigned address, this says what it means for clients.
         self._conditions = ConditionTracker()
 
     def step(self, state: ClusterState) -> None:
@@ -74,6 +78,7 @@ class UnassignedAddressMonitor(Feature):
             self._due_ms = now_ms + min(max(PAUSE_MS, PAUSE_FACTOR * (now_ms - began_ms)), PAUSE_MAX_MS)
 
     async def _look(self, state: ClusterState) -> None:
+        """Ask all load balancers for their addresses, and update the findings."""
         fixed = fixed_addresses(state.shared)
         self._reached &= fixed.keys()
         missing = fixed.keys() - self._reached
@@ -82,13 +87,15 @@ class UnassignedAddressMonitor(Feature):
         if missing:  # Counting takes longer, so it is asked for only now.
             hosts = await self._ask_hosts(False, True)
         if any(host.error and host.address in state.voters() for host in hosts):
-            missing &= self.found.keys()  # The load balancer that is silent may have the others.
+            missing &= self.found.keys()  # The load balancer that does not respond may have the other addresses.
         else:
             await self._note_clients(state.shared, {address: fixed[address] for address in missing}, hosts)
-        found, problems = {}, []
+        found: dict[str, str] = {}
+        problems: list[str] = []
         async for address in in_slices(sorted(missing - self._reached)):
             found[address] = unassigned_address_warning(address, fixed[address], hosts)
-            problems += [found[address]] if is_on_link(address, hosts) else []
+            if is_on_link(address, hosts):
+                problems.append(found[address])
         if len(problems) > NAMED_MAX:
             problems[NAMED_MAX:] = [f"and {len(problems) - NAMED_MAX} more addresses"]
         self.found = found
@@ -103,7 +110,7 @@ class UnassignedAddressMonitor(Feature):
         baselines = {}
         async for address, names in in_slices(missing.items()):
             # The counters are those of a whole service, so they prove nothing if it has another address that works.
-            alone = [name for name in names if all(each in missing for each in shared.by_name[name].addresses)]
+            alone = [name for name in names if all(other in missing for other in shared.by_name[name].addresses)]
             flows = sum(host.flows.get(name, 0) for host in hosts for name in alone)
             baselines[address] = 0 if self._baselines is None else min(flows, self._baselines.get(address, flows))
             if flows > baselines[address]:

@@ -1,18 +1,20 @@
-// Asks /page.json every two seconds and shows it. Rates are of two answers. Whatever comes from elsewhere, names of nodes
-// above all, is put in as text and never as markup. Rows are kept by their key and changed in place, so that the focus
-// stays where it is, a screen reader is not told everything anew, and text can be selected.
+// Polls /page.json every two seconds and renders it. Rates are computed from two consecutive responses.
+//
+// All data, above all the names of nodes, is inserted as text and never as markup. Table rows are identified by a key
+// and updated in place, so that the focus stays where it is, a screen reader does not announce everything again, and
+// text can be selected.
 "use strict";
 
 const EVERY_MS = 2000, LATE_MS = 8000, POINTS = 90, FAILING_MAX = 10;
 const $ = (id) => document.getElementById(id);
-let before = null, now = null, heardMs = 0, timer = 0, asking = null;
+let before = null, now = null, lastResponseMs = 0, timer = 0, request = null;
 const curves = new Map();
 const TONE = { routing: "good", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
-// ---- numbers as people read them
+// ---- Formatting numbers
 
-function short(value, unit) {
+function formatNumber(value, unit) {
   const sign = ["", "k", "M", "G", "T"];
   let power = 0;
   while (value >= 999.5 && power < 4) { value /= 1000; power++; }
@@ -20,28 +22,29 @@ function short(value, unit) {
   return `${value.toFixed(digits)} ${sign[power]}${unit}`;
 }
 
-function rate(one, other, name, seconds) {
-  const grown = one && other ? one[name] - other[name] : NaN;
-  return grown >= 0 && seconds > 0 ? grown / seconds : null; // counts begin anew when gale-lb does
+function rate(current, previous, name, seconds) {
+  const grown = current && previous ? current[name] - previous[name] : NaN;
+  return grown >= 0 && seconds > 0 ? grown / seconds : null; // Counters may restart from zero with gale-lb.
 }
 
-const flow = (perSecond) => (perSecond === null ? "" : short(perSecond, "/s"));
-const moved = (packets, octets) => (packets === null ? "" : `${short(8 * octets, "bit/s")}, ${short(packets, " packets/s").replace("  ", " ")}`);
-const when = (ms) => new Date(ms).toLocaleString(undefined, { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const formatRate = (perSecond) => (perSecond === null ? "" : formatNumber(perSecond, "/s"));
+const formatTraffic = (packets, octets) => (packets === null ? "" : `${formatNumber(8 * octets, "bit/s")}, ${formatNumber(packets, " packets/s").replace("  ", " ")}`);
+const formatTime = (ms) => new Date(ms).toLocaleString(undefined, { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit" });
 
-function span(ms) {
+function formatDuration(ms) {
   const s = Math.max(0, Math.round(ms / 1000));
   if (s < 120) return `${s} s`;
   if (s < 7200) return `${Math.floor(s / 60)} min`;
   return s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} days`;
 }
 
-// ---- rows
+// ---- Tables
 
+// Makes the rows of a table body match the items. Each function in `columns` fills one cell.
 function rows(body, items, key, columns) {
   const names = [...body.parentNode.querySelectorAll("thead th")].map((head) => head.textContent);
   const kept = new Map([...body.children].map((row) => [row.dataset.key, row]));
-  items.forEach((item, place) => {
+  items.forEach((item, index) => {
     const id = String(key(item));
     let row = kept.get(id);
     kept.delete(id);
@@ -57,14 +60,14 @@ function rows(body, items, key, columns) {
       });
       row.setAttribute("role", "row");
     }
-    if (body.children[place] !== row) body.insertBefore(row, body.children[place] || null);
-    columns.forEach((fill, column) => put(row.children[column], fill(item, row.children[column])));
+    if (body.children[index] !== row) body.insertBefore(row, body.children[index] || null);
+    columns.forEach((fill, column) => setContent(row.children[column], fill(item, row.children[column])));
   });
   for (const row of kept.values()) row.remove();
 }
 
-// A cell's function gives its text, or [text, class], or undefined when it has filled the cell itself.
-function put(cell, content) {
+// Fills a cell with a text, or with a pair of a text and a CSS class. Undefined means that the cell is already filled.
+function setContent(cell, content) {
   if (content === undefined) return;
   const [text, tone] = Array.isArray(content) ? content : [content, null];
   if (tone === null) {
@@ -76,13 +79,14 @@ function put(cell, content) {
   inner.className = tone;
 }
 
-function curve(cell, name, there, back) {
-  const points = curves.get(name) || curves.set(name, { there: [], back: [] }).get(name);
-  for (const [line, value] of [[points.there, there], [points.back, back]]) {
+// Draws a service's recent inbound and outbound traffic as two lines.
+function curve(cell, name, inbound, outbound) {
+  const points = curves.get(name) || curves.set(name, { inbound: [], outbound: [] }).get(name);
+  for (const [line, value] of [[points.inbound, inbound], [points.outbound, outbound]]) {
     if (value !== null && fresh) line.push(value);
     if (line.length > POINTS) line.shift();
   }
-  const most = Math.max(...points.there, ...points.back, 1);
+  const most = Math.max(...points.inbound, ...points.outbound, 1);
   let svg = cell.firstElementChild;
   if (!svg) {
     svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
@@ -93,26 +97,26 @@ function curve(cell, name, there, back) {
     for (let line = 0; line < 2; line++) svg.append(document.createElementNS(svg.namespaceURI, "polyline"));
     cell.append(svg);
   }
-  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${short(8 * most, "bit/s")}`);
-  [points.there, points.back].forEach((line, place) => svg.children[place].setAttribute("points",
+  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${formatNumber(8 * most, "bit/s")}`);
+  [points.inbound, points.outbound].forEach((line, index) => svg.children[index].setAttribute("points",
     line.map((value, at) => `${POINTS - line.length + at},${(29 - 28 * value / most).toFixed(1)}`).join(" ")));
 }
 
-let fresh = false; // whether the answer has new counts
+let fresh = false; // This is true if the last response had new counters.
 
-// ---- what is shown
+// ---- Rendering
 
-function wrongs(shown) {
+function listProblems(shown) {
   const cluster = shown.cluster, wrong = [];
   for (const reason of shown.unready) wrong.push(`This load balancer is not ready for traffic: ${reason}`);
   if (!cluster.quorum) wrong.push("No quorum: no changes can be committed. Forwarding continues with the last committed state, without the nodes that this load balancer cannot reach.");
   for (const [part, reason] of Object.entries(shown.troubles)) if (part !== "consensus") wrong.push(`${part}: ${reason}`);
-  if (cluster.committed > cluster.generation && !shown.troubles.dataplane && old(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
-  for (const each of shown.services) if (!each.nodes) wrong.push(`Service ${each.name} has no healthy node, so new connections are refused.`);
-  const failing = shown.services.filter((each) => each.failed);
-  for (const each of failing.slice(0, FAILING_MAX)) {
-    for (const one of each.failures) wrong.push(`Member ${one.member} of service ${each.name} has failed: ${one.reason}`);
-    if (each.failed > each.failures.length) wrong.push(`Service ${each.name} has ${each.failed} failed members in total.`);
+  if (cluster.committed > cluster.generation && !shown.troubles.dataplane && isUnchanged(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
+  for (const service of shown.services) if (!service.nodes) wrong.push(`Service ${service.name} has no healthy node, so new connections are refused.`);
+  const failing = shown.services.filter((service) => service.failed);
+  for (const service of failing.slice(0, FAILING_MAX)) {
+    for (const failure of service.failures) wrong.push(`Member ${failure.member} of service ${service.name} has failed: ${failure.reason}`);
+    if (service.failed > service.failures.length) wrong.push(`Service ${service.name} has ${service.failed} failed members in total.`);
   }
   if (failing.length > FAILING_MAX) wrong.push(`In all, ${failing.length} services have failed members.`);
   for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
@@ -124,12 +128,12 @@ function wrongs(shown) {
   return wrong;
 }
 
-const old = (shown) => before !== null && before.cluster.generation === shown.cluster.generation && before.cluster.committed === shown.cluster.committed;
+const isUnchanged = (shown) => before !== null && before.cluster.generation === shown.cluster.generation && before.cluster.committed === shown.cluster.committed;
 
 function show(shown) {
   const seconds = before ? shown.clock_s - before.clock_s : 0;
-  const was = (list, name) => (before ? before[list].find((each) => each.name === name) : undefined);
-  const cluster = shown.cluster, wrong = wrongs(shown);
+  const was = (list, name) => (before ? before[list].find((item) => item.name === name) : undefined);
+  const cluster = shown.cluster, wrong = listProblems(shown);
   $("address").textContent = shown.address;
   $("wrong").hidden = wrong.length === 0;
   const list = $("wrong").querySelector("ul");
@@ -139,7 +143,7 @@ function show(shown) {
   }
   document.title = wrong.length ? `gale: ${wrong.length} ${wrong.length === 1 ? "problem" : "problems"}` : "gale";
   const ready = shown.unready.length === 0;
-  put($("standing"), [ready ? (wrong.length ? "forwarding, with problems" : "healthy") : "not ready", ready ? (wrong.length ? "warn" : "good") : "bad"]);
+  setContent($("standing"), [ready ? (wrong.length ? "forwarding, with problems" : "healthy") : "not ready", ready ? (wrong.length ? "warn" : "good") : "bad"]);
 
   facts([
     ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
@@ -154,20 +158,20 @@ function show(shown) {
     (lb) => [lb.ignored || (lb.differs ? `different configuration: ${lb.differs}` : ""), lb.drained ? "drained" : "",
       lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
-  rows($("services"), shown.services, (each) => each.name, [
-    (each) => `${each.name} (${each.mode}, ${each.protocols.join(" and ")} ${[each.port, ...each.ports].join(", ")})${each.owner === "lb.toml" ? "" : `, of ${each.owner}`}`,
-    (each) => [[each.nodes, ...(each.out.length || !each.failed ? each.out : [`${each.failed} failed`])].join("; "), !each.nodes ? "bad" : each.failed ? "warn" : "good"],
-    (each) => flow(rate(each, was("services", each.name), "flows", seconds)),
-    (each) => moved(rate(each, was("services", each.name), "in_packets", seconds), rate(each, was("services", each.name), "in_bytes", seconds)),
-    (each) => (each.mode === "l4" ? moved(rate(each, was("services", each.name), "out_packets", seconds), rate(each, was("services", each.name), "out_bytes", seconds)) : "direct server return"),
-    (each, cell) => curve(cell, each.name, rate(each, was("services", each.name), "in_bytes", seconds), rate(each, was("services", each.name), "out_bytes", seconds)),
+  rows($("services"), shown.services, (service) => service.name, [
+    (service) => `${service.name} (${service.mode}, ${service.protocols.join(" and ")} ${[service.port, ...service.ports].join(", ")})${service.owner === "lb.toml" ? "" : `, of ${service.owner}`}`,
+    (service) => [[service.nodes, ...(service.out.length || !service.failed ? service.out : [`${service.failed} failed`])].join("; "), !service.nodes ? "bad" : service.failed ? "warn" : "good"],
+    (service) => formatRate(rate(service, was("services", service.name), "flows", seconds)),
+    (service) => formatTraffic(rate(service, was("services", service.name), "in_packets", seconds), rate(service, was("services", service.name), "in_bytes", seconds)),
+    (service) => (service.mode === "l4" ? formatTraffic(rate(service, was("services", service.name), "out_packets", seconds), rate(service, was("services", service.name), "out_bytes", seconds)) : "direct server return"),
+    (service, cell) => curve(cell, service.name, rate(service, was("services", service.name), "in_bytes", seconds), rate(service, was("services", service.name), "out_bytes", seconds)),
   ]);
-  rows($("verdicts"), shown.verdicts, (each) => each.name, [
-    (each) => each.name,
-    (each) => [each.action, each.action === "drop" ? "warn" : ""],
-    (each) => flow(rate(each, was("verdicts", each.name), "packets", seconds)),
-    (each) => short(each.packets, ""),
-    (each) => each.meaning,
+  rows($("verdicts"), shown.verdicts, (verdict) => verdict.name, [
+    (verdict) => verdict.name,
+    (verdict) => [verdict.action, verdict.action === "drop" ? "warn" : ""],
+    (verdict) => formatRate(rate(verdict, was("verdicts", verdict.name), "packets", seconds)),
+    (verdict) => formatNumber(verdict.packets, ""),
+    (verdict) => verdict.meaning,
   ]);
   phases(shown.phases);
   $("found").textContent = shown.found > shown.nodes.length ? `${shown.found} nodes, ${shown.nodes.length} of them shown` : `${shown.found} nodes`;
@@ -179,35 +183,35 @@ function show(shown) {
       const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", removed on this load balancer only" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
       return [node.phase + remarks, node.taken_away ? "bad" : partly ? "warn" : TONE[node.phase]];
     },
-    (node) => span(Date.now() - node.since_ms),
-    (node) => flow(rate(node, was("nodes", node.name), "flows", seconds)),
-    (node) => moved(rate(node, was("nodes", node.name), "in_packets", seconds), rate(node, was("nodes", node.name), "in_bytes", seconds)),
+    (node) => formatDuration(Date.now() - node.since_ms),
+    (node) => formatRate(rate(node, was("nodes", node.name), "flows", seconds)),
+    (node) => formatTraffic(rate(node, was("nodes", node.name), "in_packets", seconds), rate(node, was("nodes", node.name), "in_bytes", seconds)),
     (node) => String(node.weight),
-    (node) => [node.why, node.fails ? `${node.fails} fails` : "", node.banned_until_ms ? `until ${when(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
-    (node, cell) => order(cell, node, shown.may_order),
+    (node) => [node.why, node.fails ? `${node.fails} fails` : "", node.banned_until_ms ? `until ${formatTime(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
+    (node, cell) => fillDrainButton(cell, node, shown.may_order),
   ]);
   $("rights").textContent = shown.may_order ? `Commands are sent as ${shown.who}.`
     : "This page is read-only. To drain a node, run gale-ctl node drain NAME on any load balancer, or open this page over HTTPS with an operator's certificate (see [tls]).";
-  rows($("event-rows"), shown.events, (each) => each.sequence, [
-    (each) => when(each.time_ms),
-    (each) => each.subject,
-    (each) => `${each.before} → ${each.after}`,
-    (each) => each.cause,
-    (each) => each.who,
-    (each) => String(each.index || ""),
+  rows($("event-rows"), shown.events, (event) => event.sequence, [
+    (event) => formatTime(event.time_ms),
+    (event) => event.subject,
+    (event) => `${event.before} → ${event.after}`,
+    (event) => event.cause,
+    (event) => event.who,
+    (event) => String(event.index || ""),
   ]);
 }
 
 function facts(pairs) {
   const list = $("facts");
-  pairs.forEach(([name, text], place) => {
-    let pair = list.children[place];
+  pairs.forEach(([name, text], index) => {
+    let pair = list.children[index];
     if (!pair) {
       pair = list.appendChild(document.createElement("div"));
       pair.append(document.createElement("dt"), document.createElement("dd"));
     }
-    put(pair.firstChild, name);
-    put(pair.lastChild, text);
+    setContent(pair.firstChild, name);
+    setContent(pair.lastChild, text);
   });
 }
 
@@ -216,28 +220,28 @@ function phases(counts) {
   if (choice.options.length === 1) for (const phase of Object.keys(counts)) choice.add(new Option(phase, phase));
 }
 
-// ---- orders
+// ---- Draining nodes
 
-function order(cell, node, allowed) {
+function fillDrainButton(cell, node, allowed) {
   cell.classList.add("order");
   if (!allowed) return cell.replaceChildren();
   const button = cell.firstElementChild || cell.appendChild(Object.assign(document.createElement("button"), { type: "button" }));
-  put(button, node.drained ? "Undrain" : "Drain");
+  setContent(button, node.drained ? "Undrain" : "Drain");
   button.setAttribute("aria-label", `${button.textContent} ${node.name}`);
-  button.onclick = () => ask(node.name, !node.drained);
+  button.onclick = () => confirmDrain(node.name, !node.drained);
 }
 
-function ask(name, drain) {
+function confirmDrain(name, drain) {
   const dialog = $("ask");
   $("ask-head").textContent = `${drain ? "Drain" : "Undrain"} ${name}?`;
   $("ask-what").textContent = drain ? "The node keeps its open flows (in mode l4) and gets no new ones until it is undrained." : "The node gets new flows again.";
   $("why").value = "";
   dialog.returnValue = "";
-  dialog.onclose = () => { if (dialog.returnValue === "yes") give(name, drain, $("why").value); };
+  dialog.onclose = () => { if (dialog.returnValue === "yes") sendDrain(name, drain, $("why").value); };
   dialog.showModal();
 }
 
-async function give(name, drain, why) {
+async function sendDrain(name, drain, why) {
   $("said").textContent = `${drain ? "Draining" : "Undraining"} ${name}`;
   try {
     const answer = await fetch("/order", {
@@ -249,48 +253,48 @@ async function give(name, drain, why) {
   } catch (error) {
     $("said").textContent = `The result is unknown: ${error.message}`;
   }
-  turn();
+  poll();
 }
 
-// ---- again and again
+// ---- Polling
 
-async function turn() {
+async function poll() {
   clearTimeout(timer);
-  if (asking) asking.abort();
-  const mine = (asking = new AbortController());
+  if (request) request.abort();
+  const mine = (request = new AbortController());
   const late = setTimeout(() => mine.abort(), LATE_MS);
   try {
     const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value });
     const answer = await fetch(`/page.json?${wanted}`, { signal: mine.signal });
-    if (!answer.ok) throw new Error(`it answers ${answer.status}`);
+    if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
     const shown = await answer.json();
-    heardMs = Date.now();
+    lastResponseMs = Date.now();
     fresh = !now || shown.clock_s !== now.clock_s;
     if (fresh) before = now;
     now = shown;
     show(shown);
   } catch (error) {
-    if (asking !== mine) return; // the next one is under way
+    if (request !== mine) return; // A newer request has replaced this one.
   } finally {
     clearTimeout(late);
   }
-  if (asking === mine) asking = null;
-  tell();
-  if (!document.hidden) timer = setTimeout(turn, EVERY_MS);
+  if (request === mine) request = null;
+  showAge();
+  if (!document.hidden) timer = setTimeout(poll, EVERY_MS);
 }
 
-function tell() {
-  const silent = Date.now() - heardMs, lost = silent > 2.5 * EVERY_MS;
+function showAge() {
+  const silent = Date.now() - lastResponseMs, lost = silent > 2.5 * EVERY_MS;
   document.body.classList.toggle("lost", lost);
-  const text = !heardMs ? "loading" : lost ? `gale-lb does not answer: this data is ${span(silent)} old` : "live";
-  put($("age"), [text, lost ? "bad" : heardMs ? "good" : ""]);
+  const text = !lastResponseMs ? "loading" : lost ? `gale-lb does not answer: this data is ${formatDuration(silent)} old` : "live";
+  setContent($("age"), [text, lost ? "bad" : lastResponseMs ? "good" : ""]);
 }
 
 for (const part of document.querySelectorAll("table, thead, tbody, thead tr")) part.setAttribute("role", ROLES[part.tagName]);
 for (const head of document.querySelectorAll("thead th")) head.setAttribute("role", "columnheader");
 $("look").addEventListener("submit", (event) => event.preventDefault());
-$("find").addEventListener("input", () => turn());
-$("phase").addEventListener("change", () => turn());
-document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : turn()));
-setInterval(tell, 1000);
-turn();
+$("find").addEventListener("input", () => poll());
+$("phase").addEventListener("change", () => poll());
+document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : poll()));
+setInterval(showAge, 1000);
+poll();
