@@ -85,7 +85,9 @@ def reserve(listeners: list[Listener], pins: Pins) -> tuple[str, ...]:
     """Reserve the ports of these listeners, and return a line for each repair."""
     host = HostState(PinnedUndoLog(pins, "public"))
     applied = reconcile(own_ports.requirements(listeners, host), host)
-    return tuple(change.describe_loss() for change in applied if change.lost)
+    return tuple(
+        change.describe_loss() for change in applied if isinstance(change, own_ports.ReservedPorts) and change.lost
+    )
 
 
 def turn(first: int, last: int, address: str = PUBLIC) -> list[Listener]:

@@ -78,7 +78,7 @@ class TcFilters:
         remaining = self._node_interfaces.intersection(interfaces)
         if remaining != self._node_interfaces:
             self._node_interfaces = remaining
-            self.remove_unused(spare_handover=True)
+            self.remove_unused(keep_handover=True)
 
     def attach(self) -> None:
         """Attach the missing filters in front of those of the previous programs."""
@@ -96,20 +96,20 @@ class TcFilters:
             repaired = self._add(self._wanted(exclusive=lambda kind: kind == PRIVATE_PROGRAM))
         return [f"{added.interface}: the filter {filter_kind(added.name)} was not attached" for added in repaired]
 
-    def remove_unused(self, spare_handover: bool = False) -> None:
+    def remove_unused(self, keep_handover: bool = False) -> None:
         """Remove the filters of previous programs, those that are no longer needed, and the qdiscs that they leave.
 
-        `spare_handover` leaves all handover filters alone, since programs that are being prepared may have added one.
+        `keep_handover` leaves all handover filters alone, since programs that are being prepared may have added one.
         """
 
-        def is_spared(kind: str) -> bool:
-            return spare_handover and kind == HANDOVER_PROGRAM
+        def is_left_alone(kind: str) -> bool:
+            return keep_handover and kind == HANDOVER_PROGRAM
 
         def keep(change: HostChange) -> bool:
-            return not is_tc_change(change) or (isinstance(change, IngressFilter) and is_spared(change.name))
+            return not is_tc_change(change) or (isinstance(change, IngressFilter) and is_left_alone(change.name))
 
         with self._lock:
-            wanted = self._wanted(exclusive=lambda kind: not is_spared(kind))
+            wanted = self._wanted(exclusive=lambda kind: not is_left_alone(kind))
             reconcile(_with_qdiscs(wanted), HostState(self._undo_log), keep)
 
     def withdraw(self) -> None:

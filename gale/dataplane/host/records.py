@@ -78,7 +78,7 @@ class PinnedUndoLog:
                 pass
             case _:
                 name, text = _encode(change)
-                self._make_way(name, text)
+                self._move_aside(name, text)
                 self._pins.write_record(name, text)
 
     def forget(self, change: HostChange) -> None:
@@ -124,7 +124,7 @@ class PinnedUndoLog:
                 return [IngressFilter(interface, filter_name(kind, self._public))]
         return []
 
-    def _make_way(self, name: str, text: str) -> None:
+    def _move_aside(self, name: str, text: str) -> None:
         """Move a record with a fixed name aside if it is about another interface, which still has to be cleaned up."""
         if name not in ("filter", *_QDISC_RECORDS.values()):
             return

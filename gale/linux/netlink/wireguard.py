@@ -54,6 +54,7 @@ class GoDevice:
             return connection.connect_ex(str(self._path)) == 0
 
     def read(self) -> DeviceState:
+        """Parse the reply, in which each public_key line starts the description of a peer."""
         private_key = ""
         port = 0
         peers: dict[str, PeerState] = {}

@@ -15,6 +15,8 @@ A, B, C = "10.0.0.1:7070", "10.0.0.2:7070", "10.0.0.3:7070"
 
 @dataclass
 class LoadBalancer:
+    """A LoadBalancer stands in for a session, and holds what its last reply said."""
+
     server: str
     phase: str = "routing"
     flows: int | None = None

@@ -204,7 +204,7 @@ def test_a_qdisc_that_was_there_is_remembered() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "says"),
+    ("address", "expected"),
     [
         (LB, "a load balancer's own address"),
         ("10.0.0.11", "is on eth0, which answers ARP for it"),
@@ -214,11 +214,11 @@ def test_a_qdisc_that_was_there_is_remembered() -> None:
         ("web", "is not an IP address"),
     ],
 )
-def test_an_address_that_this_machine_cannot_have_is_an_obstacle(address: str, says: str) -> None:
+def test_an_address_that_this_machine_cannot_have_is_an_obstacle(address: str, expected: str) -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP, address), "l2"),), (LB,))
     needed = needs([config], HOST)
     assert len(needed.obstacles) == 1
-    assert says in needed.obstacles[0]
+    assert expected in needed.obstacles[0]
     assert needed.addresses == {VIP}
 
 
