@@ -44,10 +44,10 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     begin_s = time.thread_time()
     changes = list(holder.transfer.changes())
     read_s = time.thread_time()
-    follower, messages = PeerQueue(), list[bytes]()
+    queue, messages = PeerQueue(), list[bytes]()
     for part in changes:
-        follower.put(part)
-    while (flows := follower.take()).count:
+        queue.put(part)
+    while (flows := queue.take()).count:
         messages.append(flow_batch(FlowSyncMessage(flows, complete=True)).SerializeToString())
     packed_s = time.thread_time()
     refused = sum(other.transfer.adopt(told_flows(pb.FlowBatch.FromString(each)).flows) for each in messages)

@@ -50,7 +50,7 @@ def write_durably(
         (os.replace if replace else os.link)(temporary, path)
     finally:
         Path(temporary).unlink(missing_ok=True)
-    _sync_names(path.parent)
+    _sync_directory(path.parent)
 
 
 def dated_name(purpose: str, time_ms: int) -> str:
@@ -66,10 +66,10 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     missing = [directory for directory in (path, *path.parents) if not directory.exists()]
     path.mkdir(mode, parents=True, exist_ok=True)
     for directory in missing:
-        _sync_names(directory.parent)
+        _sync_directory(directory.parent)
 
 
-def _sync_names(directory: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     """Sync a directory, so that the names of its files survive a power cut."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -25,7 +25,7 @@ def configure(level: str = "info", form: str = "text") -> None:
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
-    renderer = _last(form)
+    renderer = _renderer(form)
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
@@ -33,7 +33,7 @@ def configure(level: str = "info", form: str = "text") -> None:
         cache_logger_on_first_use=True,
     )
     handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(_Foreign())
+    handler.addFilter(_LibraryRateLimit())
     library_processors: list[structlog.typing.Processor] = [*shared, structlog.processors.format_exc_info]
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=library_processors))
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
@@ -42,12 +42,12 @@ def configure(level: str = "info", form: str = "text") -> None:
 def configure_for_cli() -> None:
     """Configure logging for a command-line tool: warnings go to standard error, without a time."""
     structlog.configure(
-        processors=[structlog.processors.add_log_level, _last("text")],
+        processors=[structlog.processors.add_log_level, _renderer("text")],
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
     )
 
 
-def _last(form: str) -> structlog.typing.Processor:
+def _renderer(form: str) -> structlog.typing.Processor:
     """Return the processor that formats a line: as JSON, for a terminal, or as key=value pairs."""
     if form == "json":
         return structlog.processors.JSONRenderer()
@@ -85,13 +85,13 @@ class LogRateLimiter:
         self._event = event
         self._most = most
         self._begun_ms = 0
-        self._lines = self._left_out = 0
+        self._lines = self._suppressed = 0
 
     def may(self, now_ms: int) -> bool:
         """Return whether one more line may be logged now, and count it as logged or as suppressed."""
         self.settle(now_ms)
         if self._lines >= self._most:
-            self._left_out += 1
+            self._suppressed += 1
             return False
         self._lines += 1
         return True
@@ -100,19 +100,19 @@ class LogRateLimiter:
         """Report the suppressed lines once the second is over."""
         if now_ms - self._begun_ms < 1_000:
             return
-        left_out = self._left_out
+        suppressed = self._suppressed
         self._begun_ms = now_ms
-        self._lines = self._left_out = 0
-        if left_out:
-            structlog.get_logger().warning(self._event, lines=left_out)
+        self._lines = self._suppressed = 0
+        if suppressed:
+            structlog.get_logger().warning(self._event, lines=suppressed)
 
 
-class _Foreign(logging.Filter):
+class _LibraryRateLimit(logging.Filter):
     """This filter limits the rate of libraries' log lines, because outsiders may be able to cause any of them."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._sparing = LogRateLimiter("log lines of libraries were suppressed")
+        self._limiter = LogRateLimiter("log lines of libraries were suppressed")
 
     def filter(self, record: logging.LogRecord) -> bool:
-        return self._sparing.may(round(1_000 * time.monotonic()))
+        return self._limiter.may(round(1_000 * time.monotonic()))

@@ -24,7 +24,7 @@ class ServiceManager:
         """
         self._address = "\0" + address[1:] if address.startswith("@") else address
         # The socket stays open, because a program that has run out of file descriptors must still reach the watchdog.
-        self._link = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) if address else None
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) if address else None
         self._pause_s = min(PAUSE_S, watchdog_s / 3) if watchdog_s else PAUSE_S
         self._ready = False
         self._status = ""
@@ -69,6 +69,6 @@ class ServiceManager:
 
     def notify(self, *lines: str) -> None:
         """Send one message. Errors are ignored: the next watchdog message follows within a second."""
-        if self._link:
+        if self._socket:
             with suppress(OSError):
-                self._link.sendto("\n".join(lines).encode(), self._address)
+                self._socket.sendto("\n".join(lines).encode(), self._address)

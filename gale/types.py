@@ -48,8 +48,8 @@ class NodeStatus:
 class SharingStatus:
     """The SharingStatus counts the flows that were synchronised with other load balancers since the start."""
 
-    told: int = 0
-    heard: int = 0
+    sent: int = 0
+    received: int = 0
     not_adopted: int = 0  # These flows were received, but did not fit into the table.
     # For each peer, this counts the flows that still have to be sent to it.
     behind: Mapping[str, int] = field(default_factory=dict)

@@ -18,7 +18,7 @@ bpf/handshake_counters.h defines the names. In addition, "later" counts the serv
 
 KEPT_S = 15  # After this long without new flows, nothing is known about a service.
 LASTING_S = 5  # A fault is reported only this long after the first unanswered flow.
-PATIENCE_S = 2  # A flow counts as unanswered only after this time.
+REPLY_TIMEOUT_S = 2  # A flow counts as unanswered only after this time.
 FLOWS_MIN = 3
 UNCONFIRMED_MIN = 6  # Port scanners complete no handshake either.
 REPEATED_SHARE = 0.8
@@ -28,7 +28,7 @@ ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
 A UDP service on any other port is expected to reply only after it has been seen to do so.
 """
 
-SEEN = {
+COUNTED_CAUSES = {
     "no_node": "it has no healthy node: gale-ctl node list shows why",
     "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show",
     "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: use l3 or l4",
@@ -39,8 +39,10 @@ SEEN = {
 """The packet path counts these causes directly, so they are certain."""
 
 _SILENT = "a node's firewall drops packets from this load balancer's source address, or it has no route back to that"
-_UNHEARD = "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
-_UNHEARD_DIRECT = (
+_REPLIES_LOST = (
+    "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
+)
+_DSR_REPLIES_LOST = (
     "the nodes receive them, but likely lack the service's address or drop them (firewall, rp_filter), or their"
     " replies are filtered as forged"
 )
@@ -68,50 +70,50 @@ class HandshakeHistory:
         if not any(self._seconds):
             return ""
         direct = service.mode != "l4"
-        if _lasts(self._since("later" if direct and udp else "begun"), "dropped"):
+        if _persists(self._since("later" if direct and udp else "begun"), "dropped"):
             last = next(second for second in self._seconds if second["dropped"])
-            return max(SEEN, key=last.__getitem__)
-        if not direct and _lasts(unanswered := self._since("answered"), "begun"):
+            return max(COUNTED_CAUSES, key=last.__getitem__)
+        if not direct and _persists(unanswered := self._since("answered"), "begun"):
             if udp:
                 return "silent_udp" if self._two_way or service.port in ANSWERING_PORTS else ""
             if not any(second["refused"] for second in unanswered):
                 return "silent"
             return "" if service.ports else "refused"  # It is normal that most ports of a range are closed.
-        return "" if udp else self._of_clients(direct)
+        return "" if udp else self._client_side_cause(direct)
 
-    def _of_clients(self, direct: bool) -> str:
+    def _client_side_cause(self, direct: bool) -> str:
         """Return a cause if the clients do not seem to receive the replies of the nodes.
 
         A client that gets no reply retransmits its SYN after a second. A flood of forged SYNs usually has no
         retransmissions.
         """
         unconfirmed = self._since("later" if direct else "confirmed")
-        if _lasts(unconfirmed, "begun") and any(second["repeated"] for second in unconfirmed):
+        if _persists(unconfirmed, "begun") and any(second["repeated"] for second in unconfirmed):
             return "unheard"
-        if _lasts(unconfirmed, "begun", UNCONFIRMED_MIN):
+        if _persists(unconfirmed, "begun", UNCONFIRMED_MIN):
             return "unconfirmed"
         # In l2 and l3, packets of older connections look like confirmations.
         recent = list(self._seconds)[: LASTING_S + 1]
         watched = sum(second["watched"] for second in recent[1:])
         repeated = sum(second["repeated"] for second in recent[:-1])
-        return "unheard" if direct and _lasts(recent, "repeated") and repeated >= REPEATED_SHARE * watched else ""
+        return "unheard" if direct and _persists(recent, "repeated") and repeated >= REPEATED_SHARE * watched else ""
 
     def _since(self, success: str) -> list[Counter[str]]:
         """Return the most recent seconds in which the counter `success` has stayed zero."""
         return list(takewhile(lambda second: not second[success], self._seconds))
 
 
-def _lasts(seconds: Sequence[Counter[str]], name: str, least: int = FLOWS_MIN) -> bool:
+def _persists(seconds: Sequence[Counter[str]], name: str, least: int = FLOWS_MIN) -> bool:
     """Return whether a counter started to rise long enough ago, often enough, and in more than a single burst."""
     counts = [second[name] for second in seconds]
-    return any(counts[LASTING_S - 1 :]) and sum(counts[PATIENCE_S:]) >= least and sum(map(bool, counts)) > 1
+    return any(counts[LASTING_S - 1 :]) and sum(counts[REPLY_TIMEOUT_S:]) >= least and sum(map(bool, counts)) > 1
 
 
 def describe_cause(cause: str, service: Service) -> str:
     """Return the explanation of a cause for operators."""
-    unheard = _UNHEARD if service.mode == "l4" else _UNHEARD_DIRECT
+    unheard = _REPLIES_LOST if service.mode == "l4" else _DSR_REPLIES_LOST
     return {
-        **SEEN,
+        **COUNTED_CAUSES,
         "silent": f"nodes send nothing back: likely {_SILENT}",
         "silent_udp": f"nodes send nothing back: their program ignores these datagrams, {_SILENT}",
         "unheard": f"clients repeat their SYNs: {unheard}",

@@ -146,7 +146,7 @@ class KubeApi:
             resource, _, part = path.partition("/")
             attributes = {"verb": verb, "group": group, "resource": resource, "subresource": part}
             asked = {"resourceAttributes": attributes | {"namespace": namespace}}
-            with self._asking("ask for the account's rights"):
+            with self._translating_errors("ask for the account's rights"):
                 review = await self._client.create(REVIEW(spec=asked))
             if not review["status"]["allowed"]:
                 missing.append(f"{verb} {path}")
@@ -155,29 +155,29 @@ class KubeApi:
     async def list_all(self) -> None:
         """List all objects. `objects` is complete only if this returns without an error."""
         for kind, (resource, _) in KINDS.items():
-            with self._asking(f"list {resource.__name__}s"):
+            with self._translating_errors(f"list {resource.__name__}s"):
                 async for item in (items := self._client.list(resource, chunk_size=PAGE)):
-                    self._take(kind, "ADDED", item)
+                    self._store(kind, "ADDED", item)
                 self._versions[kind] = items.resourceVersion
 
     async def watch(self, kind: str, changed: Callable[[], None]) -> None:
         """Keep one list of `objects` up to date, until cancelled."""
         resource = KINDS[kind][0]
-        with self._asking(f"watch {resource.__name__}s"):
+        with self._translating_errors(f"watch {resource.__name__}s"):
             async for change, item in self._client.watch(resource, resource_version=self._versions[kind]):
                 self._short_watches[f"{resource.__name__.lower()}s"] = 0
-                if self._take(kind, change, item):
+                if self._store(kind, change, item):
                     changed()
 
     async def heartbeat(self) -> None:
         """Send a small request regularly, until cancelled. A watch alone would not notice a frozen server."""
         while True:
             await asyncio.sleep(HEARTBEAT_S)
-            with self._asking("list Nodes"):
+            with self._translating_errors("list Nodes"):
                 async for _ in self._client.list(KINDS["nodes"][0], fields={"metadata.name": PROGRAM}):
                     pass
 
-    def _take(self, kind: str, change: str, item: Json) -> bool:
+    def _store(self, kind: str, change: str, item: Json) -> bool:
         """Store one change in `objects`, and return whether it can affect the translation.
 
         Unless a Service's traffic policy is Local, its EndpointSlices matter only for whether any pod serves.
@@ -197,7 +197,7 @@ class KubeApi:
         """Patch a Service's status. Return False if the Service has changed since it was read."""
         meta = service.metadata
         patch = {"metadata": {"resourceVersion": meta.resource_version}, "status": status}
-        with self._asking(f"write the status of {service.path}", harmless=(404, 409)):
+        with self._translating_errors(f"write the status of {service.path}", harmless=(404, 409)):
             await self._client.patch(
                 Service.Status, meta.name, patch, namespace=meta.namespace, patch_type=PatchType.MERGE
             )
@@ -210,12 +210,12 @@ class KubeApi:
         event: Json = {"metadata": {"generateName": f"{meta.name}-", "namespace": meta.namespace}}
         event |= {"involvedObject": about, "type": kind, "reason": reason, "message": message}
         event |= {"source": {"component": PROGRAM}, "firstTimestamp": now, "lastTimestamp": now, "count": 1}
-        with self._asking(f"create an Event for {service.path}"):
+        with self._translating_errors(f"create an Event for {service.path}"):
             await self._client.create(Event.from_dict(event))
 
     async def lease_version(self, name: str) -> str:
         """Return the resourceVersion of a Lease, or an empty string if there is no such Lease."""
-        with self._asking("read the Lease", harmless=(404,)):
+        with self._translating_errors("read the Lease", harmless=(404,)):
             return str((await self._client.get(Lease, name, namespace=LEASES)).metadata.resourceVersion)
         return ""
 
@@ -223,7 +223,7 @@ class KubeApi:
         """Create a Lease, or renew it if it still has this version. Return the new version, or None on a conflict."""
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": duration_s, "renewTime": now}
-        with self._asking("write the Lease", harmless=(404, 409) if version else (409,)):
+        with self._translating_errors("write the Lease", harmless=(404, 409) if version else (409,)):
             if version:
                 patch = {"metadata": {"resourceVersion": version}, "spec": spec}
                 lease = await self._client.patch(Lease, name, patch, namespace=LEASES, patch_type=PatchType.MERGE)
@@ -240,7 +240,7 @@ class KubeApi:
         return " ".join(hidden.split())[:300]
 
     @contextmanager
-    def _asking(self, what: str, harmless: tuple[int, ...] = ()) -> Iterator[None]:
+    def _translating_errors(self, what: str, harmless: tuple[int, ...] = ()) -> Iterator[None]:
         """Translate the errors of a request into gale's errors. The status codes in `harmless` are swallowed."""
         try:
             yield

@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 TIMEOUT_S = 2.0  # A connection to a node may take this long.
 ASK_S = 60.0  # A call to gale-lb may take this long.
-LOOK_S = 0.3  # gale-lb is polled this often.
+POLL_S = 0.3  # gale-lb is polled this often.
 NODE_PORT_S = 5.0  # A node port is tried about this often.
 HEALTH_PORT_S = 1.5  # The health ports are tried this often.
 SAMPLE = 9  # This many nodes are probed at once.
@@ -43,10 +43,10 @@ class HealthPorts:
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._doubts = 0  # This counts the consecutive results that contradict `usable`.
+        self._contradictions = 0  # This counts the consecutive results that contradict `usable`.
         self.usable: bool | None = None
 
-    async def look(self, nodes: Sequence[str]) -> bool:
+    async def probe_sample(self, nodes: Sequence[str]) -> bool:
         """Probe a sample of the nodes, and return whether `usable` has changed."""
         asked = sorted(nodes)[:: len(nodes) // SAMPLE + 1]
         if not asked:
@@ -54,21 +54,21 @@ class HealthPorts:
         check = Check(http="/healthz", port=self._port, status="200,503")
         results = await asyncio.gather(*(probe(check, TIMEOUT_S, address) for address in asked))
         usable = 2 * sum(not result.problem for result in results) >= len(asked)
-        self._doubts = self._doubts + 1 if usable != self.usable else 0
-        if self.usable is not None and self._doubts < FAILURES:
+        self._contradictions = self._contradictions + 1 if usable != self.usable else 0
+        if self.usable is not None and self._contradictions < FAILURES:
             return False
         if not usable:
             log.warning("most Nodes do not answer at kube-proxy's health port: checking node ports", port=self._port)
         elif self.usable is not None:
             log.info("Nodes answer at kube-proxy's health port: checking it again", port=self._port)
-        self.usable, self._doubts = usable, 0
+        self.usable, self._contradictions = usable, 0
         return True
 
     async def follow(self, nodes: Callable[[], Sequence[str]], changed: Callable[[], None]) -> None:
         """Keep `usable` up to date, until cancelled."""
         while True:
             await asyncio.sleep(HEALTH_PORT_S)
-            if await self.look(nodes()):
+            if await self.probe_sample(nodes()):
                 changed()
 
 
@@ -113,7 +113,7 @@ class ServingObserver:
                 for name in self._node_ports.keys() - tasks.keys():
                     target = self._node_ports[name]
                     tasks[name] = target, group.create_task(self._follow_node_port(name, target))
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
 
     async def _follow_routing(self) -> None:
         """Ask gale-lb whether each table has a healthy member and a holder, whenever something has changed."""
@@ -137,7 +137,7 @@ class ServingObserver:
                     self.seen.routing = routing
                     self._changed()
             # Listing thousands of services is work for gale-lb, which must have time left for everything else.
-            await asyncio.sleep(max(LOOK_S, min(2 * (time.monotonic() - began_s), NODE_PORT_S)))
+            await asyncio.sleep(max(POLL_S, min(2 * (time.monotonic() - began_s), NODE_PORT_S)))
 
     async def _follow_node_port(self, name: str, target: _NodePort) -> None:
         """Keep trying a node port. kube-proxy's health says nothing about a firewall in front of it, or the pods."""

@@ -117,13 +117,13 @@ class ConfigOwner:
             return await self._try(self._entries(wanted, addresses6, set(members)))
 
         # Services that are already in the log are tried first, so that a new one loses a conflict.
-        refused = await _culprits(sorted(wanted, key=lambda name: name not in ledger.logged), try_services)
+        refused = await _find_refused(sorted(wanted, key=lambda name: name not in ledger.logged), try_services)
         if refused.keys() - ledger.refused.keys():
             return refused
-        logged_members = _places(ledger.logged)
-        members = sorted(_places(wanted), key=lambda member: member not in logged_members)
+        logged_members = _members_by_mode(ledger.logged)
+        members = sorted(_members_by_mode(wanted), key=lambda member: member not in logged_members)
         members += [(mode, addresses6[node]) for mode, node in members if mode == "l4" and node in addresses6]
-        unusable = {} if refused else await _culprits(members, try_nodes)
+        unusable = {} if refused else await _find_refused(members, try_nodes)
         if not unusable:
             raise RefusedError(f"gale-lb refuses the services: {why}")
         ledger.unusable = ledger.unusable | unusable
@@ -189,7 +189,7 @@ class ConfigOwner:
         return ""
 
 
-def _places(tables: TablesByStem) -> list[tuple[str, str]]:
+def _members_by_mode(tables: TablesByStem) -> list[tuple[str, str]]:
     """Return the mode and the address of all members."""
     return sorted(
         {
@@ -201,7 +201,7 @@ def _places(tables: TablesByStem) -> list[tuple[str, str]]:
     )
 
 
-async def _culprits(items: list[T], refusal: Callable[[list[T]], Awaitable[str]]) -> dict[T, str]:
+async def _find_refused(items: list[T], refusal: Callable[[list[T]], Awaitable[str]]) -> dict[T, str]:
     """Find the items that cause a refusal by bisection, and return them with the reasons.
 
     Each batch is tried together with the items that have already passed.

@@ -69,7 +69,7 @@ def new_status(config: KubernetesConfig, found: Translation, now: str) -> Json |
     mode = "VIP" if any(table["mode"] == "l2" for table in found.tables) else mode
     ingress = [{"ip": address, "ipMode": mode} for address in found.addresses]
     served = STATUS_OF.get(found.reason, "False")
-    new = {"type": CONDITION, "status": served, "reason": found.reason, "message": found.told}
+    new = {"type": CONDITION, "status": served, "reason": found.reason, "message": found.full_message}
     new["lastTransitionTime"] = old["lastTransitionTime"] if old.get("status") == served else now
     if new == old and ingress == [{"ipMode": mode} | current for current in service.ingress]:  # old servers drop ipMode
         return None

@@ -53,7 +53,7 @@ class Translation:
     note: str = ""  # This mentions an annotation that has no effect.
 
     @property
-    def told(self) -> str:
+    def full_message(self) -> str:
         """Return the message of its condition and its Event."""
         return "; ".join(filter(None, (self.message[:700], self.note[:300])))
 
@@ -82,25 +82,26 @@ def member_rules(config: KubernetesConfig, objects: KubeObjects, before: Service
 
 def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLedger) -> dict[str, Translation]:
     """Return the translation of each managed Service by its stem. The older Service wins a conflict."""
-    ours: dict[str, KubeService] = {}
+    managed: dict[str, KubeService] = {}
     foreign = [*before.foreign]
     slices = defaultdict(list)
     for service in sorted(objects.services.values(), key=lambda item: (item.metadata.creation_timestamp, item.path)):
         if is_managed(config, service):
-            ours[stem(config, service)] = service
+            managed[stem(config, service)] = service
         else:
             foreign += service.addresses
     for endpoint_slice in objects.slices.values():
         slices[endpoint_slice.service].append(endpoint_slice)
-    ours = {
-        name: ours[name] for name in sorted(ours, key=lambda name: (name not in before.logged, not ours[name].ingress))
+    managed = {
+        name: managed[name]
+        for name in sorted(managed, key=lambda name: (name not in before.logged, not managed[name].ingress))
     }
 
     # Services give up the addresses that they no longer ask for, so that two of them can swap. If one is then refused,
     # it keeps its addresses after all, and the others must be placed again.
-    leaving = {*ours}
+    leaving = {*managed}
     while True:
-        placed, refused = _place(config, ours, foreign, before, leaving)
+        placed, refused = _allocate(config, managed, foreign, before, leaving)
         if not refused:
             break
         leaving -= refused
@@ -113,7 +114,7 @@ def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLed
         found[name] = replace(translation, tables=tables)
         if translation.reason != REFUSED:
             nodes = rules.nodes[tables[0]["mode"]]
-            reason, message = _remark(service, tables, nodes, before)
+            reason, message = _reason_and_message(service, tables, nodes, before)
             lacking = next(
                 filter(None, (missing_pods_reason(service, table, pods, nodes.ipv4) for table in tables)), ""
             )
@@ -121,9 +122,9 @@ def translate(config: KubernetesConfig, objects: KubeObjects, before: ServiceLed
     return found
 
 
-def _place(
+def _allocate(
     config: KubernetesConfig,
-    ours: Mapping[str, KubeService],
+    managed: Mapping[str, KubeService],
     foreign: list[str],
     before: ServiceLedger,
     leaving: set[str],
@@ -137,7 +138,7 @@ def _place(
     asked = {}
     found = {}
     in_vain = set[str]()
-    for name, service in ours.items():
+    for name, service in managed.items():
         logged = before.logged.get(name, [])
         present = [*filter(config.pool_of, logged[0]["addresses"] if logged else service.addresses)]
         request, note = _request(config, service, present, before)
@@ -151,7 +152,7 @@ def _place(
         ]
         allocator.take(service, staying)
         asked[name] = request, note, held, given_up
-    for name, service in ours.items():
+    for name, service in managed.items():
         request, note, held, given_up = asked[name]
         try:
             require(name not in before.refused, "gale-lb refuses it", None, before.refused.get(name, ""))
@@ -160,7 +161,7 @@ def _place(
             allocator.take(service, tables)
             found[name] = Translation(service, tables, addresses, SERVED, "", note=note)
         except ValueError as error:
-            kept = _still_right(name, service, before.logged.get(name, []), held)
+            kept = _tables_to_keep(name, service, before.logged.get(name, []), held)
             message = f"{error}{'; its earlier ports stay served' if kept else ''}"
             found[name] = Translation(service, kept, held, REFUSED, message, note=note)
             if given_up:
@@ -226,7 +227,7 @@ def _networks(texts: Collection[str]) -> list[str]:
     return sorted({str(ip_network(text.strip(), strict=False)) for text in texts})
 
 
-def _still_right(name: str, service: KubeService, logged: list[Json], held: list[str]) -> list[Json]:
+def _tables_to_keep(name: str, service: KubeService, logged: list[Json], held: list[str]) -> list[Json]:
     """Return the tables that stay after a refused edit.
 
     A table is dropped if it would admit a client that is now excluded, or lead to a node port that was freed.
@@ -243,7 +244,9 @@ def _still_right(name: str, service: KubeService, logged: list[Json], held: list
     return []
 
 
-def _remark(service: KubeService, tables: list[Json], nodes: UsableNodes, before: ServiceLedger) -> tuple[str, str]:
+def _reason_and_message(
+    service: KubeService, tables: list[Json], nodes: UsableNodes, before: ServiceLedger
+) -> tuple[str, str]:
     """Return the reason and the message for a Service that has tables."""
     addresses, mode = ", ".join(tables[0]["addresses"]), tables[0]["mode"]
     if not nodes.ipv4:

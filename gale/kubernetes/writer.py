@@ -83,7 +83,7 @@ class ClusterWriter:
             self._ledger.refused, self._ledger.unusable = {}, {}
             await self._owner.detect_supported_keys()
         if self._health_ports.usable is None:
-            await self._health_ports.look(_node_addresses(api.objects))
+            await self._health_ports.probe_sample(_node_addresses(api.objects))
         self._ledger.health_port_usable = self._health_ports.usable is not False
         objects = api.objects.snapshot()
         self._conflict = "" if self._owns(objects) else describe_name_conflict(self._config)
@@ -94,7 +94,7 @@ class ClusterWriter:
                 if is_managed(self._config, service)
             }
         else:
-            translations = self._judge(await self._commit(objects))
+            translations = self._apply_observations(await self._commit(objects))
         services = iter(objects.services.values())
         async with asyncio.TaskGroup() as group:
             for _ in range(WRITERS):
@@ -155,7 +155,7 @@ class ClusterWriter:
         conditions = (NODE_UNUSABLE.because(why, subject=f"{name} {why}", node=name) for name, why in sorted(skipped))
         self._conditions.report_all(NODE_UNUSABLE, conditions)
 
-    def _judge(self, translations: list[Translation]) -> dict[str, Translation]:
+    def _apply_observations(self, translations: list[Translation]) -> dict[str, Translation]:
         """Correct each translation's reason by what was observed, and return the results by the Service's path."""
         now_s = time.monotonic()
         results = {}
@@ -192,9 +192,9 @@ class ClusterWriter:
                 elif translation.reason != PENDING:
                     is_normal = translation.reason == SERVED and not translation.note
                     write_log = log.info if is_normal else log.warning
-                    write_log(translation.told, service=service.path, reason=translation.reason)
+                    write_log(translation.full_message, service=service.path, reason=translation.reason)
                     kind = "Normal" if is_normal else "Warning"
-                    await api.create_event(service, kind, translation.reason, translation.told, now)
+                    await api.create_event(service, kind, translation.reason, translation.full_message, now)
             except RefusedError as error:
                 self.unwritten = max(self.unwritten, str(error))  # This picks the same error at every attempt.
 

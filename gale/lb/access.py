@@ -20,7 +20,7 @@ from gale.rpc.server import GrpcServer, listen, listen_with_optional_tls
 INSTALLATION = "installation"
 """This file in the state directory records whether a release before 0.5.0 has written that directory."""
 NEW, UPGRADED = b"1 new\n", b"1 upgraded\n"  # The content is the format's version, followed by the result.
-EARLIER_FILES = ("journal", "meta", "snapshot")
+PREVIOUS_RELEASE_FILES = ("journal", "meta", "snapshot")
 NAMED_MAX = 10  # A warning names at most this many addresses.
 
 OPEN_TO_LOCAL_USERS = Condition(
@@ -41,7 +41,7 @@ def is_upgraded(directory: Path) -> bool:
     try:
         with suppress(FileNotFoundError):
             return record.read_bytes() == UPGRADED
-        if any((directory / name).exists() for name in EARLIER_FILES):
+        if any((directory / name).exists() for name in PREVIOUS_RELEASE_FILES):
             with suppress(OSError):  # If the disk is full, the next start finds the same files.
                 write_durably(record, UPGRADED, 0o644)
             return True

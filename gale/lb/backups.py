@@ -45,7 +45,7 @@ class StateBackups:
         self._directory = directory
         self._reserved = reserved
         self._require_possible = require_possible
-        self._turn = asyncio.Lock()  # The log collects the pieces of only one restore at a time.
+        self._lock = asyncio.Lock()  # The log collects the pieces of only one restore at a time.
 
     async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
         origin = Origin(self._clock.wall_ms(), self._controller.address, self._controller.me.version)
@@ -58,13 +58,13 @@ class StateBackups:
         self, backup: Backup, content: bytes, audit: AuditInfo, *, force: bool, dry_run: bool
     ) -> Restored | Rejected:
         """Validate a backup, save the current state, and commit the backup in its place."""
-        async with self._turn:
+        async with self._lock:
             await self._consensus.propose(Barrier(self._clock.wall_ms()))
             before = self._consensus.state
             if reason := self._unannounced(before) or why_not_restorable(before, backup.origin.version, force):
                 return Rejected(reason)
             try:
-                await run_steps(self._checking(backup.state))
+                await run_steps(self._validate(backup.state))
                 self._require_possible(backup.state.shared)
             except (ValueError, ConfigError, HostError) as error:
                 return Rejected(f"this cluster cannot serve the backup: {error}")
@@ -93,7 +93,7 @@ class StateBackups:
         unknown = sorted(self._consensus.status().connected - state.load_balancers.keys())
         return f"load balancer {unknown[0]} has not announced itself yet: try again" if unknown else ""
 
-    def _checking(self, saved: ClusterState) -> Steps[None]:
+    def _validate(self, saved: ClusterState) -> Steps[None]:
         """Validate a backup like any other change, and against this cluster's own addresses. Raises ValueError."""
         for owner, shared in saved.owners.items():
             for name, entry in shared.entries.items():

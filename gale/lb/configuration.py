@@ -45,11 +45,11 @@ class Configurator(Feature):
         self._controller = controller
         self._consensus = controller.consensus
         self._reserved = reserved
-        self._turn = asyncio.Lock()  # The log collects the parts of only one change from each load balancer at a time.
+        self._lock = asyncio.Lock()  # The log collects the parts of only one change from each load balancer at a time.
         self.file = FileSync(
             controller,
-            self._turn,
-            self._preparing,
+            self._lock,
+            self._prepare,
             self._propose,
             require_possible,
             loaded or LoadedFiles(),
@@ -63,7 +63,7 @@ class Configurator(Feature):
 
         Raises ConsensusError if the outcome is unknown. It is then safe to repeat the change.
         """
-        async with self._turn:
+        async with self._lock:
             if reason := self._consensus.state.why_unsupported(CONFIGURATION_SINCE):
                 return Rejected(reason)
             # The local state may be behind, so catch up first. The leader can skip that if the change names its base
@@ -76,7 +76,7 @@ class Configurator(Feature):
                 return Rejected(reason)
             change = with_file_defaults(state, change)
             try:
-                preview, pieces = await run_steps(self._preparing(change))
+                preview, pieces = await run_steps(self._prepare(change))
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
                 if not preview.changed or (review and not await review(state, preview)) or dry_run:
@@ -86,7 +86,7 @@ class Configurator(Feature):
                 if isinstance(outcome, Rejected):
                     return outcome
                 # The outcome of a first attempt may have been lost, and a retry is always reported as applied.
-                if outcome == Applied() and (await run_steps(self._preparing(change)))[0].changed:
+                if outcome == Applied() and (await run_steps(self._prepare(change)))[0].changed:
                     raise ConsensusError(
                         "another change was committed at the same time: gale-ctl config history shows what was applied"
                     )
@@ -109,7 +109,7 @@ class Configurator(Feature):
     def close(self) -> None:
         self.file.close()
 
-    def _preparing(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
+    def _prepare(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
         """Validate a change, and split it into parts that fit into log entries.
 
         Raises InvalidKeyError, also for a key that an older load balancer in the cluster does not know.

@@ -42,14 +42,14 @@ FILE_NOT_IN_FORCE = Condition("configuration")
 class FileSync:
     """FileSync is the part of the Configurator that follows lb.toml.
 
-    It shares the Configurator's lock `turn`, and its functions for preparing and proposing a change.
+    It shares the Configurator's lock `lock`, and its functions for preparing and proposing a change.
     """
 
     def __init__(
         self,
         controller: Controller,
-        turn: asyncio.Lock,
-        preparing: Callable[[Change], Steps[tuple[Preview, list[Change]]]],
+        lock: asyncio.Lock,
+        prepare: Callable[[Change], Steps[tuple[Preview, list[Change]]]],
         propose: Callable[[Configure, list[Change]], Awaitable[Outcome]],
         require_possible: Callable[[SharedConfig], object],
         loaded: LoadedFiles,
@@ -57,8 +57,8 @@ class FileSync:
     ) -> None:
         self._controller = controller
         self._consensus = controller.consensus
-        self._turn = turn
-        self._preparing = preparing
+        self._lock = lock
+        self._prepare = prepare
         self._propose = propose
         self._require_possible = require_possible
         self._loaded = loaded
@@ -76,11 +76,11 @@ class FileSync:
         Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
         state = self._consensus.state
         if state.files.get(self._controller.address) != file.shared.digest:
-            if reason := _too_new(state, file.shared):
+            if reason := _why_unsupported(state, file.shared):
                 raise ConfigError(reason)
             self._require_possible(file.shared)
         try:
-            edit, changes, _ = at_once(self._planning(state, file, enforces or state.enforced, leads=True))
+            edit, changes, _ = at_once(self._plan_edit(state, file, enforces or state.enforced, leads=True))
         except (EditRefusedError, InvalidKeyError) as error:
             raise ConfigError(str(error)) from None
         return ReloadEffects(changes, edit.lagging) if state.config_in_log else None
@@ -136,7 +136,7 @@ class FileSync:
     def _problem(self, state: ClusterState, file: SharedConfig) -> str:
         """Return why the file is not in force, or which check command it lacks. The text is empty if all is well."""
         refused_digest, refusal = self._refused
-        reason = refusal if refused_digest == file.digest else _too_new(state, file)
+        reason = refusal if refused_digest == file.digest else _why_unsupported(state, file)
         if reason:
             return f"lb.toml is not in force: {reason}"
         if foreign := state.shared.commands - file.commands:
@@ -144,7 +144,7 @@ class FileSync:
             return f"a check runs {program!r}, and a load balancer runs only commands of its own lb.toml: add it"
         return ""
 
-    def _planning(
+    def _plan_edit(
         self, state: ClusterState, file: FileVersion, enforced: bool, leads: bool
     ) -> Steps[tuple[FileEdit, tuple[str, ...], list[Change]]]:
         """Return the edit, a line for each entry that it changes, and its parts for the log.
@@ -159,7 +159,7 @@ class FileSync:
         if edit.change is None:
             return edit, (), [Change(FILE)]
         try:
-            preview, pieces = yield from self._preparing(edit.change)
+            preview, pieces = yield from self._prepare(edit.change)
         except InvalidKeyError as error:
             if not edit.lagging:
                 raise
@@ -173,12 +173,12 @@ class FileSync:
         """Propose the file once. If the outcome is unknown, or another change came first, the next step tries again."""
         me, digest = self._controller.address, file.shared.digest
         await self._loaded.keep(file, self._consensus.state.files.get(me))
-        async with self._turn:
+        async with self._lock:
             state, leads = self._consensus.state, self._controller.leads
             if not (is_due(state, me, file.shared, leads=leads) and (state.config_in_log or leads)):
                 return
             try:
-                edit, changes, pieces = await run_steps(self._planning(state, file, state.enforced, leads))
+                edit, changes, pieces = await run_steps(self._plan_edit(state, file, state.enforced, leads))
             except (EditRefusedError, InvalidKeyError) as error:
                 self._refused = (digest, str(error))
                 return
@@ -200,7 +200,7 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
         )
 
 
-def _too_new(state: ClusterState, file: SharedConfig) -> str:
+def _why_unsupported(state: ClusterState, file: SharedConfig) -> str:
     """Return why an older load balancer keeps this file from taking effect, or an empty string."""
     reason = state.why_unsupported(CONFIGURATION_SINCE, "this configuration")
     waits = state.config_in_log or (reason and announced(file, state.members).abridged)

@@ -10,14 +10,14 @@ from gale.net.tls import Credentials, Role, credentials, pair
 from gale.net.wireguard_keys import public_key
 
 
-def own_member(mesh: WireGuardConfig, private_key: str) -> WireGuardLoadBalancer:
+def own_member(wireguard: WireGuardConfig, private_key: str) -> WireGuardLoadBalancer:
     """Return the entry of the list that has this load balancer's WireGuard key. Raises ConfigError."""
     key = public_key(private_key)
-    for member in mesh.members:
+    for member in wireguard.members:
         if member.key == key:
             return member
     raise ConfigError(
-        f"load_balancer_quorum.addresses: none has the key of {mesh.key_file}: gale-ctl wireguard key"
+        f"load_balancer_quorum.addresses: none has the key of {wireguard.key_file}: gale-ctl wireguard key"
         " prints the public one of this load balancer"
     )
 

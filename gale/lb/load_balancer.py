@@ -127,12 +127,12 @@ class LoadBalancerDaemon:
         """Find this load balancer's address and certificate, and lock its interfaces."""
         config = self._config
         lock = lock_interfaces(config.public_interface, config.private_interface)
-        self._mesh = None
+        self._wireguard = None
         if config.wireguard:
             self._cleanup.enter_context(lock)  # The lock must be held before the tunnel is changed.
-            self._mesh = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
-            self._cleanup.enter_context(self._mesh.tunnel.locked())
-            self._mesh.open()
+            self._wireguard = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
+            self._cleanup.enter_context(self._wireguard.tunnel.locked())
+            self._wireguard.open()
         for warning in (
             *config.warnings,
             *check_interfaces(
@@ -167,7 +167,7 @@ class LoadBalancerDaemon:
         self._cleanup.callback(access.close_relays)
         self._node_servers = await access.listen(node_addresses, node_limits, self._refusals["checks"])
         # WireGuard authenticates source addresses. Nodes can reach this port too, and must not give commands.
-        operators = {"127.0.0.1", *config.load_balancers} if self._mesh else None
+        operators = {"127.0.0.1", *config.load_balancers} if self._wireguard else None
         self._api_servers = [
             *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
             *await listen_on_socket(config.api_socket, api_limits, self._refusals["api"]),
@@ -182,7 +182,7 @@ class LoadBalancerDaemon:
     def load_dataplane(self) -> None:
         """Load the BPF programs. Compiling them blocks the event loop, so this must happen before joining Raft."""
         config = self._config
-        private6 = [self._mesh.address6] if self._mesh else interface_addresses(config.private_interface, 6)
+        private6 = [self._wireguard.address6] if self._wireguard else interface_addresses(config.private_interface, 6)
         source_address6 = next(filter(None, private6), None)
         settings = initial_settings(config, self._ip, source_address6, own_public_addresses(config))
         if not is_compiled(settings):
@@ -261,8 +261,8 @@ class LoadBalancerDaemon:
                 lambda: self._programs().connection_counts, lambda: self._programs().balanced_tables(), self._clock
             )
         )
-        if self._mesh:
-            controller.features.append(self._mesh)
+        if self._wireguard:
+            controller.features.append(self._wireguard)
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""
@@ -273,7 +273,7 @@ class LoadBalancerDaemon:
             HeartbeatReceiver(self._controller),
             self._dataplane.listeners,
             self._source_addresses,
-            self._mesh,
+            self._wireguard,
         )
         for server in self._node_servers:
             add_NodeServiceServicer_to_server(self._node_api, server)
@@ -283,20 +283,22 @@ class LoadBalancerDaemon:
             self._config.api_port,
             self._credentials,
             self._effective_config,
-            self._mesh,
+            self._wireguard,
             self._config.node_port,
             lambda: self._path_check.small_only,
             self._configurator,
             describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
-            unheld=lambda: self._unheld.found,
+            unheld=lambda: self._unassigned_addresses.found,
             backups=StateBackups(
                 self._controller, self._config.state_directory, self._config.reserved, self._require_possible
             ),
         )
         for server in self._api_servers:
             add_ManagementServiceServicer_to_server(management, server)
-        self._unheld: UnassignedAddressMonitor = UnassignedAddressMonitor(self._clock, management.hosts.hosts)
-        self._controller.features.append(self._unheld)
+        self._unassigned_addresses: UnassignedAddressMonitor = UnassignedAddressMonitor(
+            self._clock, management.hosts.hosts
+        )
+        self._controller.features.append(self._unassigned_addresses)
         self._count_flows = management.draining.count_flows
 
     def build_checks(self) -> None:
@@ -331,7 +333,7 @@ class LoadBalancerDaemon:
         await self._consensus.start(changed=self._controller.wake)
         tune_gc()
         outside = self._config.serves_nodes or self._config.quorum
-        if self._config.tls is None and self._mesh is None and outside:
+        if self._config.tls is None and self._wireguard is None and outside:
             log.warning(
                 "no [tls]: anyone on the private network can pose as a load balancer, a node or an operator, and read"
                 " the traffic between them; gale-ctl tls init makes certificates"
@@ -357,8 +359,8 @@ class LoadBalancerDaemon:
         tasks = [stopping, controlling, reporting, checking, measuring]
         tasks.append(asyncio.create_task(retire_delisted_nodes(self._controller, self._count_flows)))
         tasks.append(asyncio.create_task(self._reload_at(hangup)))
-        if self._mesh:
-            tasks.append(asyncio.create_task(self._mesh.run(self._operations)))
+        if self._wireguard:
+            tasks.append(asyncio.create_task(self._wireguard.run(self._operations)))
         if not self._config.quorum and not self._config.tls:
             tasks.append(asyncio.create_task(watch_address(self._config, self._ip, self._read_config)))
         try:

@@ -30,7 +30,7 @@ class Operations:
         self.local_status = controller.local_status
         self.verify = self._reconciler.verify
         self.hand_over = self._consensus.hand_over
-        self.stream_flows = floating.exchange.tell
+        self.stream_flows = floating.exchange.stream
 
     @property
     def state(self) -> ClusterState:

@@ -12,7 +12,7 @@ DISK_FAULT = Condition("disk")
 DIVERGED = Condition("diverged")
 OUTDATED = Condition("outdated", severity=Severity.STATE, blocks_readiness=True)
 STATE_REPLACED = Condition("replaced_state")
-LOOK_MS = 2_000
+POLL_MS = 2_000
 
 
 class ReplicaMonitor(Feature):
@@ -27,19 +27,19 @@ class ReplicaMonitor(Feature):
         self._consensus = controller.consensus
         self._directory = directory
         self._replacements = 0
-        self._look_at_ms = 0
+        self._poll_at_ms = 0
 
     def step(self, state: ClusterState) -> None:
         now_ms = self._controller.clock.monotonic_ms()
         replacements = self._consensus.status().replacements
         if replacements != self._replacements:
             self._replacements = replacements
-            self._look_at_ms = now_ms
+            self._poll_at_ms = now_ms
             # The new state may have the same generation as the old one, so the reconciler would not notice it.
             self._controller.reconciler.plan_again()
-        if now_ms < self._look_at_ms:
+        if now_ms < self._poll_at_ms:
             return
-        self._look_at_ms = now_ms + LOOK_MS
+        self._poll_at_ms = now_ms + POLL_MS
         if kept := max(self._directory.glob("replaced-*.backup"), default=None):
             message = (
                 f"its state differed from the majority's and was replaced. {kept} has the former state: compare them"

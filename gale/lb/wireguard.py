@@ -30,7 +30,7 @@ from gale.net.wireguard_keys import public_key, read_key
 log = structlog.get_logger()
 
 STEP_S = 0.05
-LOOK_S = 1.0
+POLL_S = 1.0
 """The interface is compared with the log this often while nothing changes."""
 SILENT_S = 3.0
 """After this much silence, a load balancer is contacted at its configured endpoint instead of its last known one."""
@@ -60,7 +60,7 @@ class LoadBalancerWireGuard(Feature):
         addresses = [member.ip for member in config.members]
         self.tunnel = ManagedTunnel(self._interface, "gale-lb", "private_interface.net_interface_private", addresses)
         # For each load balancer's key, these are the bytes received from it and when they last changed.
-        self._heard: dict[str, tuple[int, float]] = {}
+        self._last_received: dict[str, tuple[int, float]] = {}
         self._others: tuple[WireGuardPeer, ...] = ()
         self._known = frozenset[str]()  # These are the keys of all peers.
         self._asked: set[str] = set()  # An operator wants these nodes to renew their keys.
@@ -101,9 +101,9 @@ class LoadBalancerWireGuard(Feature):
         """Return the keys of the load balancers from which nothing has arrived for SILENT_S."""
         now_s = time.monotonic()
         for key in present.keys() & {peer.key for peer in self._others}:
-            if key not in self._heard or self._heard[key][0] != present[key].received_bytes:
-                self._heard[key] = (present[key].received_bytes, now_s)
-        return {key for key, (_, received_s) in self._heard.items() if now_s - received_s >= SILENT_S}
+            if key not in self._last_received or self._last_received[key][0] != present[key].received_bytes:
+                self._last_received[key] = (present[key].received_bytes, now_s)
+        return {key for key, (_, received_s) in self._last_received.items() if now_s - received_s >= SILENT_S}
 
     def remove(self) -> None:
         """Remove the interface. Raises HostError."""
@@ -118,9 +118,9 @@ class LoadBalancerWireGuard(Feature):
         while True:
             members = operator.state.mesh
             changing = any(member.next_key for member in members.values())
-            if members is not applied or changing or loop.time() - compared_s >= LOOK_S:
+            if members is not applied or changing or loop.time() - compared_s >= POLL_S:
                 try:
-                    changed = await asyncio.to_thread(self._follow, members)
+                    changed = await asyncio.to_thread(self._set_peers, members)
                     applied, compared_s = members, loop.time()
                     self._conditions.clear(PEERS_NOT_SET)
                     for node, key in changed:
@@ -129,7 +129,7 @@ class LoadBalancerWireGuard(Feature):
                     self._conditions.report(PEERS_NOT_SET.because(str(error)))
             await asyncio.sleep(STEP_S)
 
-    def _follow(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
+    def _set_peers(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
         """Repair the interface and set its peers. Return each node that now uses its next key, with that key."""
         device = self.tunnel.open()
         state = device.read()

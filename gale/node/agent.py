@@ -225,14 +225,14 @@ def snapshot(
             checks=session.counted,
             phase=session.phase,
             reason=session.reason,
-            hindrance=preparation.reason(session.server),
+            preparation_error=preparation.reason(session.server),
         )
         for session in sessions
     ]
     return NodeMetricsInput(
         gale.__version__,
         load_balancers,
-        well=prober.serving,
+        healthy=prober.serving,
         probes=prober.counted,
         changes=preparation.changes,
         tunnel=preparation.counted(),

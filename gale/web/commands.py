@@ -34,12 +34,12 @@ def may_send_commands(who: Identity | None) -> bool:
     return who is not None and who.role in ADMINS
 
 
-async def take(request: Request, operator: Operator) -> Response:
+async def handle_drain(request: Request, operator: Operator) -> Response:
     """Drain or undrain a node. A refusal is one line with the reason."""
     who = request.who
     if who is None or not may_send_commands(who):
         return Response(f"commands require a certificate of {' or '.join(sorted(ADMINS))}, and this is {who}\n", 403)
-    if reason := foreign(request):
+    if reason := cross_site_reason(request):
         return Response(f"{reason}: commands are accepted only from this load balancer's own page\n", 403)
     try:
         command = msgspec.json.decode(request.body, type=DrainRequest)
@@ -56,7 +56,7 @@ async def take(request: Request, operator: Operator) -> Response:
     return Response(f"{command.node}: {operator.state.nodes[command.node].phase}\n")
 
 
-def foreign(request: Request) -> str:
+def cross_site_reason(request: Request) -> str:
     """Return why a request may come from another site's page, or an empty string if it comes from gale's own."""
     headers = request.headers
     if headers.get(HEADER) != "1" or headers.get("content-type") != JSON:

@@ -52,7 +52,7 @@ def _render(measured: Iterable[FamilyRows]) -> Steps[list[bytes]]:
     for family, rows in measured:
         for part_number, part in enumerate(_parts(rows)):
             # Only the first part of a long family keeps its HELP and TYPE lines.
-            text = generate_latest(_Given([_metric(family, part)]))
+            text = generate_latest(_FixedCollector([_metric(family, part)]))
             pieces.append(text.split(b"\n", HEAD_LINES)[HEAD_LINES] if part_number else text)
             yield
     pieces.append(generate_latest(_process))
@@ -75,7 +75,7 @@ def _metric(family: Family, rows: Iterable[Row]) -> Metric:
     return metric
 
 
-class _Given(Collector):
+class _FixedCollector(Collector):
     """This collector passes a fixed list of metrics to generate_latest, which expects a registry."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:

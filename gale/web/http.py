@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from gale.net.tls import Identity
 
 BOUNDS = Bounds(connections=128, per_source=32, read_ahead=16 * 1024)
-PACE = Limits(calls_per_s=50, burst=100, open_per_source=32, open_total=128, connections=128)
+RATE_LIMITS = Limits(calls_per_s=50, burst=100, open_per_source=32, open_total=128, connections=128)
 HEAD_MAX = 16 * 1024
 BODY_MAX = 4 * 1024
 READ_S = 5.0  # A whole request must arrive within this time after its first byte.
@@ -29,7 +29,7 @@ PIECE = 64 * 1024
 
 TEXT = "text/plain; charset=utf-8"
 # These headers forbid loading anything from other origins, framing the page, and reading responses from other origins.
-ALWAYS = {
+SECURITY_HEADERS = {
     "cache-control": "no-store",
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
     " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -74,9 +74,9 @@ Handler = Callable[[Request], Awaitable[Response]]
 class Http:
     """Http serves the connections of one LimitedListener, and passes each request to a handler."""
 
-    def __init__(self, asked: Handler) -> None:
-        self._asked = asked
-        self._sources = Sources(PACE)
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
+        self._sources = Sources(RATE_LIMITS)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
         """Serve one connection until it ends. Raises ValueError if the client is too slow or does not speak HTTP."""
@@ -122,7 +122,7 @@ class Http:
         delay_s = self._sources.enter(source, asyncio.get_running_loop().time())
         try:
             await asyncio.sleep(delay_s)
-            response = await self._asked(request)
+            response = await self._handler(request)
             await _send(connection, writer, response, whole=request.method != "HEAD")
         finally:
             self._sources.leave(source)
@@ -209,7 +209,7 @@ async def _send(connection: h11.Connection, writer: asyncio.StreamWriter, answer
     """Send a response in pieces, waiting for the client to read each. Without `whole`, the body is left out."""
     pieces = answer.pieces
     headers = {
-        **ALWAYS,
+        **SECURITY_HEADERS,
         "date": formatdate(usegmt=True),
         "content-type": answer.kind,
         "content-length": str(sum(map(len, pieces))),

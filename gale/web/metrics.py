@@ -155,21 +155,21 @@ class MetricsInput:
     awaiting_reset: int = 0
 
 
-def measured(seen: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
+def collect_metrics(snapshot: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
     """Yield every metric with its rows. With `nodes`, this includes seven series for each node."""
-    yield from _of_itself(seen)
-    yield from _of_raft(seen)
-    yield from _of_traffic(seen)
-    yield from _of_members(seen)
+    yield from _own_metrics(snapshot)
+    yield from _raft_metrics(snapshot)
+    yield from _traffic_metrics(snapshot)
+    yield from _member_metrics(snapshot)
     if nodes:
-        yield from _of_nodes(seen)
+        yield from _node_metrics(snapshot)
 
 
-def _of_itself(seen: MetricsInput) -> Iterator[FamilyRows]:
+def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     """Yield the metrics of this load balancer's own state, its interfaces and its floating addresses."""
-    state, local = seen.state, seen.local
+    state, local = snapshot.state, snapshot.local
     yield BUILD, one(1, local.version)
-    yield READY, one(seen.ready)
+    yield READY, one(snapshot.ready)
     problems = local.problems
     yield PROBLEM, [((code,), code in problems) for code in sorted({*PROBLEM_CODES, *problems})]
     yield UNANSWERED, [(labels, 1) for labels in sorted(local.unanswered.items())]
@@ -186,21 +186,21 @@ def _of_itself(seen: MetricsInput) -> Iterator[FamilyRows]:
     if local.unannounced is not None:
         yield ANNOUNCED, one(not local.unannounced)
     if names:
-        yield FLOWS_SENT, one(local.sharing.told)
-        yield FLOWS_RECEIVED, one(local.sharing.heard)
+        yield FLOWS_SENT, one(local.sharing.sent)
+        yield FLOWS_RECEIVED, one(local.sharing.received)
         yield NOT_ADOPTED, one(local.sharing.not_adopted)
         yield BEHIND, [((peer,), flows) for peer, flows in sorted(local.sharing.behind.items())]
     yield REPAIRED, one(local.repairs)
-    yield REFUSED, [((port,), count) for port, count in seen.refused.items()]
-    yield KILLED, one(seen.killed)
-    yield ENDED, [((str(reason),), seen.ended.get(reason, 0)) for reason in Reason]
-    yield AWAITING_RESET, one(seen.awaiting_reset)
-    if seen.certificate_ends_s is not None:
-        yield CERTIFICATE, one(seen.certificate_ends_s)
+    yield REFUSED, [((port,), count) for port, count in snapshot.refused.items()]
+    yield KILLED, one(snapshot.killed)
+    yield ENDED, [((str(reason),), snapshot.ended.get(reason, 0)) for reason in Reason]
+    yield AWAITING_RESET, one(snapshot.awaiting_reset)
+    if snapshot.certificate_ends_s is not None:
+        yield CERTIFICATE, one(snapshot.certificate_ends_s)
 
 
-def _of_raft(seen: MetricsInput) -> Iterator[FamilyRows]:
-    state, me, raft = seen.state, seen.local.address, seen.local.consensus
+def _raft_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
+    state, me, raft = snapshot.state, snapshot.local.address, snapshot.local.consensus
     members = sorted({me, *state.load_balancers, *state.members})
     yield LEADER, one(raft.leader == me)
     yield QUORUM, one(raft.quorum)
@@ -212,43 +212,47 @@ def _of_raft(seen: MetricsInput) -> Iterator[FamilyRows]:
     yield IGNORED, [((lb,), lb in raft.ignored or state.ignored(lb)) for lb in members]
 
 
-def _of_traffic(seen: MetricsInput) -> Iterator[FamilyRows]:
-    state, counters = seen.state, seen.counters
+def _traffic_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
+    state, counters = snapshot.state, snapshot.counters
     phases = Counter(node.phase for node in nodes_to_show(state).values())
     services = {service.name: counters.services.get(service.name, Traffic()) for service in state.shared.services}
     yield NODES, [((phase.value,), phases[phase]) for phase in Phase]
     yield CLIENTS_BANNED, one(state.bans.networks)
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
-    yield DEGRADED, one(len(seen.local.degraded))
+    yield DEGRADED, one(len(snapshot.local.degraded))
     yield SERVICE_NODES, (((name,), owners(state.tables.get(name))) for name in services)
     yield SERVICE_MOVED, [((name,), slots) for name, slots in counters.moved.items() if name in services]
-    yield PACKETS, [((name, action), counters.verdicts.get(name, 0)) for name, action in seen.actions.items()]
-    yield from _moved((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
+    yield PACKETS, [((name, action), counters.verdicts.get(name, 0)) for name, action in snapshot.actions.items()]
+    yield from _traffic_rows((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
 
 
-def _of_members(seen: MetricsInput) -> Iterator[FamilyRows]:
+def _member_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     """Yield the metrics of failed members. They are found lazily, so that the search runs in time slices too."""
-    listed, counted = tee(failed_members(seen.state, Reasons(seen.local.not_serving, seen.local.check_reasons)))
+    listed, counted = tee(
+        failed_members(snapshot.state, Reasons(snapshot.local.not_serving, snapshot.local.check_reasons))
+    )
 
     def counts() -> Iterator[Row]:
         failed = Counter(failure.service for failure in counted)
-        yield from (((name,), failed[name]) for name in seen.state.shared.by_name)
+        yield from (((name,), failed[name]) for name in snapshot.state.shared.by_name)
 
     yield MEMBER_FAILED, (((failure.service, failure.member, failure.cause), 1) for failure in listed)
     yield MEMBERS_FAILED, counts()
 
 
-def _of_nodes(seen: MetricsInput) -> Iterator[FamilyRows]:
-    nodes = nodes_to_show(seen.state)
+def _node_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
+    nodes = nodes_to_show(snapshot.state)
     traffic = {
-        name: seen.counters.nodes[node.number] for name, node in nodes.items() if node.number in seen.counters.nodes
+        name: snapshot.counters.nodes[node.number]
+        for name, node in nodes.items()
+        if node.number in snapshot.counters.nodes
     }
     yield NODE_PHASE, (((name, node.phase.value), 1) for name, node in nodes.items())
     yield NODE_FAILS, (((name,), node.fails) for name, node in nodes.items())
-    yield from _moved((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), traffic)
+    yield from _traffic_rows((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), traffic)
 
 
-def _moved(families: tuple[Family, Family, Family], traffic: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
+def _traffic_rows(families: tuple[Family, Family, Family], traffic: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
     """Yield the packets, bytes and flows of each service or node."""
     packets, octets, flows = families
     items = traffic.items()

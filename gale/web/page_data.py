@@ -55,22 +55,22 @@ class PageData:
 
     def __init__(self) -> None:
         self._verdicts = verdicts()
-        self._drawing = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    async def draw(self, moment: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
+    async def draw(self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
         """Return the page's data. `with_clients` says whether the visitor may learn the addresses of clients."""
-        state, local = moment.state, moment.local
+        state, local = snapshot.state, snapshot.local
         by_service: dict[str, list[FailedMember]] = {}
         by_node: dict[str, list[FailedMember]] = {}
-        async with self._drawing:
+        async with self._lock:
             async for failure in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
                 by_service.setdefault(failure.service, []).append(failure)
                 by_node.setdefault(failure.node, []).append(failure)
-        phases, matching, shown = await self._nodes(moment, wanted, by_node)
+        phases, matching, shown = await self._nodes(snapshot, wanted, by_node)
         return {
             "address": local.address,
             "version": local.version,
-            "clock_s": moment.clock_s,
+            "clock_s": snapshot.clock_s,
             "unready": local.not_ready_reasons,
             "troubles": local.problems,
             "cluster": {
@@ -83,16 +83,16 @@ class PageData:
                 "revision": state.revision,
                 "interfaces": local.attachments,
             },
-            "load_balancers": [_load_balancer(address, moment) for address in _members(moment)],
+            "load_balancers": [_load_balancer(address, snapshot) for address in _members(snapshot)],
             "without_holder": [name for name, floating in state.floating.items() if not floating.holder],
             "services": [
-                _service(service, moment, by_service.get(service.name, []))
+                _service(service, snapshot, by_service.get(service.name, []))
                 async for service in in_slices(state.shared.services)
             ],
-            "verdicts": _counted(self._verdicts, moment.counters.verdicts),
+            "verdicts": _counted(self._verdicts, snapshot.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
-            "nodes": [_node(node, moment, by_node.get(node.info.id, [])) for node in shown],
+            "nodes": [_node(node, snapshot, by_node.get(node.info.id, [])) for node in shown],
             "events": [
                 asdict(redact_event(event, with_clients=with_clients))
                 for event in reversed(state.transitions[-EVENTS_MAX:])
@@ -100,7 +100,7 @@ class PageData:
         }
 
     async def _nodes(
-        self, moment: Snapshot, wanted: NodeFilter, failing: Iterable[str]
+        self, snapshot: Snapshot, wanted: NodeFilter, failing: Iterable[str]
     ) -> tuple[Counter[Phase], int, list[Node]]:
         """Return the node count of each phase, the number of matching nodes, and up to NODES_MAX of those.
 
@@ -111,9 +111,9 @@ class PageData:
         healthy: list[Node] = []
         unhealthy: list[Node] = []
         matching = 0
-        with_failures = frozenset((*moment.local.degraded, *failing))
-        async with self._drawing:
-            async for node in in_slices(nodes_to_show(moment.state).values()):
+        with_failures = frozenset((*snapshot.local.degraded, *failing))
+        async with self._lock:
+            async for node in in_slices(nodes_to_show(snapshot.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1
@@ -124,9 +124,9 @@ class PageData:
         return phases, matching, [*unhealthy, *healthy][:NODES_MAX]
 
 
-def _service(service: Service, moment: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
+def _service(service: Service, snapshot: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
     """Return the row of one service."""
-    state = moment.state
+    state = snapshot.state
     return {
         "name": service.name,
         "nodes": owners(state.tables.get(service.name)),
@@ -138,7 +138,7 @@ def _service(service: Service, moment: Snapshot, failed: list[FailedMember]) -> 
         "out": _members_out(state, service),
         "failed": len(failed),
         "failures": [{"member": failure.member, "reason": failure.reason} for failure in failed[:OUT_MAX]],
-        **asdict(moment.counters.services.get(service.name, Traffic())),
+        **asdict(snapshot.counters.services.get(service.name, Traffic())),
     }
 
 
@@ -149,13 +149,13 @@ def _members_out(state: ClusterState, service: Service) -> list[str]:
     return [f"{member.name} {member.state if member.node else 'joining'}" for member in out][:OUT_MAX]
 
 
-def _members(moment: Snapshot) -> list[str]:
-    return sorted({moment.local.address, *moment.state.load_balancers, *moment.state.members})
+def _members(snapshot: Snapshot) -> list[str]:
+    return sorted({snapshot.local.address, *snapshot.state.load_balancers, *snapshot.state.members})
 
 
-def _load_balancer(address: str, moment: Snapshot) -> dict[str, Any]:
+def _load_balancer(address: str, snapshot: Snapshot) -> dict[str, Any]:
     """Return the row of one load balancer, as this one sees it."""
-    state, local = moment.state, moment.local
+    state, local = snapshot.state, snapshot.local
     replicated, raft = state.load_balancers.get(address), local.consensus
     here = address == local.address
     ignored = raft.ignored.get(address, "") or (state.differs(address) if state.ignored(address) else "")
@@ -172,14 +172,14 @@ def _load_balancer(address: str, moment: Snapshot) -> dict[str, Any]:
     }
 
 
-def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
+def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
     """Return the row of one node."""
     name = node.info.id
-    reason = moment.local.not_serving.get(name, failed[0].reason if failed else "")
+    reason = snapshot.local.not_serving.get(name, failed[0].reason if failed else "")
     if reason:
         remark = f"does not serve: {reason}"
     else:
-        remark = node.stop_reason or node.info.why_not_in_all_services(moment.state.shared.services)
+        remark = node.stop_reason or node.info.why_not_in_all_services(snapshot.state.shared.services)
     return {
         "name": name,
         "addresses": node.info.addresses,
@@ -191,8 +191,8 @@ def _node(node: Node, moment: Snapshot, failed: list[FailedMember]) -> dict[str,
         "banned_until_ms": node.banned_until_ms,
         "why": remark,
         "failed_in": list(dict.fromkeys(failure.service for failure in failed))[:OUT_MAX],
-        "taken_away": name in moment.local.degraded,
-        **asdict(moment.counters.nodes.get(node.number, Traffic())),
+        "taken_away": name in snapshot.local.degraded,
+        **asdict(snapshot.counters.nodes.get(node.number, Traffic())),
     }
 
 

@@ -87,11 +87,11 @@ def create_listeners(
         )
 
 
-def start_listeners(listeners: Iterable[LimitedListener], asked: Handler, names: Iterable[str] = ()) -> None:
+def start_listeners(listeners: Iterable[LimitedListener], handler: Handler, names: Iterable[str] = ()) -> None:
     """Start serving. Without TLS, requests must name this machine by an address, its host name or one of `names`."""
-    plain = require_known_host(asked, own_names(socket.gethostname(), names))
+    plain = require_known_host(handler, own_names(socket.gethostname(), names))
     for listener in listeners:
-        listener.open(partial(_serve, Http(asked), Http(plain)))
+        listener.open(partial(_serve, Http(handler), Http(plain)))
 
 
 async def _serve(
@@ -105,7 +105,7 @@ def own_names(host: str, more: Iterable[str] = ()) -> frozenset[str]:
     return frozenset(name.lower() for name in ("localhost", host, f"{host.partition('.')[0]}.local", *more))
 
 
-def require_known_host(asked: Handler, names: Container[str]) -> Handler:
+def require_known_host(handler: Handler, names: Container[str]) -> Handler:
     """Wrap a handler so that it refuses unknown host names.
 
     Otherwise another site could read gale's pages through a visitor's browser, by DNS rebinding. A request without a
@@ -115,7 +115,7 @@ def require_known_host(asked: Handler, names: Container[str]) -> Handler:
     async def answer(request: Request) -> Response:
         host = request.headers.get("host")
         if host is None or is_known_host(host, names):
-            return await asked(request)
+            return await handler(request)
         what = "the Host header must be this machine's address, its host name or a name in web.names"
         return Response(f"{what}, and not {host[:80]!r}\n", 421)
 

@@ -11,14 +11,14 @@ from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
-from gale.web.commands import JSON, may_send_commands, take
+from gale.web.commands import JSON, handle_drain, may_send_commands
 from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
-from gale.web.metrics import MetricsInput, measured
+from gale.web.metrics import MetricsInput, collect_metrics
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from gale.web.server import CachedResult, alive, read, readiness
 
-ORDER = "/order"
+COMMAND_PATH = "/order"
 STATIC = Path(__file__).parent / "static"
 FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
@@ -56,10 +56,10 @@ class Site:
         }
 
     async def answer(self, request: Request) -> Response:
-        if request.path == ORDER:
+        if request.path == COMMAND_PATH:
             if request.method != "POST":
                 return Response("this path accepts only POST\n", 405, headers={"allow": "POST"})
-            return await take(request, self._operator)
+            return await handle_drain(request, self._operator)
         return await read(request, self._paths)
 
     async def _file(self, request: Request) -> Response:
@@ -74,11 +74,11 @@ class Site:
         data["who"] = str(request.who or "")
         return Response([msgspec.json.encode(data)], kind=JSON)
 
-    def _may_see_clients(self, request: Request, moment: Snapshot) -> bool:
+    def _may_see_clients(self, request: Request, snapshot: Snapshot) -> bool:
         """Return whether the API would show this visitor the bans of clients. Over WireGuard, it may be a node."""
         if self._credentials:
             return request.who is not None and request.who.role in NOT_NODES
-        return not moment.state.mesh
+        return not snapshot.state.mesh
 
     async def _take_snapshot(self) -> Snapshot:
         counters = await self._operator.counters()
@@ -110,7 +110,7 @@ class Site:
             ended=flows.ended,
             awaiting_reset=flows.awaiting_reset,
         )
-        return await exposition(measured(snapshot, nodes))
+        return await exposition(collect_metrics(snapshot, nodes))
 
     async def _readyz(self, request: Request) -> Response:
         local = self._operator.local_status()

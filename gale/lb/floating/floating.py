@@ -56,7 +56,7 @@ class FloatingAddresses(Feature):
         self._me = me.load_balancer
         self._addresses = me.shared.floating
         self._is_routed = bool(me.shared.routed)
-        self._takes_unheld = takes_over_without_quorum
+        self._takes_over = takes_over_without_quorum
         self._unheld = UnheldAddresses(len(self._addresses), sum(other < self._me for other in me.members))
         self._consensus = consensus
         self._dataplane = dataplane
@@ -68,7 +68,7 @@ class FloatingAddresses(Feature):
         self._left_to_kernel: list[str] = []
         self._was_served = False  # Some address has had a holder since this start, or there was none to hold.
         # A proposal of this run is in the log, so proposals of previous runs no longer have any effect.
-        self._begun = False
+        self._has_committed = False
         self._proposer = Proposer(consensus, self._decided)
         # For each address, these are the assignment that is ending and the task that sends the last flow updates.
         self._leaving: list[tuple[int, asyncio.Task[None] | None]] = [(0, None)] * len(self._addresses)
@@ -84,19 +84,19 @@ class FloatingAddresses(Feature):
         forwards = reconciler.attached
         quorum = self._consensus.status().quorum
         if forwards:
-            self._look_for_unheld(quorum)
+            self._take_over_without_quorum(quorum)
             self._report_conflicts()
             held = self.leases().keys()
             self.exchange.step(self._consensus.state, held, serves=self._is_routed or bool(held))
         idle = self._proposer.idle
         time_ms = self._clock.wall_ms()
-        if not self._begun:
+        if not self._has_committed:
             self._consensus.leases.declare(STARTING.message, lends=not self._unheld.held)
             if idle and quorum:
                 self._proposer.propose(Barrier(time_ms))
             return
         self._consensus.leases.declare(self._ineligible_reason(), lends=not self._unheld.held)
-        command: Command | None = self._answer(time_ms) if forwards else None
+        command: Command | None = self._write_leases(time_ms) if forwards else None
         if idle and quorum:
             command = command or self._consensus.leases.next_assignment(time_ms)
             if command:
@@ -123,14 +123,14 @@ class FloatingAddresses(Feature):
         if not addresses:
             self.exchange.step(replace(self._consensus.state, load_balancers={}), set(), serves=False)
 
-    def _answer(self, time_ms: int) -> Release | None:
+    def _write_leases(self, time_ms: int) -> Release | None:
         """Write the leases to the data plane. Return the Release to propose if an address is moving away."""
         release = None
         for number, address in enumerate(self._addresses):
             held = assignment(self._consensus.state, address, self._me)
             if number in self._unheld.held:
                 continue
-            if held and held.to and not self._has_told(number, held.index):
+            if held and held.to and not self._is_flushed(number, held.index):
                 continue
             if held is None or held.to:
                 self._stop_serving(number)
@@ -140,7 +140,7 @@ class FloatingAddresses(Feature):
                 release = Release(time_ms, self._me, address.name, held.index)
         return release
 
-    def _has_told(self, number: int, index: int) -> bool:
+    def _is_flushed(self, number: int, index: int) -> bool:
         """Return whether the other load balancers have the last flow updates for an address that is moving away.
 
         The first call starts to send them. Until they are sent, this one keeps serving the address, but never beyond
@@ -151,10 +151,10 @@ class FloatingAddresses(Feature):
         flushing = self._leaving[number][1]
         return flushing is None or flushing.done()
 
-    def _look_for_unheld(self, quorum: bool) -> None:
+    def _take_over_without_quorum(self, quorum: bool) -> None:
         """Without a quorum, answer for addresses that nobody else answers for."""
         before, now_ms = self._unheld.held, self._clock.monotonic_ms()
-        if quorum or not self._takes_unheld:
+        if quorum or not self._takes_over:
             self._unheld.reset()
         elif self._unheld.is_probe_due(now_ms):
             self._unheld.record_responses(self._dataplane.find_holders(), now_ms)
@@ -252,7 +252,7 @@ class FloatingAddresses(Feature):
     def _to_take_again(self) -> bool:
         """Return whether the log assigns it an address that it is about to retake without a quorum."""
         state = self._consensus.state
-        if not self._takes_unheld or not self._controller.reconciler.attached or self._consensus.status().quorum:
+        if not self._takes_over or not self._controller.reconciler.attached or self._consensus.status().quorum:
             return False
         return any(
             assignment(state, address, self._me) and not address.routed and number not in self._unheld.held
@@ -285,6 +285,6 @@ class FloatingAddresses(Feature):
             self._until_ms[number] = until_ms
 
     def _decided(self, command: Command, outcome: Outcome) -> None:
-        self._begun = True
+        self._has_committed = True
         if isinstance(outcome, Rejected) and isinstance(command, Assign | Release):
             log.info("floating address not changed", address=command.address, reason=outcome.reason)

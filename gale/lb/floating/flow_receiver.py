@@ -17,9 +17,11 @@ from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 Assignments = frozenset[tuple[str, int]]
 """Assignments are floating addresses, each with the index of the log entry that gave it to its holder."""
-GIVE_UP_S = 3.0  # A connection is closed after this long without a message. A healthy peer sends four per second.
+RECEIVE_TIMEOUT_S = (
+    3.0  # A connection is closed after this long without a message. A healthy peer sends four per second.
+)
 QUIET_TRIES = 4  # Failures are logged only after this many attempts, because a peer may simply be restarting.
-STRAYS = 128  # Inserting this many pinned connections takes a few milliseconds.
+PINNED_PER_PART = 128  # Inserting this many pinned connections takes a few milliseconds.
 NOT_RECEIVING = Condition(
     "not receiving flows",
     severity=Severity.NOTICE,
@@ -28,10 +30,10 @@ NOT_RECEIVING = Condition(
 )
 
 
-def portions(flows: SharedFlows) -> Iterator[SharedFlows]:
+def split_batch(flows: SharedFlows) -> Iterator[SharedFlows]:
     """Split a batch into parts that take only a few milliseconds each to insert."""
     yield replace(flows, strays=b"")
-    size = STRAYS * SHARED_PINNED_SIZE
+    size = PINNED_PER_PART * SHARED_PINNED_SIZE
     for start in range(0, len(flows.strays), size):
         yield SharedFlows({}, b"", strays=flows.strays[start : start + size])
 
@@ -51,7 +53,7 @@ class FlowReceiver:
         source: FlowSource,
         adopt: Callable[[SharedFlows], None],
         held: Callable[[], Assignments],
-        told_all: Callable[[Assignments, float], Awaitable[None]],
+        on_complete: Callable[[Assignments, float], Awaitable[None]],
         clock: Clock,
     ) -> None:
         self.api = api
@@ -59,10 +61,10 @@ class FlowReceiver:
         self._source = source
         self._adopt = adopt
         self._held = held
-        self._told_all = told_all
+        self._on_complete = on_complete
         self._clock = clock
         # This is the time of the last message or of the start. It is None after a failure.
-        self._heard_ms: int | None = clock.monotonic_ms()
+        self._last_message_ms: int | None = clock.monotonic_ms()
         self._complete = False
         self._conditions = ConditionTracker()
         self._task = asyncio.get_running_loop().create_task(self._run())
@@ -70,11 +72,11 @@ class FlowReceiver:
     def close(self) -> None:
         self._task.cancel()
 
-    def hearing(self) -> SyncProgress:
+    def progress(self) -> SyncProgress:
         """Return whether all of the peer's flows have arrived, are still arriving, or the peer is silent."""
         if self._complete:
             return SyncProgress.COMPLETE
-        silent = self._heard_ms is None or self._clock.monotonic_ms() - self._heard_ms > SILENT_MS
+        silent = self._last_message_ms is None or self._clock.monotonic_ms() - self._last_message_ms > SILENT_MS
         return SyncProgress.SILENT if silent else SyncProgress.IN_PROGRESS
 
     async def _run(self) -> None:
@@ -82,15 +84,15 @@ class FlowReceiver:
         attempt = 0
         while True:
             begin_ms = self._clock.monotonic_ms()
-            reason = await self._follow()
-            lasted = self._heard_ms is not None and self._heard_ms - begin_ms > SILENT_MS
-            self._heard_ms = None
+            reason = await self._receive()
+            lasted = self._last_message_ms is not None and self._last_message_ms - begin_ms > SILENT_MS
+            self._last_message_ms = None
             attempt = 0 if lasted else attempt + 1
             if attempt >= QUIET_TRIES:
                 self._conditions.report(NOT_RECEIVING.because(reason, address=self._address))
             await asyncio.sleep(backoff_s(attempt, random.random()))
 
-    async def _follow(self) -> str:
+    async def _receive(self) -> str:
         """Receive flows over one connection, and return why it has ended."""
         begin_ms = self._clock.monotonic_ms()
         held = self._held()
@@ -98,15 +100,15 @@ class FlowReceiver:
         try:
             async with aclosing(self._source(self.api)) as messages:
                 while True:
-                    async with asyncio.timeout(GIVE_UP_S):
+                    async with asyncio.timeout(RECEIVE_TIMEOUT_S):
                         message = await anext(messages)
-                    async for flows in in_slices(portions(message.flows)):
+                    async for flows in in_slices(split_batch(message.flows)):
                         self._adopt(flows)
-                    self._heard_ms = self._clock.monotonic_ms()
+                    self._last_message_ms = self._clock.monotonic_ms()
                     if message.complete and not complete:
-                        await self._told_all(held & self._held(), (self._heard_ms - begin_ms) / 1_000)
+                        await self._on_complete(held & self._held(), (self._last_message_ms - begin_ms) / 1_000)
                     elif complete and not message.complete:
-                        begin_ms, held = self._heard_ms, self._held()
+                        begin_ms, held = self._last_message_ms, self._held()
                     complete = message.complete
                     self._complete |= complete
                     self._conditions.clear(NOT_RECEIVING)
@@ -114,7 +116,7 @@ class FlowReceiver:
             self._complete = True  # There is nothing to wait for.
             return "it runs an older version, which does not send flows"
         except TimeoutError:
-            return f"it was silent for {GIVE_UP_S:g} s"
+            return f"it was silent for {RECEIVE_TIMEOUT_S:g} s"
         except StopAsyncIteration:
             return "it has ended the call"
         except (RemoteError, DataplaneError) as error:

@@ -26,17 +26,17 @@ log = structlog.get_logger()
 
 MESSAGE_FLOWS = 2_048
 WAITING_MAX = 1 << 18  # At most this many flows are queued for one peer, which takes 12 to 16 MiB.
-AGAIN_S = 300.0  # A background pass over all flows takes this long, so a flow is resent after 600 s at most.
-SIGN_S = 0.25  # A peer gets a message at least this often.
+RESYNC_S = 300.0  # A background pass over all flows takes this long, so a flow is resent after 600 s at most.
+KEEPALIVE_S = 0.25  # A peer gets a message at least this often.
 REST_S = 0.004  # This is the pause after each time slice of the first pass.
 LATE_S = 1.0  # A peer counts as behind when its queue has not been empty for this long.
-LAST_NEWS_S = 0.2
+FLUSH_TIMEOUT_S = 0.2
 FLOWS_UNREADABLE = Condition(
     "flows unreadable", severity=Severity.WARNING, event="new flows cannot be read for the other load balancers"
 )
 
 
-Place = tuple[str, int, str]
+ListenerKey = tuple[str, int, str]
 """This identifies a listener by its address, port and protocol."""
 
 
@@ -81,10 +81,10 @@ class PeerQueue:
             self.changed.set()
         if self._waiting <= WAITING_MAX:
             return True
-        self.start_again()
+        self.restart_sync()
         return False
 
-    def start_again(self) -> None:
+    def restart_sync(self) -> None:
         """Drop the queue, and begin a new first pass over all flows."""
         self._parts.clear()
         self._waiting = self._read = 0
@@ -99,7 +99,7 @@ class PeerQueue:
     def take(self) -> SharedFlows:
         """Remove and return the next message. It is empty if nothing is queued."""
         parts: list[SharedFlows] = []
-        listeners: dict[int, Place] = {}
+        listeners: dict[int, ListenerKey] = {}
         sources: dict[int, bytes] = {}
         count = 0
         while self._parts and count < MESSAGE_FLOWS:
@@ -124,7 +124,7 @@ class PeerQueue:
     def due_in_s(self) -> float:
         return max(0.0, self._due_s - time.monotonic())
 
-    def read_on(self, sharing: FlowSharing | None) -> None:
+    def read_next_step(self, sharing: FlowSharing | None) -> None:
         """Take one step of the pass over all flows. Call it only while the queue is empty. Raises DataplaneError.
 
         A flow that changes after it was read is sent as a change, so nothing is lost in between.
@@ -141,7 +141,7 @@ class PeerQueue:
         self._steps += 1
         if ended:
             self.complete, self._pass, self._total = True, None, self._read
-            self._pause_s = AGAIN_S / self._steps
+            self._pause_s = RESYNC_S / self._steps
         self._due_s = time.monotonic() + self._pause_s
 
     def _queue_parts(self, parts: Iterator[SharedFlows]) -> Steps[None]:
@@ -162,90 +162,90 @@ class FlowSender:
     whose lease has run out. The kernel then leaves out the flows of that address.
     """
 
-    def __init__(self, sharing: Callable[[], FlowSharing | None], lacks_lease: Callable[[], bool]) -> None:
-        self._lacks_lease = lacks_lease
+    def __init__(self, sharing: Callable[[], FlowSharing | None], lease_expired: Callable[[], bool]) -> None:
+        self._lease_expired = lease_expired
         self.serves = False  # This is true while clients of a floating address may arrive here.
-        self.told = 0  # This counts the flows sent to all peers together.
+        self.sent = 0  # This counts the flows sent to all peers together.
         self._sharing = sharing
-        self._followers: dict[str, PeerQueue] = {}
-        self._looking = asyncio.Lock()  # Only one poll for changes runs at a time.
-        self._looks: asyncio.Task[None] | None = None
+        self._queues: dict[str, PeerQueue] = {}
+        self._poll_lock = asyncio.Lock()  # Only one poll for changes runs at a time.
+        self._poll_task: asyncio.Task[None] | None = None
         self.conditions = ConditionTracker()
 
     @property
     def behind(self) -> dict[str, int]:
         """Return the number of flows that still have to be sent to each peer."""
-        return {address: follower.behind for address, follower in self._followers.items()}
+        return {address: queue.behind for address, queue in self._queues.items()}
 
     def close(self) -> None:
-        if self._looks:
-            self._looks.cancel()
-        for follower in self._followers.values():
-            follower.close()
+        if self._poll_task:
+            self._poll_task.cancel()
+        for queue in self._queues.values():
+            queue.close()
 
-    def start_again(self) -> None:
+    def restart_sync(self) -> None:
         """Send every flow to every peer again."""
-        for follower in self._followers.values():
-            follower.start_again()
+        for queue in self._queues.values():
+            queue.restart_sync()
 
-    async def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
+    async def stream(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
         """Yield the messages for one peer, endlessly. A second call for the same peer ends the first.
 
         Raises DataplaneError.
         """
-        if previous := self._followers.get(load_balancer):
+        if previous := self._queues.get(load_balancer):
             previous.close()
-        follower = self._followers[load_balancer] = PeerQueue()
-        if self._looks is None or self._looks.done():
-            self._looks = asyncio.get_running_loop().create_task(self._look_again_and_again())
+        queue = self._queues[load_balancer] = PeerQueue()
+        if self._poll_task is None or self._poll_task.done():
+            self._poll_task = asyncio.get_running_loop().create_task(self._poll_while_connected())
         keepalive_due_s, complete = 0.0, False
         try:
             async for _ in in_slices(repeat(None), REST_S):
-                if follower.closed:
+                if queue.closed:
                     break
-                flows = follower.take()
-                if flows.records or follower.complete != complete or time.monotonic() >= keepalive_due_s:
-                    complete = follower.complete
+                flows = queue.take()
+                if flows.records or queue.complete != complete or time.monotonic() >= keepalive_due_s:
+                    complete = queue.complete
                     yield FlowSyncMessage(flows, complete)
-                    self.told += flows.count
-                    keepalive_due_s = time.monotonic() + SIGN_S
+                    self.sent += flows.count
+                    keepalive_due_s = time.monotonic() + KEEPALIVE_S
                     continue
-                due_s = SIGN_S if self._lacks_lease() else follower.due_in_s()
+                due_s = KEEPALIVE_S if self._lease_expired() else queue.due_in_s()
                 if due_s:
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(min(due_s, SIGN_S)):
-                            await follower.changed.wait()
+                        async with asyncio.timeout(min(due_s, KEEPALIVE_S)):
+                            await queue.changed.wait()
                 else:
-                    follower.read_on(self._sharing())
-                    if not complete and self._lacks_lease():
-                        follower.start_again()  # Otherwise, the peer would end the flows that this step has missed.
+                    queue.read_next_step(self._sharing())
+                    if not complete and self._lease_expired():
+                        queue.restart_sync()  # Otherwise, the peer would end the flows that this step has missed.
         finally:
-            if self._followers.get(load_balancer) is follower:
-                del self._followers[load_balancer]
+            if self._queues.get(load_balancer) is queue:
+                del self._queues[load_balancer]
 
     async def flush(self) -> None:
         """Send the latest changes. Return when they are sent, or after 200 ms."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_NEWS_S):
-                if self._followers:
-                    await self._look()
-                for follower in tuple(self._followers.values()):
-                    await follower.sent.wait()
+            async with asyncio.timeout(FLUSH_TIMEOUT_S):
+                if self._queues:
+                    await self._poll_changes()
+                for queue in tuple(self._queues.values()):
+                    await queue.sent.wait()
 
-    async def _look_again_and_again(self) -> None:
-        while self._followers:
+    async def _poll_while_connected(self) -> None:
+        while self._queues:
             busy_s = 0.0
             if self.serves:
-                busy_s = await self._look()
+                busy_s = await self._poll_changes()
             else:
                 self.conditions.clear(FLOWS_UNREADABLE)
             await asyncio.sleep(poll_pause_s(busy_s))
         self.conditions.clear(FLOWS_UNREADABLE)
 
-    async def _look(self) -> float:
+    async def _poll_changes(self) -> float:
         """Queue the changed flows for all peers. Return the CPU time that reading them took."""
         busy_s, failure = 0.0, ""
-        async with self._looking:
+        async with self._poll_lock:
             sharing = self._sharing()
             changes = sharing.changes() if sharing else iter(())
             try:
@@ -262,8 +262,8 @@ class FlowSender:
         return busy_s
 
     def _put(self, changes: SharedFlows) -> None:
-        for load_balancer, follower in self._followers.items():
-            if not follower.put(changes):
+        for load_balancer, queue in self._queues.items():
+            if not queue.put(changes):
                 log.warning(
                     "a load balancer receives flows too slowly: all flows are sent to it again", address=load_balancer
                 )

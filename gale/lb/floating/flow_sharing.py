@@ -47,11 +47,11 @@ class FlowExchange:
         self._had_leases = set[tuple[str, int]]()
         self._clock = clock
         self._source = source
-        self._teller = FlowSender(sharing, self._lacks_lease)
-        self.conditions = self._teller.conditions
-        self._following: dict[str, FlowReceiver] = {}
+        self._sender = FlowSender(sharing, self._lease_expired)
+        self.conditions = self._sender.conditions
+        self._receivers: dict[str, FlowReceiver] = {}
         self._begin_ms: int | None = None
-        self._heard = self._not_adopted = 0
+        self._received = self._not_adopted = 0
         # Flows of these listeners arrived before the local maps had the listeners.
         self._early = set[tuple[str, int, str]]()
         self._state, self._held = ClusterState(), frozenset[str]()
@@ -64,7 +64,7 @@ class FlowExchange:
         if self._begin_ms is None:
             self._begin_ms = self._clock.monotonic_ms()
         if held - self._held:
-            self._teller.start_again()  # The previous holder may have died before it had sent its flows to everybody.
+            self._sender.restart_sync()  # The previous holder may have died before it had sent its flows to everybody.
         self._held = frozenset(held)
         self._state = state
         self._had_leases = {
@@ -72,62 +72,62 @@ class FlowExchange:
             for address, index in self._held_by(self._me)
             if address in held or (address, index) in self._had_leases
         }
-        self._teller.serves = serves
+        self._sender.serves = serves
         wanted = flow_sync_peers(state, self._me) if self._sharing() and self._source else {}
         # Reconnect when the maps get a listener whose flows came too early. A new connection starts with all flows.
         sharing = self._sharing()
         reconnects = sharing and self._early and not self._early.isdisjoint(sharing.destinations())
         if reconnects:
             self._early.clear()
-        for address, receiver in tuple(self._following.items()):
+        for address, receiver in tuple(self._receivers.items()):
             if reconnects or wanted.get(address) != receiver.api:
-                self._following.pop(address).close()
-        for address in wanted.keys() - self._following.keys():
+                self._receivers.pop(address).close()
+        for address in wanted.keys() - self._receivers.keys():
             assert self._source
             peer_assignments = partial(self._held_by, address)
-            self._following[address] = FlowReceiver(
+            self._receivers[address] = FlowReceiver(
                 address, wanted[address], self._source, self._adopt, peer_assignments, self._expire, self._clock
             )
 
     def flows_missing(self, state: ClusterState) -> Condition:
         """Return a condition that holds until this load balancer has received the flows of the current holders."""
-        if not self._following or self._begin_ms is None:
+        if not self._receivers or self._begin_ms is None:
             return FLOWS_MISSING
         holders = {floating.holder for floating in state.floating.values()}
-        progress_by_peer = {address: receiver.hearing() for address, receiver in self._following.items()}
+        progress_by_peer = {address: receiver.progress() for address, receiver in self._receivers.items()}
         return FLOWS_MISSING.because(
             why_flows_incomplete(holders, progress_by_peer, self._clock.monotonic_ms() - self._begin_ms)
         )
 
-    def tell(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
-        return self._teller.tell(load_balancer)
+    def stream(self, load_balancer: str) -> AsyncGenerator[FlowSyncMessage, None]:
+        return self._sender.stream(load_balancer)
 
     async def flush(self) -> None:
         """Return when the peers have the latest changes, or after 200 ms. Call it before an address moves away."""
-        await self._teller.flush()
+        await self._sender.flush()
 
     def start_flush(self) -> asyncio.Task[None] | None:
         """Run `flush` in a task, and return the task. Return None if no peer is connected."""
-        return asyncio.get_running_loop().create_task(self.flush()) if self._teller.behind else None
+        return asyncio.get_running_loop().create_task(self.flush()) if self._sender.behind else None
 
     def status(self, state: ClusterState) -> SharingStatus:
         alive = {address for address, known in state.load_balancers.items() if known.alive}
-        behind = {address: flows for address, flows in self._teller.behind.items() if address in alive}
-        return SharingStatus(self._teller.told, self._heard, self._not_adopted, behind)
+        behind = {address: flows for address, flows in self._sender.behind.items() if address in alive}
+        return SharingStatus(self._sender.sent, self._received, self._not_adopted, behind)
 
     def close(self) -> None:
-        self._teller.close()
-        for follower in self._following.values():
-            follower.close()
-        self._following.clear()
+        self._sender.close()
+        for receiver in self._receivers.values():
+            receiver.close()
+        self._receivers.clear()
 
     def _adopt(self, flows: SharedFlows) -> None:
         if flows.records and (sharing := self._sharing()):
-            self._heard += flows.count
+            self._received += flows.count
             self._not_adopted += sharing.adopt(flows)
             self._early |= set(flows.listeners.values()) - sharing.destinations()
 
-    def _lacks_lease(self) -> bool:
+    def _lease_expired(self) -> bool:
         """Return whether a lease has run out. A first lease does not count, because it may wait for a complete pass."""
         leased = self._leased()
         return any(name not in leased for name, _ in self._had_leases)

@@ -16,7 +16,7 @@ from gale.lb.machine.findings import cautions, describe_detour, routes_to
 from gale.lb.machine.local_servers import loopback_only_warnings, nodes_at, servers_of
 from gale.linux.netlink import dumps
 
-LOOK_MS = 1_000
+POLL_MS = 1_000
 FORMER_SERVERS_MAX = 4_096
 NODES_ASKED = 32
 _SCOPE_HOST = 254  # linux/rtnetlink.h
@@ -73,9 +73,9 @@ class MachineMonitor(Feature):
         self._controller = controller
         self._dataplane = dataplane
         self._conditions = ConditionTracker()
-        self._lack = ""
+        self._wrong_interface = ""
         self._returned_before = self._returned()
-        self._started_ms = self._looked_ms = controller.clock.monotonic_ms()
+        self._started_ms = self._polled_ms = controller.clock.monotonic_ms()
         self._own = _own_addresses()
         shared = controller.me.shared
         self._servers: set[Endpoint] = servers_of(
@@ -84,22 +84,22 @@ class MachineMonitor(Feature):
         self._written_for: tuple[object, ...] = ()
         self._former_servers: dict[Endpoint, None] = {}  # The newest comes last.
         # Warn now, because the programs may take over the port of the operator's session.
-        self._caution(dataplane.settings)
+        self._report_cautions(dataplane.settings)
 
     def step(self, state: ClusterState) -> None:
         now_ms = self._controller.clock.monotonic_ms()
-        self._follow_servers(state)
-        if now_ms - self._looked_ms >= LOOK_MS:
-            self._looked_ms = now_ms
+        self._update_hairpin(state)
+        if now_ms - self._polled_ms >= POLL_MS:
+            self._polled_ms = now_ms
             self._own = _own_addresses()
             self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._servers))
             if self._dataplane.settings is not self._settings:
-                self._caution(self._dataplane.settings)
-            self._lack = self._lacking_key(state)
+                self._report_cautions(self._dataplane.settings)
+            self._wrong_interface = self._find_wrong_interface(state)
         # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
         is_overdue = now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
         severity = Severity.PROBLEM if is_overdue else Severity.STATE
-        wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._lack, subject="private interface")
+        wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._wrong_interface, subject="private interface")
         self._conditions.report(replace(wrong_interface, severity=severity))
         self._conditions.report(self._hairpin_condition())
 
@@ -123,7 +123,7 @@ class MachineMonitor(Feature):
         condition = NO_HAIRPIN.because(message if error else "", error, subject="hairpin")
         return replace(condition, blocks_readiness=bool(self._servers or settings.more_public))
 
-    def _follow_servers(self, state: ClusterState) -> None:
+    def _update_hairpin(self, state: ClusterState) -> None:
         """Give the hairpin the current and former local servers, and the addresses of the other load balancers."""
         shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
         others = {member.rpartition(":")[0] for member in (*state.members, *self._controller.me.members)} - self._own
@@ -146,7 +146,7 @@ class MachineMonitor(Feature):
         hairpin.set_servers(reached, senders, {server[0] for server in servers & listening})
         self._written_for = inputs
 
-    def _caution(self, settings: DataplaneSettings) -> None:
+    def _report_cautions(self, settings: DataplaneSettings) -> None:
         self._settings = settings
         self._report_lines(CAUTION, cautions(settings, self._servers))
 
@@ -157,7 +157,7 @@ class MachineMonitor(Feature):
         """Return how many replies of nodes have been forwarded to clients."""
         return self._dataplane.inspection.verdicts()["returned"]
 
-    def _lacking_key(self, state: ClusterState) -> str:
+    def _find_wrong_interface(self, state: ClusterState) -> str:
         """Return a message if replies cannot arrive because the nodes are behind another interface.
 
         That can happen when only one interface is configured. The message is empty once any reply has been forwarded.

@@ -15,7 +15,7 @@ from gale.runner import Job
 from gale.types import LocalStatus
 
 ROUND_S = 1.0  # A round starts this long after the previous one started. With many busy services, it may take longer.
-TOLD_MAX = 3
+NAMED_MAX = 3
 UNANSWERED = Condition("answers")
 
 ReadHandshakeCounts = Callable[[str], Mapping[str, HandshakeCounts]]
@@ -43,9 +43,9 @@ class UnansweredFlowsMonitor(Feature):
     def step(self, state: ClusterState) -> None:
         self._services = state.shared.services
         self._rounds.advance()
-        lines = [self._found[name][1] for name in sorted(self._found)[:TOLD_MAX]]
-        if len(self._found) > TOLD_MAX:
-            lines.append(f"and {len(self._found) - TOLD_MAX} more services")
+        lines = [self._found[name][1] for name in sorted(self._found)[:NAMED_MAX]]
+        if len(self._found) > NAMED_MAX:
+            lines.append(f"and {len(self._found) - NAMED_MAX} more services")
         self._conditions.report(UNANSWERED.because("; ".join(lines)))
 
     def conditions(self) -> Iterable[Condition]:
@@ -61,10 +61,10 @@ class UnansweredFlowsMonitor(Feature):
         self._histories = {service.name: self._histories.get(service.name, {}) for service in services}
         self._found = {name: finding for name, finding in self._found.items() if name in self._histories}
         for service in services:
-            self._judge(service)
+            self._examine(service)
             yield
 
-    def _judge(self, service: Service) -> None:
+    def _examine(self, service: Service) -> None:
         """Add the last second to a service's histories, and update its finding."""
         counts, histories = self._read_counts(service.name), self._histories[service.name]
         histories |= {kind: HandshakeHistory() for kind in counts.keys() - histories.keys()}

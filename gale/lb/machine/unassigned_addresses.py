@@ -19,7 +19,7 @@ PAUSE_MS = 3_000  # This is the shortest pause between two rounds.
 PAUSE_MAX_MS = 15_000
 PAUSE_FACTOR = 20  # A round over thousands of addresses is followed by a pause that is this many times as long.
 NAMED_MAX = 3  # The problem's text names at most this many addresses.
-UNHELD = Condition("service addresses")
+UNASSIGNED = Condition("service addresses")
 
 
 def describe_host(public: tuple[str, ...], sockets: bool) -> Host:
@@ -72,12 +72,12 @@ class UnassignedAddressMonitor(Feature):
     async def _round(self, state: ClusterState) -> None:
         began_ms = self._clock.monotonic_ms()
         try:
-            await self._look(state)
+            await self._update_findings(state)
         finally:
             now_ms = self._clock.monotonic_ms()
             self._due_ms = now_ms + min(max(PAUSE_MS, PAUSE_FACTOR * (now_ms - began_ms)), PAUSE_MAX_MS)
 
-    async def _look(self, state: ClusterState) -> None:
+    async def _update_findings(self, state: ClusterState) -> None:
         """Ask all load balancers for their addresses, and update the findings."""
         fixed = fixed_addresses(state.shared)
         self._reached &= fixed.keys()
@@ -89,7 +89,7 @@ class UnassignedAddressMonitor(Feature):
         if any(host.error and host.address in state.voters() for host in hosts):
             missing &= self.found.keys()  # The load balancer that does not respond may have the other addresses.
         else:
-            await self._note_clients(state.shared, {address: fixed[address] for address in missing}, hosts)
+            await self._record_clients(state.shared, {address: fixed[address] for address in missing}, hosts)
         found: dict[str, str] = {}
         problems: list[str] = []
         async for address in in_slices(sorted(missing - self._reached)):
@@ -99,9 +99,9 @@ class UnassignedAddressMonitor(Feature):
         if len(problems) > NAMED_MAX:
             problems[NAMED_MAX:] = [f"and {len(problems) - NAMED_MAX} more addresses"]
         self.found = found
-        self._conditions.report(UNHELD.because("; ".join(problems)))
+        self._conditions.report(UNASSIGNED.because("; ".join(problems)))
 
-    async def _note_clients(
+    async def _record_clients(
         self, shared: SharedConfig, missing: Mapping[str, Sequence[str]], hosts: Sequence[Host]
     ) -> None:
         """Find the addresses whose services have had new flows since the address was first missed.

@@ -109,7 +109,7 @@ async def test_the_last_flows_are_told_before_it_releases_an_address() -> None:
     box.dataplane.sharing = sharing = MemorySharing()
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
     await box.turn()
-    told = box.floating.exchange.tell(OTHER)
+    told = box.floating.exchange.stream(OTHER)
     while not (await anext(told)).complete:
         pass
     sharing.open(7)

@@ -15,7 +15,7 @@ from gale.core.floating.flow_sharing import (
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.core.state import ClusterState, LoadBalancer
 from gale.lb.floating import flow_sender
-from gale.lb.floating.flow_receiver import STRAYS, portions
+from gale.lb.floating.flow_receiver import PINNED_PER_PART, split_batch
 from gale.lb.floating.flow_sender import PeerQueue
 from gale.types import SHARED_FLOW_SIZE, SHARED_PINNED_SIZE, SharedFlows
 from tests.fakes import MemorySharing
@@ -65,15 +65,15 @@ def numbers(flows: SharedFlows) -> list[int]:
     return [int.from_bytes(entries[at : at + SHARED_FLOW_SIZE], "little") for at in range(0, len(entries), 32)]
 
 
-def told(follower: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
+def told(queue: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
     """What it gets until the pass over all flows is complete."""
     while True:
-        if flows := numbers(follower.take()):
+        if flows := numbers(queue.take()):
             yield from flows
-        elif follower.complete:
+        elif queue.complete:
             return
         else:
-            follower.read_on(sharing)
+            queue.read_next_step(sharing)
 
 
 @pytest.fixture
@@ -91,57 +91,57 @@ def changes(*flows: int) -> SharedFlows:
 
 
 def test_news_of_a_flow_follow_what_the_pass_has_read_of_it_before(sharing: MemorySharing) -> None:
-    follower = PeerQueue()
-    follower.read_on(sharing)  # the first hundred
-    assert follower.put(changes(5))
-    assert list(told(follower, sharing)) == [*range(100), 5, *range(100, 300)]
-    assert follower.behind == 0
+    queue = PeerQueue()
+    queue.read_next_step(sharing)  # the first hundred
+    assert queue.put(changes(5))
+    assert list(told(queue, sharing)) == [*range(100), 5, *range(100, 300)]
+    assert queue.behind == 0
 
 
 def test_too_much_news_is_dropped_and_every_flow_told_again(
     sharing: MemorySharing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(flow_sender, "WAITING_MAX", 150)
-    follower = PeerQueue()
-    assert len(list(told(follower, sharing))) == 300
-    assert follower.put(changes(*range(100)))
-    assert follower.behind == 100
-    assert not follower.put(changes(*range(100)))
-    assert follower.behind == 300
-    assert list(told(follower, sharing)) == list(range(300))
+    queue = PeerQueue()
+    assert len(list(told(queue, sharing))) == 300
+    assert queue.put(changes(*range(100)))
+    assert queue.behind == 100
+    assert not queue.put(changes(*range(100)))
+    assert queue.behind == 300
+    assert list(told(queue, sharing)) == list(range(300))
 
 
 def test_later_passes_are_slow_and_end_in_time(sharing: MemorySharing) -> None:
-    follower = PeerQueue()
+    queue = PeerQueue()
     steps = 0
-    while not follower.complete:
-        assert follower.due_in_s() == 0
-        follower.read_on(sharing)
-        follower.take()
+    while not queue.complete:
+        assert queue.due_in_s() == 0
+        queue.read_next_step(sharing)
+        queue.take()
         steps += 1
-    assert follower.due_in_s() == pytest.approx(flow_sender.AGAIN_S / steps, abs=5)
+    assert queue.due_in_s() == pytest.approx(flow_sender.RESYNC_S / steps, abs=5)
 
 
 def test_connections_of_all_modes_share_messages() -> None:
     strays, sources = bytes(SHARED_PINNED_SIZE) * 300, {1: b"a source"}
-    follower, renumbered = PeerQueue(), SharedFlows({}, b"", {1: b"another"}, strays)
+    queue, renumbered = PeerQueue(), SharedFlows({}, b"", {1: b"another"}, strays)
     parts = SharedFlows({}, b"", strays=strays), replace(changes(1), sources=sources), renumbered
-    assert all(follower.put(part) for part in parts)
-    assert follower.take() == SharedFlows(MemorySharing.LISTENERS, changes(1).entries, sources, strays)
-    assert follower.take() == renumbered
+    assert all(queue.put(part) for part in parts)
+    assert queue.take() == SharedFlows(MemorySharing.LISTENERS, changes(1).entries, sources, strays)
+    assert queue.take() == renumbered
 
 
 def test_connections_in_moved_slots_are_entered_a_few_at_a_time() -> None:
     """Each takes several system calls."""
     told = replace(changes(1), strays=b"".join(number.to_bytes(SHARED_PINNED_SIZE) for number in range(300)))
-    first, *rest = portions(told)
+    first, *rest = split_batch(told)
     assert first == changes(1)
     assert b"".join(part.strays for part in rest) == told.strays
-    assert max(part.count for part in rest) == STRAYS
+    assert max(part.count for part in rest) == PINNED_PER_PART
 
 
 def test_flows_are_told_under_the_numbers_of_their_time(sharing: MemorySharing) -> None:
-    follower, renumbered = PeerQueue(), {1: ("203.0.113.11", 80, "tcp")}
-    follower.put(changes(1))
-    follower.put(SharedFlows(renumbered, changes(2).entries))
-    assert [follower.take(), follower.take()] == [changes(1), SharedFlows(renumbered, changes(2).entries)]
+    queue, renumbered = PeerQueue(), {1: ("203.0.113.11", 80, "tcp")}
+    queue.put(changes(1))
+    queue.put(SharedFlows(renumbered, changes(2).entries))
+    assert [queue.take(), queue.take()] == [changes(1), SharedFlows(renumbered, changes(2).entries)]

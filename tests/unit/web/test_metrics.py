@@ -11,7 +11,7 @@ import pytest
 
 from gale.web import metrics, node_metrics
 from gale.web.exposition import STEP, Family, exposition
-from gale.web.metrics import MetricsInput, measured
+from gale.web.metrics import MetricsInput, collect_metrics
 from tests.loop_turns import end_slices_at_once, turns
 from tests.unit.statuses import A, B, C, many_nodes, seen
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[3]
 
 
 async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
-    return b"".join(await exposition(measured(what, nodes))).decode().splitlines()
+    return b"".join(await exposition(collect_metrics(what, nodes))).decode().splitlines()
 
 
 @pytest.mark.parametrize(
@@ -107,4 +107,4 @@ async def test_every_metric_is_in_the_documents_and_none_else() -> None:
     names = {family.name for each in told for family in each if isinstance(family, Family)}
     documented = re.findall(r"^\| `(gale_\w+)`", (ROOT / "docs" / "REFERENCE.md").read_text(), re.MULTILINE)
     assert sorted(set(documented)) == sorted(names)
-    assert {family.name for family, _ in measured(seen(), nodes=True)} <= names
+    assert {family.name for family, _ in collect_metrics(seen(), nodes=True)} <= names
