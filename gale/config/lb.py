@@ -28,7 +28,7 @@ from gale.config.reading import (
     refuse_unless,
 )
 from gale.config.services import PolicyKeys, ServiceKeys, as_config_error, own_tables, pinned_services, shared_config
-from gale.config.wireguard import WireGuardConfig, WireGuardTable, wireguard
+from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.file_edits import FileVersion
@@ -333,7 +333,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         own_tables=own_tables(tables),
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
-        wireguard=wireguard(
+        wireguard=read_wireguard(
             path,
             private.wireguard,
             [(str(entry.ip), entry) for entry in entries],

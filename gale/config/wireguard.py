@@ -75,7 +75,7 @@ class NodeWireGuardConfig:
     members: tuple[WireGuardLoadBalancer, ...]
 
 
-def wireguard(
+def read_wireguard(
     path: Path, table: WireGuardTable | None, entries: Iterable[tuple[str, WireGuardEntry]], state_directory: Path
 ) -> WireGuardConfig | None:
     """Validate the WireGuard settings of lb.toml, or return None if it has none. Raises ConfigError.
