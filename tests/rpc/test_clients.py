@@ -173,7 +173,9 @@ async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
     assert max(sizes) <= PART_BYTES < sum(sizes)
     assert {"allow ::/0", "deny 700 networks"} <= set(map(str.strip, (await ctl(box, "service list", 1)).splitlines()))
     assert MANY[-1] in await ctl(box, "config export")
-    assert "list 702 networks: 701 are" in await ctl(box, "service set web --port 81 --set 'deny=[\"::1\"]'", 1)
+    assert "list 702 networks, and the limit is 701" in await ctl(
+        box, "service set web --port 81 --set 'deny=[\"::1\"]'", 1
+    )
 
 
 async def test_invalid_bans_and_lists_are_refused_in_one_line(box):

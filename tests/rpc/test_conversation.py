@@ -253,7 +253,7 @@ async def test_a_port_in_use_is_a_one_line_error() -> None:
         ({"services": ["\n"]}, "services"),
         ({"address6": "x" * 100}, r"address6 'x{64}'"),
         ({"address6": "10.0.0.1"}, "address6 '10.0.0.1'"),
-        ({"address6": "2001:db8::7%" + "x" * 20_000}, r"address6 '2001:db8::7%x+': an address without a zone"),
+        ({"address6": "2001:db8::7%" + "x" * 20_000}, r"address6 '2001:db8::7%x+': must be an address without a zone"),
         ({"address6": "::ffff:10.0.0.1"}, "address6"),
         ({"address6": "fe80::1"}, "address6"),
         ({"address6": "ff02::1"}, "address6"),

@@ -215,7 +215,7 @@ def test_annotations_for_other_load_balancers_count_but_an_upgrade_moves_no_addr
     assert f"{key} = " in Rounds()(service("a", {key: "nonsense"}))[0].message
     rounds = Rounds()
     (kept,) = rounds(service("a", {key: value}, has=ONE))
-    assert (kept.addresses, f"{key} is ignored" in kept.applied) == ([ONE], True)
+    assert (kept.addresses, f"{key} is ignored" in kept.full_message) == ([ONE], True)
     rounds.known.edited = {"a"}
     assert rounds.addresses(service("a", {key: value}, has=ONE)) == [address]
 
@@ -285,7 +285,7 @@ def test_the_condition_follows_pods_checks_and_node_ports(
 
 
 @pytest.mark.parametrize(
-    ("has", "told", "left"),
+    ("has", "served", "left"),
     [
         (ONE, ONE, []),
         ("198.51.100.7", "198.51.100.7", []),  # of a pool that was removed
@@ -293,10 +293,10 @@ def test_the_condition_follows_pods_checks_and_node_ports(
         ("198.51.100.8", "198.51.100.8", None),  # a second gale serves it
     ],
 )
-def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, applied: str, left: list[str] | None) -> None:
+def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, served: str, left: list[str] | None) -> None:
     one = service("a", has=has, loadBalancerClass="other")
     assert released_status(CONFIG, one, ()) is None
-    one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {applied}"}]
+    one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {served}"}]
     status = released_status(CONFIG, one, {"198.51.100.7"})
     assert (status and [each["ip"] for each in status["loadBalancer"]["ingress"] or ()]) == left
 
