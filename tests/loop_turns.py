@@ -1,4 +1,7 @@
-"""How many turns of the loop something takes: work that holds the loop takes one, however long it is."""
+"""Measures how work uses the event loop: how many turns it takes, and how long the longest turn is.
+
+Work that never yields takes one turn, however long it is.
+"""
 
 import asyncio
 import time
@@ -13,7 +16,7 @@ T = TypeVar("T")
 
 
 async def turns(work: Coroutine[Any, Any, T]) -> tuple[T, int]:
-    """Its result, and how often others had their turn meanwhile."""
+    """Return the result of some work, and how often other tasks had their turn in the meantime."""
     taken = 0
 
     async def others() -> None:
@@ -30,7 +33,7 @@ async def turns(work: Coroutine[Any, Any, T]) -> tuple[T, int]:
 
 
 def end_slices_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a machine that is so slow that each portion of work takes a whole slice of time."""
+    """End every slice after one step, as on a machine that is so slow that each step takes a whole slice."""
     monkeypatch.setattr(runner, "SLICE_S", -1.0)
 
 

@@ -1,4 +1,4 @@
-"""IP addresses as the maps store them: 16 bytes, with IPv4 as ::ffff:a.b.c.d (bpf/address.h)."""
+"""Converts IP addresses to and from their form in the maps: 16 bytes, with IPv4 as ::ffff:a.b.c.d (bpf/address.h)."""
 
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
@@ -8,33 +8,33 @@ _MAPPED = bytes(10) + b"\xff\xff"
 
 @lru_cache(maxsize=1 << 15)
 def plain(address: str) -> bytes:
-    """The address as in a packet: 4 or 16 bytes. Raises ValueError if it is none."""
+    """Return the address as it is in a packet, in 4 or 16 bytes. Raises ValueError if the text is not an address."""
     return ip_address(address).packed
 
 
 def packed(address: str) -> bytes:
-    """The address as in the maps: 16 bytes. Raises ValueError if it is none."""
-    own = plain(address)
-    return _MAPPED + own if len(own) == 4 else own
+    """Return the address as it is in the maps, in 16 bytes. Raises ValueError if the text is not an address."""
+    raw = plain(address)
+    return _MAPPED + raw if len(raw) == 4 else raw
 
 
 def unpacked(address: bytes) -> str:
-    """The text of 16 bytes."""
-    six = IPv6Address(address)
-    return str(six.ipv4_mapped or six)
+    """Return the text for an address of 16 bytes."""
+    parsed = IPv6Address(address)
+    return str(parsed.ipv4_mapped or parsed)
 
 
 def is_ipv6(address: bytes) -> bool:
-    """`address`: 16 bytes."""
+    """Tell whether an address of 16 bytes is an IPv6 address, rather than a mapped IPv4 address."""
     return not address.startswith(_MAPPED)
 
 
 @lru_cache(maxsize=1 << 15)
 def canonical(address: str) -> str:
-    """The one text that stands for the address. Raises ValueError if it is none."""
+    """Return the standard spelling of an address. Raises ValueError if the text is not an address."""
     return unpacked(packed(address))
 
 
 def version(address: str) -> int:
-    """4 or 6."""
+    """Return the IP version of an address, 4 or 6."""
     return 4 if len(plain(address)) == 4 else 6

@@ -1,6 +1,7 @@
-"""The data plane of one load balancer: writes the committed state to the BPF maps, and keeps it forwarding.
+"""Connects the parts of the data plane that belong to one set of loaded programs.
 
-`BpfDataplane` performs the writes of a plan (gale/core/plan.py) for one set of programs.
+`BpfDataplane` performs the writes of a plan (gale/core/plan.py), and answers queries about counters and packets. When a
+change needs other programs, manager.py creates another one and lets it take over.
 """
 
 import asyncio
@@ -37,20 +38,24 @@ from gale.types import Counters, Explanation, PacketQuery
 
 log = structlog.get_logger()
 
-IN_PLACE_MAX = 4_096  # listeners in one change; more would hold the event loop
+# A change of more listeners than this gets new programs, because writing it would block the event loop.
+IN_PLACE_MAX = 4_096
 
 
 class BpfDataplane:
-    """Loads programs on construction, and forwards from `attach` on. Raises HostError or DataplaneError.
+    """A BpfDataplane is one set of programs with their maps. It forwards packets from `attach` on.
 
-    The maps start empty. So perform the writes for the present view before `attach`. That method also starts to follow
-    kernel events, in the event loop that it is called in.
+    The constructor loads the programs, and raises HostError or DataplaneError. The maps start empty, so the caller
+    performs the writes for the current view before `attach`. That method also starts the background work, in the event
+    loop that it is called in.
     """
 
     def __init__(self, settings: DataplaneSettings) -> None:
         self._settings = settings
         self._started = HotRestart(settings)
-        self._maps, self._program, self.secrets = self._started.maps, self._started.program, self._started.secrets
+        self._maps = self._started.maps
+        self._program = self._started.program
+        self.secrets = self._started.secrets
         self._handshakes = HandshakeCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
         self.ejections = Ejections(self._program.maps)
@@ -65,7 +70,7 @@ class BpfDataplane:
         self.floating: AddressAnnouncer | None = None
         if settings.floating:
             self.floating = AddressAnnouncer(settings, self._program.maps, lambda: self._maps.directory)
-        self._floating_indexes = {address.name: place for place, address in enumerate(settings.floating)}
+        self._floating_indexes = {address.name: index for index, address in enumerate(settings.floating)}
         self.attachment: Attachment | None = None
         self.is_replaced = False
         """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
@@ -76,7 +81,7 @@ class BpfDataplane:
         self.maintenance = Maintenance(tables, self.nodes, pinned, self.floating, lambda: self.is_replaced)
 
     def close(self) -> None:
-        """The programs stay attached and go on forwarding."""
+        """Stop the background work and close the sockets. The programs stay attached and keep forwarding."""
         if self.attachment is None:
             with suppress(DataplaneError, HostError):
                 self._started.filters.withdraw_handover()
@@ -92,20 +97,20 @@ class BpfDataplane:
         self._explainers = None
 
     def attach(self) -> None:
-        """Attach the programs, or replace those of an earlier gale-lb without a gap. Sets `attachment`."""
+        """Attach the programs, or replace those of the previous gale-lb without a gap. This sets `attachment`."""
         self.attach_programs()
         self.start()
 
     def attach_programs(self) -> None:
-        """The part of `attach` that may run in any thread."""
+        """Do the first half of `attach`, which may run in any thread."""
         self.attachment = self._started.attach()
         self._monitor = self._monitor or AttachmentMonitor(self._started, self._settings)
         self._monitor.last_result = MonitorResult(attached=self.attachment.interfaces)
 
     def start(self, replaced: "BpfDataplane | None" = None) -> None:
-        """The rest of `attach`: follow kernel events in the running loop, if there is one.
+        """Do the second half of `attach`: start the background work in the running event loop, if there is one.
 
-        `replaced` is the data plane of this process that forwarded until now. This one goes on ending its flows.
+        `replaced` is the data plane of this process that forwarded until now. This one continues to end its flows.
         """
         self.nodes.tracker.set_native(self.attachment is not None and self.attachment.public_mode == "native")
         if replaced:
@@ -117,21 +122,21 @@ class BpfDataplane:
         self.flows.ender.poll()
         self.maintenance.start()
 
-    def missing_preparation(self, heard: Container[str]) -> str:
-        """What to wait for before `attach`, while programs of an earlier start forward. Empty: nothing.
+    def missing_preparation(self, checked_in: Container[str]) -> str:
+        """Return what `attach` should wait for while the previous programs forward, or an empty string if nothing.
 
-        `heard`: addresses of the nodes that have checked in.
+        `checked_in` has the addresses of the nodes that have contacted this load balancer since its start.
         """
         if not self._started.replaces:
             return ""
         if self.nodes.unreachable:
             return f"{len(self.nodes.unreachable)} nodes cannot be reached"
-        missing = [address for address, _ in self.nodes.addresses.values() if address not in heard]
+        missing = [address for address, _ in self.nodes.addresses.values() if address not in checked_in]
         return f"{len(missing)} nodes have not checked in" if self._started.nodes_must_prepare and missing else ""
 
     @property
     def listeners(self) -> tuple[Listener, ...]:
-        """The listeners that nodes must prepare for. Earlier ones count while their connections go on."""
+        """Return the listeners that nodes must prepare for. Previous listeners count while they have connections."""
         return self._settings.listeners + self._maps.directory.previous_dsr_listeners()
 
     @property
@@ -156,28 +161,28 @@ class BpfDataplane:
 
     @property
     def attachments(self) -> Mapping[str, str]:
-        """Interface -> "native", "generic" or "tc", for the programs that are attached now."""
+        """Return how the program on each interface is attached now: "native", "generic" or "tc"."""
         return self._monitor.last_result.attached if self._monitor else {}
 
     def check_attachment(self) -> tuple[str, ...]:
-        """Check that the programs are attached, and repair it. Returns a line for each repair.
+        """Check that the programs are attached, attach them again if not, and return a line for each repair.
 
-        Raises DataplaneError if something prevents clients from getting answers.
+        It raises DataplaneError if something prevents clients from getting replies.
         """
         return self._monitor.poll() if self._monitor else ()
 
     @property
     def check_count(self) -> int:
-        """How often the interfaces were checked. A poll only does so when something may have changed."""
+        """Return how often the interfaces were checked. A poll only checks them when something may have changed."""
         return self._monitor.check_count if self._monitor else 0
 
     @property
     def interface_recreated(self) -> bool:
-        """An interface was deleted and created again since these programs were loaded."""
+        """Tell whether an interface was deleted and created again since these programs were loaded."""
         return self._monitor is not None and self._monitor.last_result.interface_recreated
 
     def perform(self, write: Write) -> None:
-        """Perform one write of a plan. Raises DataplaneError; then nothing has changed."""
+        """Perform one write of a plan. If it raises DataplaneError, nothing has changed."""
         before = self._maps.node(write.number) if isinstance(write, SetNode | ClearNode) else None
         match write:
             case SetNode(number, address, address6, port):
@@ -201,17 +206,19 @@ class BpfDataplane:
             self.flows.ender.slots_changed()
 
     def update_services(self, settings: DataplaneSettings) -> bool:
-        """Change services by writes to the maps. False if that takes new programs. Raises DataplaneError."""
-        before, after, old = self._settings.by_service, settings.by_service, self._maps.directory
+        """Change the services by writing to the maps. Return False if the change needs new programs.
+
+        It raises DataplaneError if a write fails.
+        """
+        before, after = self._settings.by_service, settings.by_service
         changed = [name for name in {**after, **before} if before.get(name) != after.get(name)]
-        coming = [each for name in changed for each in after.get(name, ())]
-        count = max(len(coming), sum(len(before.get(name, ())) for name in changed))
-        if (
-            count > IN_PLACE_MAX
-            or required_features(coming) - self.loaded_for
-            or not settings.has_same_programs(self._settings)
-        ):
+        new_listeners = [listener for name in changed for listener in after.get(name, ())]
+        old_count = sum(len(before.get(name, ())) for name in changed)
+        if max(len(new_listeners), old_count) > IN_PLACE_MAX:
             return False
+        if required_features(new_listeners) - self.loaded_for or not settings.has_same_programs(self._settings):
+            return False
+        old = self._maps.directory
         if changed:
             directory = changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
@@ -220,7 +227,7 @@ class BpfDataplane:
             self.nodes.use_settings(settings)
             if self.floating:
                 self.floating.set_ranged_addresses(settings.ranged)
-            awaited = (each.access.digest for each in self.written.view.services if each.access)
+            awaited = (service.access.digest for service in self.written.view.services if service.access)
             self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
             self.flows.ender.listeners_changed(old)
             self.flows.ender.poll()
@@ -228,17 +235,18 @@ class BpfDataplane:
         return True
 
     def floating_index(self, address: FloatingAddress) -> int | None:
-        """The number of a floating address in these programs, if they have it."""
-        place = self._floating_indexes.get(address.name)
-        return place if place is not None and address.same(self._settings.floating[place]) else None
+        """Return the index of a floating address in these programs, or None if they do not have it."""
+        index = self._floating_indexes.get(address.name)
+        return index if index is not None and address.same(self._settings.floating[index]) else None
 
     def find_holders(self) -> frozenset[int]:
+        """Return the indexes of the floating addresses for which another machine answers."""
         return self.floating.find_holders() if self.floating else frozenset()
 
     def serve_address(self, number: int, until_ms: int) -> None:
-        """As gale.contracts.Dataplane. Raises DataplaneError."""
+        """Answer for the floating address with this index until that time. 0 gives it up. Raises DataplaneError."""
         if self.floating is None:
-            raise DataplaneError(f"floating address {number}: the settings have none")
+            raise DataplaneError(f"floating address {number}: these programs were loaded without floating addresses")
         self.floating.serve(number, until_ms)
 
     def verdicts(self) -> Mapping[str, int]:
@@ -249,16 +257,20 @@ class BpfDataplane:
         return replace(counted, moved=self._maps.slots.moved_counts())
 
     def handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
-        """What became of a service's new flows since the last call."""
+        """Return what has become of a service's new flows since the last call."""
         number = self._maps.directory.numbers.get(service)
         return {} if number is None else self._handshakes.take(number)
 
     async def explain(self, question: PacketQuery) -> Explanation:
-        """Run the packet path on such a packet, without any effect on the maps. The first call takes seconds, because
-        it loads programs. Raises DataplaneError if it cannot run."""
+        """Run the packet path on a packet like the given one, without any effect on the maps.
+
+        The first call takes seconds, because it loads programs. It raises DataplaneError if they cannot run.
+        """
         version = 6 if ":" in question.source else 4
-        own = any(question.source in addresses for addresses in local_addresses(version).values())
-        if answer := explain_unserved(question, own, self._settings, self.nodes.tracker.interface_to(question.source)):
+        is_local = any(question.source in addresses for addresses in local_addresses(version).values())
+        if answer := explain_unserved(
+            question, is_local, self._settings, self.nodes.tracker.interface_to(question.source)
+        ):
             return answer
         async with self._explaining:
             if self._explainers is None:
@@ -270,14 +282,16 @@ class BpfDataplane:
         return replace(answer, interface=egress_interface(answer, self._settings.public_interface, next_hops))
 
     def verify(self) -> tuple[str, ...]:
-        """Compare the kernel's maps and programs with what they should be, and repair them. A line per difference."""
+        """Compare the kernel's maps and programs with what they should be, repair them, and return the differences."""
         if self.attachment:
             self.nodes.detach_unused()
         return self._started.verify()
 
     def refresh_neighbours(self) -> tuple[object, ...]:
-        """Resolve the next hops of some nodes again, and make the kernel verify their MAC addresses. Returns what has
-        changed since the last call."""
+        """Do the work that is due once a second, and return the changes of next hops since the last call.
+
+        This resolves the next hops of some nodes again, and makes the kernel verify their MAC addresses.
+        """
         self.maintenance.poll()
         self.flows.ender.poll()
         return self.nodes.changes()

@@ -1,4 +1,8 @@
-"""The value of the BPF map `directory`: a hash table of listeners, which changes while packets are looked up in it."""
+"""Reads and writes the BPF map `directory`, in which the packet path looks up listeners.
+
+The map has a single value, which holds a hash table with chaining. gale-lb changes that value in place through shared
+memory while packets are being looked up in it, so the order of the stores matters.
+"""
 
 import ctypes
 import socket
@@ -12,26 +16,28 @@ from gale.dataplane.listeners import NO_LISTENER, Directory, ListenerEntry
 from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption
 from gale.errors import DataplaneError
 
-CHAIN_MAX = 64  # as in bpf/listeners.c
+CHAIN_MAX = 64  # The packet path follows a chain for at most this many listeners (bpf/listeners.c).
 _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
-_DENY_ALL = 8  # no access list has this digest
+_DENY_ALL = 8  # No access list has this digest, so it admits no client.
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 _MODE_NAMES = {number: name for name, number in MODES.items()}
 
 
 def _listeners(leaf: Any) -> Any:
-    """The map's array of listeners, whole: it goes on in the field `more`."""
+    """Return the whole array of listeners, which continues in the field `more`."""
     kind = type(leaf.listeners)._type_
     count = len(leaf.listeners) + len(getattr(leaf, "more", ())) // ctypes.sizeof(kind)
     return (kind * count).from_buffer(leaf, type(leaf).listeners.offset)
 
 
 def read(leaf: Any, now: int = 0) -> Directory:
-    """Reads the map's one value. An older build may have written it, without newer fields.
+    """Return the directory that a value of the map holds. An older gale-lb may have written it, without the newer
+    fields.
 
-    `now` stands for the time of a change where the value has none.
+    `now` is used as the time of a listener's change if the value does not record one.
     """
-    first, listeners = struct.unpack(f"={_CHAINS}H", bytes(leaf.first)), _listeners(leaf)
+    first = struct.unpack(f"={_CHAINS}H", bytes(leaf.first))
+    listeners = _listeners(leaf)
     chained: dict[int, None] = {}
     for number in filter(None, first):
         while number != NO_LISTENER and number not in chained:
@@ -41,7 +47,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
     entries = {}
     for number in range(1, len(listeners)):
         entry = listeners[number]
-        if entry.protocol not in _PROTOCOL_NAMES or entry.mode not in _MODE_NAMES:  # it is empty
+        if entry.protocol not in _PROTOCOL_NAMES or entry.mode not in _MODE_NAMES:  # The entry is empty.
             continue
         previous = getattr(entry, "earlier", NO_LISTENER)
         changed_by_default = now if previous else 0
@@ -62,25 +68,28 @@ def read(leaf: Any, now: int = 0) -> Directory:
             options=ListenerOption(getattr(entry, "options", 0)),
             access=getattr(entry, "access", 0),
         )
-    # After a kill in the middle of a change, a chain may have a destination twice. Packets find the first.
+    # If gale-lb was killed in the middle of a change, a chain may have the same destination twice. Packets find the
+    # first one.
     served = {entries[number].key: number for number in reversed(chained) if number in entries}
     return Directory(entries | {number: replace(entries[number], served=True) for number in served.values()})
 
 
 def chain_of(address: str, port: int) -> int:
-    """As first_listener() in bpf/abi.h."""
+    """Return the hash chain of a destination, as first_listener() in bpf/abi.h computes it."""
     high, low = struct.unpack("=2Q", packed(address))
     mixed = (high * _FACTOR + low) % (1 << 64)
     return int(((mixed ^ mixed >> 32) * _FACTOR >> 48) + socket.htons(port)) % _CHAINS
 
 
 def write(directory: Directory, leaf: Any, own: Mapping[int, str], old: Directory | None = None) -> None:
-    """Change a value that holds `old`, or nothing. `own`: the load balancer's own addresses, by IP version.
+    """Write a directory into a value of the map that holds `old`, or that is empty. `own` has the load balancer's own
+    address for each IP version.
 
-    A packet finds its listener between any two stores: an entry is whole before a chain names it, and a successor is in
-    the chain before its predecessor leaves. Raises DataplaneError if a chain gets too long.
+    A packet finds its listener between any two stores: an entry is complete before a chain refers to it, and a
+    successor is in the chain before its predecessor leaves. It raises DataplaneError if a chain gets too long.
     """
-    before, value = old.entries if old else {}, _Value(leaf, own)
+    before = old.entries if old else {}
+    value = _Value(leaf, own)
     changed = {number: entry for number, entry in directory.entries.items() if before.get(number) is not entry}
     linked = {number for number in changed if number in before and before[number].served}
     for number, entry in changed.items():
@@ -94,29 +103,42 @@ def write(directory: Directory, leaf: Any, own: Mapping[int, str], old: Director
                 value.unlink(number, entry)
             value.fill(number, entry)
     for number in before.keys() - directory.entries.keys():
-        value.listeners[number].protocol = 0  # empty for `read`; a packet on its way still finds the rest
+        # `read` takes this as empty, while a packet in flight still finds the other fields.
+        value.listeners[number].protocol = 0
 
 
 class _Value:
+    """A _Value gives access to the listeners and hash chains inside one value of the map."""
+
     def __init__(self, leaf: Any, own: Mapping[int, str]) -> None:
-        self.listeners, self._own = _listeners(leaf), own
+        self.listeners = _listeners(leaf)
+        self._own = own
         self._first = memoryview(leaf.first).cast("B").cast("H")
         self._changed = memoryview(leaf.changed).cast("B").cast("I")
 
     def fill(self, number: int, entry: ListenerEntry) -> None:
+        """Store the fields of one listener, without linking it into a chain."""
         target = self.listeners[number]
         if target.service != entry.service and target.access != entry.access:
-            target.access = _DENY_ALL  # or one service would have the other's list for a moment
+            target.access = _DENY_ALL  # Otherwise one service would have the other's access list for a moment.
         memoryview(target.address).cast("B")[:] = packed(entry.address)
         memoryview(target.source).cast("B")[:] = packed(entry.source or self._own.get(version(entry.address)) or "::")
-        target.port, target.target_port = socket.htons(entry.port), socket.htons(entry.target_port)
-        target.floating, target.own, target.affinity = entry.floating, not entry.source, entry.affinity
+        target.port = socket.htons(entry.port)
+        target.target_port = socket.htons(entry.target_port)
+        target.floating = entry.floating
+        target.own = not entry.source
+        target.affinity = entry.affinity
         target.options = entry.options
-        self._changed[number], target.service, target.earlier = entry.changed, entry.service, entry.previous
-        target.tunnel, target.mode, target.protocol = entry.tunnel, MODES[entry.mode], PROTOCOLS[entry.protocol]
+        self._changed[number] = entry.changed
+        target.service = entry.service
+        target.earlier = entry.previous
+        target.tunnel = entry.tunnel
+        target.mode = MODES[entry.mode]
+        target.protocol = PROTOCOLS[entry.protocol]
         target.access = entry.access
 
     def link(self, number: int, entry: ListenerEntry) -> None:
+        """Put a listener at the head of its chain."""
         chain = chain_of(entry.address, entry.port)
         if len(list(self._walk(chain))) == CHAIN_MAX:
             raise DataplaneError(
@@ -126,7 +148,7 @@ class _Value:
         self._first[chain] = number
 
     def unlink(self, number: int, entry: ListenerEntry) -> None:
-        """The entry keeps its `next`, for a packet that is looking at it."""
+        """Take a listener out of its chain. The entry keeps its `next`, because a packet may be reading it."""
         chain, following = chain_of(entry.address, entry.port), self.listeners[number].next
         if self._first[chain] == number:
             self._first[chain] = following

@@ -1,4 +1,8 @@
-"""Reads and writes the marks of members that take no connections (bpf/retry.c)."""
+"""Reads and writes the table of members that new flows avoid because they accept no connections (bpf/retry.c).
+
+The packet path enters a member when it refuses a connection. Outlier detection (gale/lb/checks/outlier_detection.py)
+probes the members in the table, and keeps them ejected or restores them.
+"""
 
 import socket
 from collections.abc import Iterable, Mapping
@@ -11,7 +15,7 @@ NODES_PER_POLL = 64
 
 
 class MemberPort(NamedTuple):
-    """`struct member` of bpf/member_selection.h."""
+    """A MemberPort is one port of one node, for one IP version. It is `struct member` of bpf/member_selection.h."""
 
     node: int
     port: int
@@ -20,36 +24,43 @@ class MemberPort(NamedTuple):
 
 
 class Ejections:
+    """Ejections gives access to the ejected and suspected members in one set of maps."""
+
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
-        self._due: list[int] = []
-        self._traffic: dict[int, tuple[int, int, bool]] = {}  # packets sent, new flows, and whether an answer is due
+        self._due: list[int] = []  # the nodes that `silent_nodes` has not examined yet in this round
+        # For each node: the packets that it has sent, its new flows, and whether a reply from it is overdue.
+        self._traffic: dict[int, tuple[int, int, bool]] = {}
 
     def read(self) -> dict[MemberPort, int]:
-        """Members that are marked or suspected -> the number of a listener that leads to each."""
+        """Return the members that are ejected or suspected, each with the number of a listener that leads to it."""
         return {
-            MemberPort(key.node, socket.ntohs(key.port), key.birth, key.version): mark.listener
-            for key, mark in self._maps["outliers"].entries()
+            MemberPort(key.node, socket.ntohs(key.port), key.birth, key.version): outlier.listener
+            for key, outlier in self._maps["outliers"].entries()
         }
 
     def eject(self, member: MemberPort, listener: int) -> None:
-        """New flows avoid the member for the next seconds."""
-        now, marks = jiffies.now() & 0xFFFFFFFF, self._maps["outliers"]
-        marks.update(self._key(member), marks.Leaf(since=now, listener=listener, ejected=1))
+        """Make new flows avoid the member for the next few seconds."""
+        now = jiffies.now() & 0xFFFFFFFF
+        outliers = self._maps["outliers"]
+        outliers.update(self._key(member), outliers.Leaf(since=now, listener=listener, ejected=1))
         memoryview(self._maps["suspects"].mmap()).cast("I")[member.node] = now | 1
 
     def restore(self, member: MemberPort) -> None:
+        """Let new flows go to the member again."""
         self._maps["outliers"].delete(self._key(member))
 
     def _key(self, member: MemberPort) -> Any:
         return self._maps["outliers"].Key(member.node, socket.htons(member.port), member.generation, member.version)
 
     def silent_nodes(self, nodes: Iterable[int]) -> list[int]:
-        """Nodes that got new flows and have sent nothing for two looks. Each call looks at the next few of them.
+        """Return the nodes that got new flows but have sent nothing during two polls. Each call examines the next few
+        nodes.
 
-        So a dead machine shows long before its clients repeat their SYNs.
+        This reveals a dead machine long before its clients retransmit their SYNs.
         """
-        due, silent = self._due or sorted(nodes), []
+        due = self._due or sorted(nodes)
+        silent = []
         self._due = due[NODES_PER_POLL:]
         for node, (_, _, sent, _, flows) in self._maps["node_traffic"].totals(due[:NODES_PER_POLL]).items():
             sent_before, flows_before, awaited = self._traffic.get(node, (0, 0, False))

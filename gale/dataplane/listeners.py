@@ -1,7 +1,11 @@
-"""The directory of listeners, and their numbers.
+"""Assigns numbers to listeners and services, and holds them in a directory.
 
 A listener is an address, a port and a protocol that clients connect to. The packet path finds it in the directory, and
-flow entries name it by its number. `assign_numbers` keeps the numbers stable over restarts and configuration changes.
+flow entries refer to it by its number. `assign_numbers` keeps these numbers stable across restarts and changes of the
+configuration, so that an open flow is never taken for a flow of another listener.
+
+When a listener changes in a way that its open connections cannot follow, it gets a new number. Its old entry stays as
+its previous listener for as long as those connections need it.
 """
 
 import itertools
@@ -18,16 +22,16 @@ from gale.errors import DataplaneError
 
 NO_LISTENER = 0
 NO_SERVICE = 0xFFFF
-"""The service index of a listener that no service has any more."""
+"""This is the service number of a listener that no longer belongs to any service."""
 
 
 Key = tuple[str, int, str]
-"""Address, port, protocol."""
+"""A Key identifies a listener by its address, port and protocol."""
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerEntry:
-    """An entry of the directory."""
+    """A ListenerEntry is one listener as the packet path sees it."""
 
     address: str
     port: int
@@ -35,147 +39,175 @@ class ListenerEntry:
     mode: str
     target_port: int
     tunnel: int
-    """IP version of the outer header: l3."""
+    """In mode l3, this is the IP version of the outer header."""
     previous: int = NO_LISTENER
-    """Number of the entry that it had before its mode or target port changed. Older connections go on by that one."""
+    """This is the number that the listener had before its mode or target port changed. Older connections use that
+    entry.
+    """
     served: bool = True
-    """It is in the chain of its port, where the packet path looks for listeners of new flows."""
+    """A served listener is in its hash chain, where the packet path looks for the listener of a new flow."""
     service: int = NO_SERVICE
-    """Index of its service."""
+    """This is the number of its service."""
     changed: int = 0
-    """When it replaced the earlier entry, in jiffies. bpf/previous_listener.c tells old connections from new ones by
-    that."""
+    """This is when it replaced the previous entry, in jiffies. bpf/previous_listener.c uses it to tell old connections
+    from new ones.
+    """
     source: str = ""
-    """What nodes of l4 see as the client; empty: the load balancer's own address."""
+    """In mode l4, nodes see this address as the client's. If it is empty, they see the load balancer's own address."""
     floating: int = 0
-    """Number of its floating address; 0: the address does not float."""
+    """This is the number of its floating address, or 0 if the address does not float."""
     affinity: bool = False
-    """The client's address alone picks the slot."""
+    """With affinity, the client's address alone picks the slot."""
     options: ListenerOption = ListenerOption.NONE
     access: int = 0
-    """The digest of its access list; 0: it has none."""
+    """This is the digest of its access list, or 0 if it has none."""
 
     @property
     def key(self) -> Key:
         return (self.address, self.port, self.protocol)
 
     def is_compatible_with(self, other: "ListenerEntry") -> bool:
-        """Flows of this entry can go on with the other one. Target port and source only matter in l4, and the choice of
-        the slot only in l2 and l3, where each packet makes it anew."""
+        """Tell whether the flows of this entry can continue with the other one.
+
+        Target port, source and PROXY header only matter in l4. Affinity only matters in l2 and l3, where the slot is
+        computed again for each packet.
+        """
         if self.mode == "l4":
-            switched = (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL
-            return not switched and (other.mode, other.target_port, other.source) == (
-                "l4",
-                self.target_port,
-                self.source,
-            )
+            if (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL:
+                return False
+            return (other.mode, other.target_port, other.source) == ("l4", self.target_port, self.source)
         return (other.mode, other.affinity) == (self.mode, self.affinity)
 
 
 @dataclass(frozen=True)
 class Directory:
-    """All entries, by number."""
+    """A Directory holds all listeners by number, including those that only old connections still use."""
 
     entries: Mapping[int, ListenerEntry]
     reclaimed: frozenset[int] = field(default_factory=frozenset)
-    """Numbers that are reused although flows name them. These flows must be removed before the directory is used."""
+    """These numbers are reused although flows still refer to them. Those flows must be removed before the directory is
+    used.
+    """
     services: tuple[str, ...] = field(default=(), compare=False)
-    """Their names by number; empty where a number is free. The map has no names."""
+    """These are the services' names by number, with an empty name where a number is free. The map itself has no names.
+    """
 
     def service_of(self, entry: ListenerEntry) -> str:
-        """Empty if no service has the listener any more."""
+        """Return the name of a listener's service, or an empty string if it no longer belongs to any."""
         return self.services[entry.service] if entry.service < len(self.services) else ""
 
     def previous_dsr_listeners(self) -> tuple[Listener, ...]:
-        """Earlier listeners of l2 and l3 whose connections go on. Nodes must keep their addresses."""
+        """Return the previous l2 and l3 listeners that still have connections. Nodes must keep their addresses."""
         return tuple(
-            Listener(service, *each.key, each.target_port, each.mode, each.tunnel)
-            for each in self.entries.values()
-            if not each.served and each.mode != "l4" and (service := self.service_of(each))
+            Listener(service, *entry.key, entry.target_port, entry.mode, entry.tunnel)
+            for entry in self.entries.values()
+            if not entry.served and entry.mode != "l4" and (service := self.service_of(entry))
         )
 
     def node_requirements(self) -> frozenset[tuple[str, str]]:
-        """What nodes must prepare for l2 and l3: (address, "address"), and (address, "l3") for tunnels to it."""
-        offered = (each for each in self.entries.values() if each.service != NO_SERVICE)
-        direct = {(each.address, each.mode) for each in offered if each.mode != "l4"}
-        return frozenset({(address, "address") for address, _ in direct} | {each for each in direct if each[1] == "l3"})
+        """Return what nodes must prepare for l2 and l3: (address, "address") for each VIP, and (address, "l3") for a
+        tunnel.
+        """
+        requirements = set[tuple[str, str]]()
+        for entry in self.entries.values():
+            if entry.service != NO_SERVICE and entry.mode != "l4":
+                requirements.add((entry.address, "address"))
+                if entry.mode == "l3":
+                    requirements.add((entry.address, "l3"))
+        return frozenset(requirements)
 
     def awaits_nodes(self, old: "Directory") -> bool:
-        """Whether a listener that has clients changes to a mode for which nodes must prepare first."""
-        changed = Directory(
-            {number: each for number, each in self.entries.items() if each.previous}
-        ).node_requirements()
-        return bool(changed) and not changed <= old.node_requirements()
+        """Tell whether a listener that has clients changes to a mode for which nodes must prepare first."""
+        changed = Directory({number: entry for number, entry in self.entries.items() if entry.previous})
+        requirements = changed.node_requirements()
+        return bool(requirements) and not requirements <= old.node_requirements()
 
     @cached_property
     def dsr_services(self) -> frozenset[str]:
-        """Services that are in mode l2 or l3, or were when some of their present connections began."""
-        return frozenset(self.service_of(each) for each in self.entries.values() if each.mode != "l4")
+        """Return the services that are in mode l2 or l3, or were when some of their open connections began."""
+        return frozenset(self.service_of(entry) for entry in self.entries.values() if entry.mode != "l4")
 
     @cached_property
     def least_connections_services(self) -> Mapping[str, int]:
-        """Services with least_connections, and their numbers."""
-        served = (each for each in self.entries.values() if each.served and each.options)
-        return {self.service_of(e): e.service for e in served if ListenerOption.LEAST_CONNECTIONS in e.options}
+        """Return the number of each service with least_connections, by name."""
+        return {
+            self.service_of(entry): entry.service
+            for entry in self.entries.values()
+            if entry.served and entry.options and ListenerOption.LEAST_CONNECTIONS in entry.options
+        }
 
     @cached_property
     def retry_listeners(self) -> Mapping[tuple[str, int, int], int]:
-        """Service, target port and IP version at which members can be marked -> the number of a listener."""
+        """Return the number of a listener for each service, target port and IP version whose members can be ejected."""
         return {
-            (self.service_of(each), each.target_port, 6 if ":" in each.address else 4): number
-            for number, each in self.entries.items()
-            if each.served and (each.mode, each.protocol) == ("l4", "tcp")
-            if ListenerOption.IN_RANGE not in each.options
+            (self.service_of(entry), entry.target_port, 6 if ":" in entry.address else 4): number
+            for number, entry in self.entries.items()
+            if entry.served and (entry.mode, entry.protocol) == ("l4", "tcp")
+            if ListenerOption.IN_RANGE not in entry.options
         }
 
     @cached_property
     def dsr_tcp_listeners(self) -> Mapping[bytes, tuple[str, int]]:
-        """Address and port of TCP listeners of l2 and l3, as in a packet -> service, number of the floating address."""
+        """Return the service and the number of the floating address for each TCP listener of l2 and l3.
+
+        The keys are the listener's address and port as bytes, in network order.
+        """
         return {
-            packed(each.address) + each.port.to_bytes(2): (service, each.floating)
-            for each in self.entries.values()
-            if each.mode != "l4" and each.protocol == "tcp" and (service := self.service_of(each))
+            packed(entry.address) + entry.port.to_bytes(2): (service, entry.floating)
+            for entry in self.entries.values()
+            if entry.mode != "l4" and entry.protocol == "tcp" and (service := self.service_of(entry))
         }
 
     @cached_property
     def numbers(self) -> Mapping[str, int]:
-        """Of the services, by name."""
+        """Return the number of each service, by name."""
         return {name: number for number, name in enumerate(self.services) if name}
 
     @cached_property
     def lists(self) -> Mapping[int, int]:
-        """Number of a listener -> digest of its access list. An earlier listener has that of its successor."""
-        listed = ((number, each) for number, each in self.entries.items() if each.access and each.served)
-        return {place: each.access for number, each in listed for place in (number, each.previous) if place}
+        """Return the digest of each listener's access list, by number. A previous listener has its successor's."""
+        digests = {}
+        for number, entry in self.entries.items():
+            if entry.access and entry.served:
+                digests[number] = entry.access
+                if entry.previous:
+                    digests[entry.previous] = entry.access
+        return digests
 
     def changing(self) -> dict[int, int]:
-        """Listeners that were in mode l2 or l3 before they changed -> the number that they had then."""
+        """Return the listeners that were in mode l2 or l3 before they changed, each with its number from then."""
         return {
-            place: each.previous
-            for place, each in self.entries.items()
-            if each.previous and self.entries[each.previous].mode != "l4"
+            number: entry.previous
+            for number, entry in self.entries.items()
+            if entry.previous and self.entries[entry.previous].mode != "l4"
         }
 
     def settled(self, needed: Collection[int], now: int, learning: int) -> "Directory | None":
-        """The directory without earlier listeners of l2 and l3 that no connection needs; None if there are none."""
-        done = {
-            place: previous
-            for place, previous in self.changing().items()
-            if previous not in needed and age(self.entries[place].changed, now) >= learning
+        """Return the directory without the previous l2 and l3 listeners that no connection needs, or None if there are
+        none.
+
+        `needed` has the numbers that connections still use. A previous listener also stays for `learning` jiffies after
+        the change.
+        """
+        unneeded = {
+            number: previous
+            for number, previous in self.changing().items()
+            if previous not in needed and age(self.entries[number].changed, now) >= learning
         }
-        return self.without(set(done.values())) if done else None
+        return self.without(set(unneeded.values())) if unneeded else None
 
     def without(self, unserved: Container[int]) -> "Directory":
+        """Return the directory without these listeners, which must not be served, and without references to them."""
         entries = {
-            place: replace(each, previous=NO_LISTENER, changed=0) if each.previous in unserved else each
-            for place, each in self.entries.items()
-            if place not in unserved
+            number: replace(entry, previous=NO_LISTENER, changed=0) if entry.previous in unserved else entry
+            for number, entry in self.entries.items()
+            if number not in unserved
         }
         return replace(self, entries=entries)
 
     @cached_property
     def modes(self) -> frozenset[str]:
-        """Also of entries that are not served: their flows go on."""
+        """Return the modes of all entries. Those that are not served count too, because their flows continue."""
         return frozenset(entry.mode for entry in self.entries.values())
 
 
@@ -185,33 +217,39 @@ _NOT_FLOATING: Mapping[str, tuple[int, str]] = MappingProxyType({})
 
 
 def number_services(services: Mapping[str, Sequence[Listener]], old: Directory) -> tuple[str, ...]:
-    """The names by number. With its number a service keeps its counters and its moved slots.
+    """Return the services' names by number. A service that keeps its number keeps its counters and its moved slots.
 
-    After a restart, and under a new name, it is known by a listener that it had before.
+    After a restart, or under a new name, a service is recognised by a listener that it had before.
     """
     names = {old.numbers[name]: name for name in services if name in old.numbers}
-    left = {each.key: each.service for each in old.entries.values() if each.served and each.service not in names}
-    taken = {*names, *left.values()}
+    unclaimed = {
+        entry.key: entry.service for entry in old.entries.values() if entry.served and entry.service not in names
+    }
+    taken = {*names, *unclaimed.values()}
     free = (number for number in itertools.count() if number not in taken)
     for name, listeners in services.items():
         if name not in old.numbers:
-            known = (left[each.key] for each in listeners if each.key in left and left[each.key] not in names)
-            names[next(itertools.chain(known, free))] = name
+            former_numbers = (unclaimed[listener.key] for listener in listeners if listener.key in unclaimed)
+            available = (number for number in former_numbers if number not in names)
+            names[next(itertools.chain(available, free))] = name
     return tuple(names.get(number, "") for number in range(max(names, default=-1) + 1))
 
 
 def changed_services(
     old: Directory, settings: DataplaneSettings, changed: Collection[str], now: int, learning: int
 ) -> Directory:
-    """The directory after some services have come, gone or changed. Entries of the others stay the same objects."""
+    """Return the directory after the services in `changed` were added, removed or changed.
+
+    The entries of all other services stay the same objects, which tells directory_map.py that it need not write them.
+    """
     numbers = {old.numbers.get(name) for name in changed}
-    theirs = Directory({place: each for place, each in old.entries.items() if each.service in numbers})
-    listeners = [each for name in changed for each in settings.by_service.get(name, ())]
+    affected = Directory({number: entry for number, entry in old.entries.items() if entry.service in numbers})
+    listeners = [listener for name in changed for listener in settings.by_service.get(name, ())]
     services = number_services(settings.by_service, old)
     new = assign_numbers(
-        listeners, services, theirs, old.entries, now, learning, settings.floating_numbers, settings.last_listener
+        listeners, services, affected, old.entries, now, learning, settings.floating_numbers, settings.last_listener
     )
-    others = {place: each for place, each in old.entries.items() if each.service not in numbers}
+    others = {number: entry for number, entry in old.entries.items() if entry.service not in numbers}
     return replace(new, entries={**others, **new.entries})
 
 
@@ -225,18 +263,20 @@ def assign_numbers(
     floating: Mapping[str, tuple[int, str]] = _NOT_FLOATING,
     last: int = LISTENERS_MAX,
 ) -> Directory:
-    """The directory that follows an old one, so that no flow is taken for one of another listener.
+    """Return the directory for these listeners that follows `old`, so that no flow is taken for one of another
+    listener.
 
-    `used`: numbers in flow entries. `now`, and `learning`, the time for which a changed service looks for connections
-    from before: in jiffies. `floating`: as DataplaneSettings.floating_numbers. `last`: the greatest number.
+    `used` has the numbers that flow entries refer to. `now` is the time, and `learning` is how long a changed service
+    watches for connections from before the change, both in jiffies. `floating` is `DataplaneSettings.floating_numbers`,
+    and `last` is the highest number that may be assigned.
     """
     numbered = Directory({}, services=services).numbers
     wanted = {entry.key: entry for entry in (_entry(listener, numbered, floating) for listener in listeners)}
     numbers_before = {entry.key: number for number, entry in old.entries.items() if entry.served}
     matched = match_unchanged(wanted, numbers_before, old, now, learning)
     matched_keys = {entry.key for entry in matched.values()}
+    # These listeners need a number. Each comes with the number of the listener that it replaces, if there is one.
     new = {key: numbers_before.get(key, NO_LISTENER) for key in wanted if key not in matched_keys}
-    """Listeners that need a number, each with the number of the one that it replaces."""
 
     predecessors = {entry.previous for entry in matched.values()} | set(new.values())
     retained = retain_in_use(old, matched, predecessors, used)
@@ -267,9 +307,10 @@ def assign_numbers(
 def match_unchanged(
     wanted: Mapping[Key, ListenerEntry], numbers_before: Mapping[Key, int], old: Directory, now: int, learning: int
 ) -> dict[int, ListenerEntry]:
-    """Rule 1: a listener keeps its number until its mode, target port or affinity changes. Then it gets a new one.
+    """Apply rule 1: a listener keeps its number until its mode, target port or affinity changes, and then gets a new
+    one.
 
-    If that change is taken back, it gets its earlier number again, and the two entries swap roles.
+    If that change is reverted, the listener gets its previous number back, and the two entries swap roles.
     """
     matched = {}
     for key, entry in wanted.items():
@@ -278,8 +319,8 @@ def match_unchanged(
         number = numbers_before[key]
         before = old.entries[number]
         if before.is_compatible_with(entry):
-            as_before = before.previous or before.changed
-            matched[number] = replace(entry, previous=before.previous, changed=before.changed) if as_before else entry
+            has_history = before.previous or before.changed
+            matched[number] = replace(entry, previous=before.previous, changed=before.changed) if has_history else entry
         elif before.previous in old.entries and old.entries[before.previous].is_compatible_with(entry):
             changed = now if entry.mode == "l4" else _reverted_at(before, now, learning)
             matched[before.previous] = replace(entry, previous=number, changed=changed)
@@ -287,9 +328,10 @@ def match_unchanged(
 
 
 def _reverted_at(before: ListenerEntry, now: int, learning: int) -> int:
-    """When the change to `before` counts as taken back. Connections that no entry names are its own since then.
+    """Return the time at which the change to `before` counts as reverted.
 
-    While that change was still being learnt they were older. So the learning time counts as over.
+    A connection that is not pinned to any listener belongs to `before` from that time on. But if that change was still
+    in its learning time, such connections are older than the change. The learning time then counts as over already.
     """
     was_learning = age(before.changed, now) < learning
     return (now - learning if was_learning else now) % JIFFIES
@@ -298,10 +340,11 @@ def _reverted_at(before: ListenerEntry, now: int, learning: int) -> int:
 def retain_in_use(
     old: Directory, matched: Container[int], predecessors: Container[int], used: Container[int]
 ) -> dict[int, ListenerEntry]:
-    """Rule 2: the entry of a listener that is no longer served stays, outside of any chain, while flows may need it.
+    """Apply rule 2: a listener that is no longer served keeps its entry, outside of any chain, while flows may need it.
 
-    Flows of l4 name their listener. l2 and l3 have no flow entries: their listeners stay for their successors. One that
-    was served until now may have opened flows until now.
+    Flows of l4 refer to their listener. Modes l2 and l3 have no flow entries, so their listeners stay as long as a
+    successor refers to them. A listener that was served until now always stays, because it may have opened flows a
+    moment ago.
     """
     return {
         number: replace(entry, served=False, previous=NO_LISTENER)
@@ -318,9 +361,11 @@ def allocate(
     old: Directory,
     numbers: range,
 ) -> tuple[list[int], frozenset[int]]:
-    """Rule 3: a number is reused once no flow names it. If too few are left, flows of removed listeners are given up.
+    """Apply rule 3: a number is reused once no flow refers to it. If too few are free, flows of removed listeners are
+    dropped.
 
-    Returns `count` numbers, and those among them whose flows must be removed. Raises DataplaneError.
+    It returns `count` numbers, and those among them whose flows must be removed. It raises DataplaneError if there are
+    not enough.
     """
     candidates = (
         number for number in numbers if number not in used and number not in matched and number not in retained
@@ -328,11 +373,10 @@ def allocate(
     unused = list(itertools.islice(candidates, count))
     if len(unused) >= count:
         return unused, frozenset()
-    free, predecessors = set(unused), {entry.previous for entry in matched.values()}
+    predecessors = {entry.previous for entry in matched.values()}
     served_before = {number for number, entry in old.entries.items() if entry.served}
-    removed = [
-        number for number in numbers if not any(number in each for each in (matched, free, predecessors, served_before))
-    ]
+    unavailable = {*matched, *unused, *predecessors, *served_before}
+    removed = [number for number in numbers if number not in unavailable]
     if len(unused) + len(removed) < count:
         raise DataplaneError(
             f"{count} listeners are new or changed at once, and {len(unused) + len(removed)} numbers are left:"
@@ -343,6 +387,7 @@ def allocate(
 
 
 def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[str, tuple[int, str]]) -> ListenerEntry:
+    """Return the directory's entry for a listener of the settings."""
     address = canonical(listener.address)
     number, source = floating.get(address, _NOT_A_FLOATING_ADDRESS)
     return ListenerEntry(

@@ -1,7 +1,8 @@
-"""Writes the BPF maps that tell the packet path its listeners, nodes and slots (bpf/maps.h).
+"""Writes the BPF maps that tell the packet path its listeners, nodes and outgoing interfaces (bpf/maps.h).
 
-Each method writes one entry, whole or not at all. `Maps` keeps a copy of everything written, so that `verify` can
-compare the kernel's maps with it and repair them.
+Each write changes one entry, completely or not at all. `Maps` keeps a copy of everything that it has written, so that
+`verify` can compare the kernel's maps with it and repair them. It also owns the slot tables (slot_tables.py) and the
+access rules (access.py), which must change in step with the listeners.
 """
 
 import socket
@@ -33,22 +34,30 @@ from gale.linux.netlink.interfaces import interface_index
 _GENERATIONS = 256
 _NO_ADDRESS = bytes(16)
 _ARRAYS = ("directory", "nodes", "active", "handovers")
-"""Maps whose content is kept as a copy. Slot tables and `links` are compared in their own way."""
+"""These maps are mirrored entry by entry. Slot tables and `links` are compared in their own ways."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeIncarnation:
-    """The node that a number stands for. Numbers are reused; the birth tells a node from the one before it."""
+    """A NodeIncarnation is the node that a number stands for.
+
+    Numbers are reused, so the generation tells a node from the one that had the number before it. The BPF structs call
+    the generation `birth`.
+    """
 
     generation: int = 0
-    """The mark of the node's flows."""
+    """Each flow of the node carries this number."""
     address: bytes = _NO_ADDRESS
-    """16 bytes, as in the map. Without one, the earlier owner of the number is unknown."""
+    """The address has 16 bytes. If it is all zeroes, it is unknown which node had the number."""
     address6: bytes = _NO_ADDRESS
     port: int = 0
 
     def followed_by(self, address: bytes, address6: bytes, port: int = 0) -> "NodeIncarnation":
-        """The same node keeps its IPv4 address and port. It may gain an IPv6 address, or lose it."""
+        """Return the incarnation after the number was written with these addresses.
+
+        It is the same node, with the same generation, if it keeps its IPv4 address and port. It may gain or lose an
+        IPv6 address.
+        """
         same_address6 = self.address6 == address6 or _NO_ADDRESS in (self.address6, address6)
         same = (self.address, self.port) == (address, port) and same_address6
         return NodeIncarnation(
@@ -64,7 +73,7 @@ _NO_TABLES: Mapping[str, MovedSlots] = MappingProxyType({})
 
 
 class Maps:
-    """The maps of one start of gale-lb."""
+    """Maps writes the maps of one set of programs. Its methods raise DataplaneError."""
 
     def __init__(
         self,
@@ -74,7 +83,9 @@ class Maps:
         previous_nodes: Mapping[int, NodeIncarnation] = _NO_NODES,
         tables: Mapping[str, MovedSlots] = _NO_TABLES,
     ) -> None:
-        """`previous_nodes` and `tables`: the node numbers and slot tables that an earlier start has left."""
+        """Write the directory and the access lists. `previous_nodes` and `tables` come from the maps of the previous
+        programs.
+        """
         self.directory = directory or listeners.assign_numbers(
             settings.listeners, settings.services, floating=settings.floating_numbers
         )
@@ -97,19 +108,21 @@ class Maps:
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
     def release(self) -> None:
-        """Free the large copies now: a full garbage collection may be days away."""
+        """Free the large copies now, because a full garbage collection may be days away."""
         self._live_directory = None
         self._arrays.pop("directory", None)
         self.access.release()
 
     def load_lists(self, settings: DataplaneSettings) -> None:
-        """Write what is missing of the access lists, before listeners name them."""
+        """Write what is missing of the services' access lists. That must happen before listeners refer to them."""
         for first, *_ in settings.by_service.values():
             if first.access:
                 self.access.load(first.access)
 
     def date_changes_to_now(self, numbered_at: int) -> None:
-        """Date the changes of services that come with this start to now, not to when their listeners were numbered."""
+        """Date the changes of listeners that come with these programs to now, instead of `numbered_at`, when they were
+        loaded.
+        """
         now = jiffies.now()
         changed = {
             number: replace(entry, changed=now)
@@ -121,18 +134,21 @@ class Maps:
 
     @property
     def has_previous_listeners(self) -> bool:
-        """Some service has changed lately, and may have connections that began in l2 or l3 before."""
+        """Tell whether a service has changed recently, and may still have l2 or l3 connections from before that."""
         return bool(self.directory.changing())
 
     def settle_listeners(self, needed: Collection[int], since: int) -> None:
-        """Remove earlier listeners of services that no connection uses any more. `needed`: the numbers of those that
-        some connection has used `since`, in jiffies."""
+        """Remove the previous l2 and l3 listeners that no connection uses any more.
+
+        `needed` has the numbers of those that connections still used at the time `since`, in jiffies.
+        """
         if settled := self.directory.settled(needed, since, self.slots.learning):
             self.write_directory(settled)
 
     def write_directory(self, directory: Directory) -> None:
-        """Change listeners and services under traffic. Raises DataplaneError; then packets go as before."""
+        """Change listeners and services while packets are being forwarded. If it raises, they are handled as before."""
         old, copy = self.directory, self._arrays["directory"].expected
+        # The change is tried on a copy first, so that an error cannot leave the live directory half written.
         leaf = copy.entry(0)
         directory_map.write(directory, leaf, self._own, old)
         for service in directory.numbers.keys() - old.numbers.keys():
@@ -148,108 +164,115 @@ class Maps:
         self.slots.use_directory(directory)
 
     def zero_service(self, number: int) -> None:
-        """The number goes to a new service."""
+        """Reset the traffic counters of a number that goes to a new service."""
         self._zero("service_traffic", number)
 
     def _zero(self, name: str, number: int) -> None:
         self._maps[name].update(number, bytes(self._maps[name].value_size))
 
-    def set_link(self, place: int, ifindex: int) -> None:
-        """Put an interface into the map `links`."""
+    def set_link(self, index: int, ifindex: int) -> None:
+        """Put an interface into the map `links` at this index."""
         value = struct.pack("=i", ifindex)
-        self._maps["links"].update(place, value)
-        self._maps["link_indexes"].update(place, value)
-        self._links[place] = value
+        self._maps["links"].update(index, value)
+        self._maps["link_indexes"].update(index, value)
+        self._links[index] = value
 
     def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop, port: int = 0) -> None:
-        """A hop without a link tells the packet path that the node exists, and cannot be reached yet."""
+        """Write a node's entry. A hop without a link tells the packet path that the node exists but cannot be reached
+        yet.
+        """
         entry = self._maps["nodes"].Leaf()
-        ipv4, ipv6 = packed(address), packed(address6) if address6 else _NO_ADDRESS
+        ipv4 = packed(address)
+        ipv6 = packed(address6) if address6 else _NO_ADDRESS
         previous = self._nodes.get(number)
         node = previous.followed_by(ipv4, ipv6, port) if previous else NodeIncarnation(0, ipv4, ipv6, port)
         _fill(entry, "address", ipv4)
         _fill(entry, "address6", ipv6)
-        entry.birth, entry.port = node.generation, socket.htons(port)
-        for by6, (place, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
-            mark = self._hand_over(2 * number + by6, hop)
-            place.macs[:] = mark if hop.link == VIA_TC else hop.macs
-            place.link, place.vlan, place.mtu, place.on_link = hop.link, socket.htons(hop.vlan), hop.mtu, hop.on_link
+        entry.birth = node.generation
+        entry.port = socket.htons(port)
+        for offset, (stored, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
+            mark = self._hand_over(2 * number + offset, hop)
+            stored.macs[:] = mark if hop.link == VIA_TC else hop.macs
+            stored.link = hop.link
+            stored.vlan = socket.htons(hop.vlan)
+            stored.mtu = hop.mtu
+            stored.on_link = hop.on_link
         if previous is None or previous.generation != node.generation:
             self._zero("node_traffic", number)
         self._arrays["nodes"].write(number, entry)
         self._nodes[number] = node
 
-    def _hand_over(self, place: int, hop: Hop) -> bytes:
-        """Write the entry that bpf/handover.c sends a frame by, and return the mark that stands for it in the frame.
+    def _hand_over(self, index: int, hop: Hop) -> bytes:
+        """Write the entry by which bpf/handover.c sends a frame, and return the mark that refers to it from the frame.
 
-        The entry stays when its node is removed, because frames may be on their way.
+        The entry stays when its node is removed, because frames may still be in flight.
         """
         entry = self._maps["handovers"].Leaf(ifindex=hop.ifindex)
         entry.macs[:] = hop.macs
-        self._arrays["handovers"].write(place, entry)
-        return self._mark + struct.pack("=I", place)
+        self._arrays["handovers"].write(index, entry)
+        return self._mark + struct.pack("=I", index)
 
     def clear_node(self, number: int) -> None:
-        """Remove a node. Its birth stays, so that its flows are not taken for those of the number's next node."""
+        """Remove a node. Its generation stays, so that its flows are not taken for those of the number's next node."""
         self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=self.generation(number)))
 
     def generation(self, number: int) -> int:
-        """The mark of flows of the node that has this number, or had it last."""
+        """Return the generation of the node that has this number, or had it last."""
         return self._nodes[number].generation if number in self._nodes else 0
 
     def address(self, number: int) -> bytes:
-        """The IPv4 address of that node, as 16 bytes."""
+        """Return the IPv4 address of the node that has this number, or had it last, in 16 bytes."""
         return self._nodes[number].address if number in self._nodes else _NO_ADDRESS
 
     def generation_of(self, number: int, address: bytes) -> int:
-        """The mark of flows of the node with this number and IPv4 address, even if it has yet to be written."""
+        """Return the generation of the node with this number and IPv4 address, even if it has yet to be written."""
         node = self._nodes.get(number, NodeIncarnation(0, address))
         return node.generation if node.address == address else node.followed_by(address, _NO_ADDRESS).generation
 
     def is_in_range(self, number: int, slot: int) -> bool:
-        """Whether there can be a node with this number, and such a slot."""
+        """Tell whether the maps could hold a node with this number, and a slot with this index."""
         return NO_NODE < number < len(self._arrays["nodes"].expected) and slot < self.slots.size_max
 
     def node(self, number: int) -> NodeIncarnation | None:
         """Return the node that has this number now. Its `address6` is the last one that it had."""
-        return (
-            self._nodes[number]
-            if number in self._nodes and self._arrays["nodes"].expected.entry(number).address
-            else None
-        )
+        is_present = number in self._nodes and self._arrays["nodes"].expected.entry(number).address
+        return self._nodes[number] if is_present else None
 
     def has_address6(self, number: int) -> bool:
         return any(_field(self._arrays["nodes"].expected.entry(number), "address6"))
 
     def has_node(self, number: int, generation: int) -> bool:
-        """Whether the node of the flows with this mark still exists."""
+        """Tell whether the node with this number and generation still exists."""
         node = self._arrays["nodes"].expected.entry(number)
         return bool(node.address) and node.birth == generation
 
     def verify(self) -> tuple[str, ...]:
-        """Compare the kernel's maps with what was written, and repair them. Returns a line for each difference."""
+        """Compare the kernel's maps with what was written, repair them, and return a line for each difference."""
         differences = [line for array in self._arrays.values() for line in array.repair()]
         links = self._maps["links"]
-        for place in range(links.max_entries):
-            actual, expected = links.lookup(place), self._links.get(place)
-            if actual != expected and self._repair_link(place, expected):
+        for index in range(links.max_entries):
+            actual, expected = links.lookup(index), self._links.get(index)
+            if actual != expected and self._repair_link(index, expected):
                 difference = f"{describe_value(actual)} instead of {describe_value(expected)}"
-                differences.append(f"map links, entry {place}: {difference}")
+                differences.append(f"map links, entry {index}: {difference}")
         return (*differences, *self.slots.repair(), *self.access.verify())
 
-    def _repair_link(self, place: int, expected: bytes | None) -> bool:
-        """False if there is nothing to repair: the kernel empties the place of an interface that is gone."""
+    def _repair_link(self, index: int, expected: bytes | None) -> bool:
+        """Restore one entry of `links`. Return False if there is nothing to repair.
+
+        That is the case when the interface is gone, because the kernel then empties its entry.
+        """
         links = self._maps["links"]
         if expected is None:
-            return links.delete(place)
+            return links.delete(index)
         with suppress(DataplaneError):
-            links.update(place, expected)
+            links.update(index, expected)
             return True
         return False
 
 
 def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
-    """The nodes that an earlier start's map holds, by number."""
+    """Return the nodes in the map of the previous programs, by number."""
     entries, empty = StructArray(nodes.read(), nodes.Leaf), bytes(nodes.value_size)
     previous_nodes = {}
     for number in range(len(entries)):
@@ -262,7 +285,7 @@ def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
 
 
 def _fill(leaf: Any, name: str, value: bytes) -> None:
-    """Write a field that has room for the last bytes of the value: IPv4 addresses have four in `nodes`."""
+    """Write the last bytes of a value to a field, as many as fit. In `nodes`, an IPv4 address has four bytes."""
     start, size = fields(type(leaf))[name]
     memoryview(leaf).cast("B")[start : start + size] = value[-size:]
 

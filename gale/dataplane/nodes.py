@@ -1,9 +1,14 @@
-"""Writes the entry of each node with its next hop (next_hops/), and keeps that current."""
+"""Writes each node's entry together with its next hops, and writes it again whenever those change.
+
+The packet path asks the kernel for nothing, so a node's entry must hold everything that is needed to send a frame to
+it: the interface, the MAC addresses, the VLAN and the MTU. next_hops/ finds these out, and this module translates them
+for the maps.
+"""
 
 from collections.abc import Mapping
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.core.interface_checks import REDIRECTED
 from gale.dataplane.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
 from gale.dataplane.next_hops.egress import EgressTargets
@@ -16,18 +21,30 @@ from gale.errors import DataplaneError
 from gale.linux.netlink.interfaces import EgressInterface
 from gale.types import Reached
 
-log = structlog.get_logger()
+NEIGHBOUR_TABLE_FULL = Condition(
+    "neighbour table",
+    "the kernel has no room for more neighbours: raise net.ipv4.neigh.default.gc_thresh3 above the number of nodes, and"
+    " likewise for IPv6",
+    severity=Severity.NOTICE,
+)
+MTU_TOO_SMALL = Condition("path MTU", severity=Severity.NOTICE)
+TOO_MANY_INTERFACES = Condition("interfaces to nodes", severity=Severity.NOTICE)
 
 CHANGES_MAX = 20
 _MTU_MAX = 0xFFFF
-_TUNNEL_HEADER = 40  # bytes, at most
+_TUNNEL_HEADER = 40  # The outer header of an l3 tunnel has at most this many bytes.
 
 
 class NodeEntries:
+    """NodeEntries keeps the nodes in one set of maps in line with the kernel's routes and neighbours."""
+
     def __init__(self, started: HotRestart, settings: DataplaneSettings) -> None:
-        self._started, self._maps, self._program = started, started.maps, started.program
+        self._started = started
+        self._maps = started.maps
+        self._program = started.program
         self._settings = settings
-        self._public, self._required_mtus = started.indexes[0], required_mtus(settings.listeners)
+        self._public = started.indexes[0]
+        self._required_mtus = required_mtus(settings.listeners)
         self._targets = EgressTargets(self._public, self._started.pins, self._reread_link)
         self._targets.native = self._started.native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
@@ -39,7 +56,7 @@ class NodeEntries:
         )
         self.addresses: dict[int, tuple[str, str]] = {}
         self._ports: dict[int, int] = {}
-        self._warned: set[str] = set()
+        self._conditions = ConditionTracker()
         self._tunnels = "l3" in self._maps.directory.modes
         self._errors = PathMtuListener(own if self._tunnels else (), self._is_tunnelled)
 
@@ -48,13 +65,17 @@ class NodeEntries:
         self._errors.close()
 
     def filenos(self) -> tuple[int, ...]:
+        """Return the descriptors that become readable when a kernel event or an ICMP message arrives."""
         return self.tracker.monitor.fileno(), *self._errors.filenos()
 
     def use_settings(self, settings: DataplaneSettings) -> None:
-        self._settings, self._required_mtus = settings, required_mtus(settings.listeners)
+        self._settings = settings
+        self._required_mtus = required_mtus(settings.listeners)
 
     def put(self, number: int, address: str, address6: str, port: int) -> None:
-        before, self._ports[number] = self._ports.get(number, 0), port
+        """Add or change a node. If it raises DataplaneError, nothing has changed."""
+        before = self._ports.get(number, 0)
+        self._ports[number] = port
         try:
             self.tracker.put(number, address, address6)
         except DataplaneError:
@@ -63,28 +84,30 @@ class NodeEntries:
         self.addresses[number] = address, address6
 
     def detach_unused(self) -> None:
-        """Take gale's programs off interfaces that lead to no node any more."""
+        """Detach gale's programs from the interfaces that no longer lead to any node."""
         self._targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
         self._started.filters.keep_answers(self.tracker.other_interfaces())
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
-        """Interface that nodes are reached by -> whether XDP redirects packets there, or why they go through TC."""
-        by = sorted(self.tracker.interfaces().items())
-        return {name: f"through TC: {why}" if why else REDIRECTED for name, why in by}
+        """Return each interface that leads to nodes, with a text that says whether packets get there by XDP or through
+        TC.
+        """
+        handovers = sorted(self.tracker.interfaces().items())
+        return {name: f"through TC: {reason}" if reason else REDIRECTED for name, reason in handovers}
 
     def next_hops(self, number: int) -> tuple[NextHop, ...]:
-        """The next hops of a node: by IPv4, and by IPv6 if it has such an address."""
+        """Return a node's next hop for IPv4, and that for IPv6 if it has such an address."""
         return self.tracker.next_hops(number)
 
     def reached(self, number: int) -> tuple[Reached, ...]:
-        """How each address of a node is reached; empty if there is no such node."""
+        """Describe for operators how each address of a node is reached. The result is empty for an unknown node."""
         next_hops = zip(self.tracker.addresses(number), self.tracker.next_hops(number), strict=True)
         return tuple(describe_next_hop(address, next_hop) for address, next_hop in next_hops)
 
     @property
     def unreachable(self) -> tuple[int, ...]:
-        """Numbers of the nodes with an address that cannot be reached."""
+        """Return the numbers of the nodes that have an address that cannot be reached."""
         return tuple(self.tracker.unreachable)
 
     @property
@@ -92,38 +115,43 @@ class NodeEntries:
         return self.tracker.no_route_reason
 
     def changes(self) -> tuple[object, ...]:
-        """Since the last call. After the first CHANGES_MAX it only counts them."""
-        self._warn_once(
-            "no room for neighbours",
-            self.tracker.neighbours_full,
-            "the kernel has no room for more neighbours: raise net.ipv4.neigh.default.gc_thresh3 above the number of"
-            " nodes, and likewise for IPv6",
-        )
+        """Return the changes of next hops since the last call. Those after the first CHANGES_MAX are only counted."""
+        if self.tracker.neighbours_full:
+            self._conditions.report(NEIGHBOUR_TABLE_FULL)
+        else:
+            self._conditions.clear(NEIGHBOUR_TABLE_FULL)
         changes = self.tracker.changes()
         rest = len(changes) - CHANGES_MAX
         return (*changes[:CHANGES_MAX], f"and {rest} more") if rest > 0 else changes
 
     def read_mtu_reports(self) -> None:
+        """Lower the path MTUs that routers have reported by ICMP since the last call."""
         for address, mtu in self._errors.read():
             self.tracker.lower_mtu(address, mtu)
 
     def _is_tunnelled(self, address: str) -> bool:
-        return any(each.mode == "l3" and each.address == address for each in self._maps.directory.entries.values())
+        return any(entry.mode == "l3" and entry.address == address for entry in self._maps.directory.entries.values())
 
     def _reread_link(self, index: int) -> EgressInterface | None:
         """Read an interface from the kernel again, after a program was attached to it."""
         return self.tracker.reread_link(index)
 
     def _write_node(self, number: int, address: str, address6: str, next_hop: NextHop, next_hop6: NextHop) -> None:
+        """Write a node's entry for the tracker, and warn if a path to the node is too small for IPv6."""
         self._maps.set_node(number, address, address6, self._hop(next_hop), self._hop(next_hop6), self._ports[number])
-        for each, used, needed in zip((address, address6), (next_hop, next_hop6), self._required_mtus, strict=True):
-            text = f"node {number}, {each}: the way carries {used.mtu} bytes, packets of IPv6 may need {needed}"
-            key = f"narrow way to {each}"
-            self._warn_once(
-                key, used.is_reachable and used.mtu < needed, f"{text}: larger ones are dropped (too_narrow)"
-            )
+        for node_address, hop, needed in zip(
+            (address, address6), (next_hop, next_hop6), self._required_mtus, strict=True
+        ):
+            message = ""
+            if hop.is_reachable and hop.mtu < needed:
+                message = (
+                    f"node {number}, {node_address}: the path MTU is {hop.mtu} bytes, but IPv6 packets may need"
+                    f" {needed}: larger ones are dropped (too_narrow)"
+                )
+            self._conditions.report(MTU_TOO_SMALL.because(message, subject=node_address))
 
     def _hop(self, next_hop: NextHop) -> Hop:
+        """Translate a next hop for the maps, and attach the TC filters that it needs."""
         if next_hop.can_receive_replies(self._settings):
             self._started.filters.expect_answers(next_hop.other_interface)
         if not next_hop.is_reachable or next_hop.mac is None:
@@ -133,42 +161,34 @@ class NodeEntries:
             macs = next_hop.mac + next_hop.interface_mac if next_hop.mac else bytes(MACS)
             on_link = next_hop.on_link and bool(next_hop.mac)
             return Hop(macs, VIA_TC, 0, min(next_hop.mtu, _MTU_MAX), on_link, next_hop.out)
-        place = self._link_slots.slot_of(next_hop.out)
-        self._warn_once(
-            f"no place for {next_hop.interface}",
-            place == NO_LINK,
-            f"{next_hop.interface}: nodes behind it cannot be reached: gale sends out of {LINKS - 1} interfaces"
-            " at most",
-        )
-        if place == NO_LINK:
+        link = self._link_slots.slot_of(next_hop.out)
+        if link == NO_LINK:
+            message = (
+                f"{next_hop.interface}: nodes behind it cannot be reached, because gale can send through at most"
+                f" {LINKS - 1} interfaces"
+            )
+            self._conditions.report(TOO_MANY_INTERFACES.because(message, subject=next_hop.interface))
             return NO_HOP
-        splits = self._may_split(next_hop)
-        if splits:
+        self._conditions.clear(TOO_MANY_INTERFACES, next_hop.interface)
+        fragmenting_interface = 0
+        if self._may_need_fragments(next_hop):
             self._started.filters.require_handover()
+            fragmenting_interface = next_hop.out
         macs = next_hop.mac + next_hop.interface_mac
-        return Hop(
-            macs, place, next_hop.vlan, min(next_hop.mtu, _MTU_MAX), next_hop.on_link, next_hop.out if splits else 0
-        )
+        return Hop(macs, link, next_hop.vlan, min(next_hop.mtu, _MTU_MAX), next_hop.on_link, fragmenting_interface)
 
-    def _may_split(self, next_hop: NextHop) -> bool:
-        """Whether packets can be larger than the MTU towards the node. TC then fragments them
-        (bpf/ip_fragmentation.c)."""
+    def _may_need_fragments(self, next_hop: NextHop) -> bool:
+        """Tell whether packets can exceed the MTU towards a node. TC then fragments them (bpf/ip_fragmentation.c)."""
         public = self.tracker.link(self._public)
         needed = _TUNNEL_HEADER if self._tunnels else 0
         return public is not None and next_hop.mtu < public.mtu + needed
 
     def generation(self, number: int) -> int | None:
+        """Return the generation of the node that has this number in the kernel's map, or None if there is none."""
         entry = self._program.maps["nodes"][number]
         return int(entry.birth) if entry.address else None
 
     def own_mac(self) -> bytes:
+        """Return the MAC address of the public interface, or zeroes if it has none."""
         link = self.tracker.link(self._public)
         return link.mac if link and link.mac else bytes(6)
-
-    def _warn_once(self, what: str, is_so: bool, text: str) -> None:
-        """Log a warning once, and again only after the problem was gone."""
-        if not is_so:
-            self._warned.discard(what)
-        elif what not in self._warned:
-            self._warned.add(what)
-            log.warning(text)

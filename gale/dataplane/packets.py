@@ -29,7 +29,9 @@ _SOLICITATION, _ADVERTISEMENT, _OVERRIDE = 135, 136, 0x20000000  # RFC 4861
 _TARGET_MAC = b"\x02\x01"
 _NONCE = b"\x0e\x01"  # RFC 7527
 _SIGNATURE = b"\x02gale\x01"
-"""Load balancers know each other by it (bpf/floating.h). It stands in fields that other machines ignore."""
+"""Load balancers recognise each other's probes and announcements by this (bpf/floating.h). It is set in fields that
+other machines ignore.
+"""
 _TYPE_LOOPBACK, _LOOPBACK_GROUP, _LOOPBACK_REPLY = 0x9000, b"\xcf" + bytes(5), b"\0\0\1\0"
 _FRAME_MIN = 60
 _ALL_NODES = ipaddress.ip_address("ff02::1").packed
@@ -38,7 +40,7 @@ FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
 
 
 def build(question: PacketQuery, macs: bytes = bytes(12)) -> bytes:
-    """The packet that an operator asks about, without data. `macs`: destination and source."""
+    """Build the packet that an operator asks about, without data. `macs` are the destination and source addresses."""
     source, destination = (ipaddress.ip_address(text).packed for text in (question.source, question.destination))
     ports = (question.source_port, question.destination_port)
     if question.protocol == "udp":
@@ -48,15 +50,15 @@ def build(question: PacketQuery, macs: bytes = bytes(12)) -> bytes:
 
 
 def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int) -> bytes:
-    """A TCP header without data. `frame` fills in the checksum."""
+    """Build a TCP header without data. `frame` fills in the checksum."""
     return TCP.pack(*ports, sequence, acknowledged, TCP.size // 4 << 4, flags, 0xFFFF, 0, 0)
 
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
-    """A frame with a TCP or UDP packet, and its checksums. `head`: MAC addresses and VLAN tags."""
-    at = _CHECKSUM_AT[protocol]
-    right = checksum(source + destination + struct.pack("!HH", protocol, len(payload)) + payload)
-    payload = payload[:at] + struct.pack("!H", right) + payload[at + 2 :]
+    """Build a frame around a TCP or UDP packet, with its checksums. `head` has the MAC addresses and VLAN tags."""
+    offset = _CHECKSUM_AT[protocol]
+    transport_checksum = checksum(source + destination + struct.pack("!HH", protocol, len(payload)) + payload)
+    payload = payload[:offset] + struct.pack("!H", transport_checksum) + payload[offset + 2 :]
     if len(source) > _IPV4_BYTES:
         header = IPV6.pack(6 << 28, len(payload), protocol, TTL, source, destination)
         return head + struct.pack("!H", TYPE_IPV6) + header + payload
@@ -66,7 +68,10 @@ def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload
 
 
 def announcements(mac: bytes, address: str) -> tuple[bytes, ...]:
-    """Tell all neighbours that the address is at this MAC address. Some heed ARP requests only, some replies."""
+    """Build the frames that tell all neighbours that an address is at this MAC address.
+
+    For IPv4 there is a gratuitous ARP request and a reply, because some neighbours only accept one of the two.
+    """
     own = ipaddress.ip_address(address).packed
     if len(own) == _IPV4_BYTES:
         return tuple(_arp(mac, operation, own, own) for operation in (_ARP_REQUEST, _ARP_REPLY))
@@ -74,7 +79,7 @@ def announcements(mac: bytes, address: str) -> tuple[bytes, ...]:
 
 
 def probe(mac: bytes, address: str) -> tuple[bytes, ...]:
-    """Ask who has the address, without saying that anybody else has one (RFC 5227, RFC 4862)."""
+    """Build the frame that asks who has an address, without claiming one for the sender (RFC 5227, RFC 4862)."""
     wanted = ipaddress.ip_address(address).packed
     if len(wanted) == _IPV4_BYTES:
         return (_arp(mac, _ARP_REQUEST, bytes(_IPV4_BYTES), wanted),)
@@ -82,91 +87,92 @@ def probe(mac: bytes, address: str) -> tuple[bytes, ...]:
 
 
 def keepalive(mac: bytes) -> bytes:
-    """A reply of Ethernet's loopback protocol, to its group: all switches learn from it, and nobody answers."""
+    """Build a reply of Ethernet's loopback protocol, sent to its group. Switches learn from it, and nobody answers."""
     return (ETHERNET.pack(_LOOPBACK_GROUP, mac, _TYPE_LOOPBACK) + _LOOPBACK_REPLY).ljust(_FRAME_MIN, b"\0")
 
 
 def solicited_node(address: str) -> bytes:
-    """The group that a solicitation for this IPv6 address goes to."""
+    """Return the multicast group to which solicitations for this IPv6 address are sent."""
     return _SOLICITED_NODE + plain(address)[len(_SOLICITED_NODE) :]
 
 
 def _arp(mac: bytes, operation: int, sender: bytes, target: bytes) -> bytes:
-    told = BROADCAST if operation == _ARP_REPLY else _SIGNATURE
-    packet = ARP.pack(1, TYPE_IPV4, len(mac), len(sender), operation, mac, sender, told, target)
+    target_mac = BROADCAST if operation == _ARP_REPLY else _SIGNATURE
+    packet = ARP.pack(1, TYPE_IPV4, len(mac), len(sender), operation, mac, sender, target_mac, target)
     return ETHERNET.pack(BROADCAST, mac, TYPE_ARP) + packet
 
 
 def _discovery(
     mac: bytes, kind: int, flags: int, target: bytes, ends: tuple[bytes, bytes], option: bytes = b""
 ) -> bytes:
-    """A message of neighbour discovery to a group. `ends`: source and destination."""
+    """Build a neighbour discovery message to a multicast group. `ends` are its source and destination addresses."""
     source, group = ends
     message = struct.pack("!BBHI16s", kind, 0, 0, flags, target) + option
-    right = checksum(source + group + struct.pack("!II", len(message), socket.IPPROTO_ICMPV6) + message)
+    icmp_checksum = checksum(source + group + struct.pack("!II", len(message), socket.IPPROTO_ICMPV6) + message)
     header = IPV6.pack(6 << 28, len(message), socket.IPPROTO_ICMPV6, 255, source, group)
-    whole = header + message[:2] + struct.pack("!H", right) + message[4:]
-    return ETHERNET.pack(b"\x33\x33" + group[-4:], mac, TYPE_IPV6) + whole
+    packet = header + message[:2] + struct.pack("!H", icmp_checksum) + message[4:]
+    return ETHERNET.pack(b"\x33\x33" + group[-4:], mac, TYPE_IPV6) + packet
 
 
 def dissect(frame: bytes) -> tuple[Header, ...]:
-    """The headers, outermost first, up to the first one that is unknown or cut off."""
+    """Return the headers of a frame, the outermost first, up to the first one that is unknown or truncated."""
     headers: list[Header] = []
     try:
-        to, sender, kind = ETHERNET.unpack_from(frame)
-        headers.append(Header("ethernet", {"source": sender.hex(":"), "destination": to.hex(":")}))
-        at = ETHERNET.size
+        destination, sender, kind = ETHERNET.unpack_from(frame)
+        headers.append(Header("ethernet", {"source": sender.hex(":"), "destination": destination.hex(":")}))
+        offset = ETHERNET.size
         while kind in (TYPE_VLAN, TYPE_QINQ):
-            tag, inner = VLAN.unpack_from(frame, at)
+            tag, inner = VLAN.unpack_from(frame, offset)
             headers.append(Header("vlan", {"id": str(tag & 0xFFF), "type": f"{kind:#06x}"}))
-            kind, at = inner, at + VLAN.size
-        _network(frame, at, kind, headers)
+            kind, offset = inner, offset + VLAN.size
+        _network(frame, offset, kind, headers)
     except struct.error:
-        pass  # the frame ends here
+        pass  # The frame ends here.
     return tuple(headers)
 
 
-def _network(frame: bytes, at: int, kind: int, headers: list[Header]) -> None:
-    later = False
+def _network(frame: bytes, offset: int, kind: int, headers: list[Header]) -> None:
+    """Append the IP header at this offset to `headers`, and then the headers inside it."""
+    is_later_fragment = False
     if kind == TYPE_IPV4:
-        length, _, _, _, fragment, ttl, protocol, _, source, destination = IPV4.unpack_from(frame, at)
+        length, _, _, _, fragment, ttl, protocol, _, source, destination = IPV4.unpack_from(frame, offset)
         fields = {"source": socket.inet_ntoa(source), "destination": socket.inet_ntoa(destination), "ttl": str(ttl)}
-        later, more = bool(fragment & 0x1FFF), bool(fragment & MORE_FRAGMENTS)
-        if later or more:
-            fields["fragment"] = f"{8 * (fragment & 0x1FFF)}{'+' if more else ''}"
+        is_later_fragment, has_more_fragments = bool(fragment & 0x1FFF), bool(fragment & MORE_FRAGMENTS)
+        if is_later_fragment or has_more_fragments:
+            fields["fragment"] = f"{8 * (fragment & 0x1FFF)}{'+' if has_more_fragments else ''}"
         headers.append(Header("ipv4", fields))
-        at += 4 * (length & 0xF)
+        offset += 4 * (length & 0xF)
     elif kind == TYPE_IPV6:
-        _, _, protocol, ttl, *both = IPV6.unpack_from(frame, at)
-        source, destination = (socket.inet_ntop(socket.AF_INET6, address) for address in both)
+        _, _, protocol, ttl, *addresses = IPV6.unpack_from(frame, offset)
+        source, destination = (socket.inet_ntop(socket.AF_INET6, address) for address in addresses)
         headers.append(Header("ipv6", {"source": source, "destination": destination, "hop_limit": str(ttl)}))
-        at += IPV6.size
+        offset += IPV6.size
     else:
         return
     if protocol in (PROTOCOL_IPIP, PROTOCOL_IPV6):
-        _network(frame, at, TYPE_IPV4 if protocol == PROTOCOL_IPIP else TYPE_IPV6, headers)
-    elif not later:
-        _transport(frame, at, protocol, headers)
+        _network(frame, offset, TYPE_IPV4 if protocol == PROTOCOL_IPIP else TYPE_IPV6, headers)
+    elif not is_later_fragment:
+        _transport(frame, offset, protocol, headers)
 
 
-def _transport(frame: bytes, at: int, protocol: int, headers: list[Header]) -> None:
+def _transport(frame: bytes, offset: int, protocol: int, headers: list[Header]) -> None:
     if protocol == PROTOCOL_TCP:
-        source, destination, _, _, _, bits, *_ = TCP.unpack_from(frame, at)
+        source, destination, _, _, _, bits, *_ = TCP.unpack_from(frame, offset)
         flags = " ".join(name for bit, name in enumerate(FLAGS) if bits >> bit & 1)
         headers.append(
             Header("tcp", {"source_port": str(source), "destination_port": str(destination), "flags": flags})
         )
     elif protocol == PROTOCOL_UDP:
-        source, destination, *_ = UDP.unpack_from(frame, at)
+        source, destination, *_ = UDP.unpack_from(frame, offset)
         headers.append(Header("udp", {"source_port": str(source), "destination_port": str(destination)}))
     elif protocol in (socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6):
-        kind, code = ICMP.unpack_from(frame, at)
+        kind, code = ICMP.unpack_from(frame, offset)
         name = "icmp" if protocol == socket.IPPROTO_ICMP else "icmpv6"
         headers.append(Header(name, {"type": str(kind), "code": str(code)}))
 
 
 def checksum(data: bytes) -> int:
-    """The internet checksum (RFC 1071)."""
+    """Compute the internet checksum (RFC 1071)."""
     total = sum(struct.unpack(f"!{(len(data) + 1) // 2}H", data + bytes(len(data) % 2)))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

@@ -1,4 +1,8 @@
-"""From the cluster's services to this machine's listeners. A service that the machine cannot serve stays as it was."""
+"""Turns the cluster's services into this machine's listeners.
+
+A service that is valid for the cluster may still be impossible here, for example because an interface lacks an address.
+Such a service stays as it was on this machine, and the reason is reported. All other services change anyway.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -14,30 +18,41 @@ from gale.linux.netlink.interfaces import has_ethernet, interface_addresses
 
 
 class ServiceResolver:
+    """A ServiceResolver computes the settings that the data plane should have, and remembers what it had to refuse."""
+
     def __init__(self, private_interface: str) -> None:
         self._private = LayeredInterface(private_interface, ethernet=has_ethernet(private_interface))
         self.refusals: list[str] = []
-        """What the last call has left as it was, and why."""
+        """These are the reasons why the last call has left services or floating addresses as they were."""
         self.missing_address: HostError | None = None
-        """The machine has lost the address of a service that it serves."""
+        """This is set if the machine has lost the address of a service that it serves."""
+        # For each service: its definition, the public addresses, and the listeners that were made from these two.
         self._known: dict[str, tuple[Service, tuple[str, ...], list[Listener]]] = {}
 
     def resolve(self, running: DataplaneSettings, machine: DataplaneSettings, view: View) -> DataplaneSettings:
-        """The settings of the machine with the services and floating addresses of the view."""
-        self.refusals, self.missing_address = [], None
+        """Return the settings of `machine` with the services and floating addresses of the view, as far as they are
+        possible.
+
+        `running` are the settings in force. They supply whatever has to stay as it was.
+        """
+        self.refusals = []
+        self.missing_address = None
         known, self._known = self._known, {}
         try:
             empty = replace(machine, floating=self._floating(running, view.floating))
             wanted = dict[str, list[Listener] | None]()
             for service in view.services:
-                name, found = service.name, known.get(service.name)
+                name = service.name
+                cached = known.get(name)
                 try:
-                    if found is None or found[:2] != (service, machine.public_addresses):
+                    if cached is None or cached[:2] != (service, machine.public_addresses):
                         made = listeners([service], machine.public_addresses, running.public_interface)
-                        found = service, machine.public_addresses, list(made)
-                    self._known[name], wanted[name] = found, found[2]
-                    if found[2] != running.by_service.get(name):
-                        empty.require(found[2])
+                        cached = service, machine.public_addresses, list(made)
+                    self._known[name] = cached
+                    _, _, service_listeners = cached
+                    wanted[name] = service_listeners
+                    if service_listeners != running.by_service.get(name):
+                        empty.require(service_listeners)
                         if service.mode == "l2" and (reason := why_l2_unsupported(self._private, [name])):
                             raise DataplaneError(reason)
                 except (DataplaneError, HostError) as error:
@@ -51,80 +66,105 @@ class ServiceResolver:
             return replace(running, secret=machine.secret)
 
     def _floating(self, running: DataplaneSettings, wanted: tuple[FloatingAddress, ...]) -> tuple[FloatingAddress, ...]:
-        """Their order and `prefer` mean nothing to the kernel."""
-        if {replace(each, prefer="") for each in wanted} != {replace(each, prefer="") for each in running.floating}:
-            try:
-                require_unassigned(wanted, running.public_interface, running.private_interface)
-                if reason := why_floating_source_unsupported(
-                    self._private, [source for each in wanted for source in each.source]
-                ):
-                    raise HostError(reason)
-                return wanted
-            except (HostError, OSError) as error:
-                self.refusals.append(str(error))
-        return running.floating
+        """Return the wanted floating addresses, or the running ones if the change is impossible or makes no difference.
+
+        The order of the addresses and their `prefer` mean nothing to the kernel.
+        """
+        before = {replace(address, prefer="") for address in running.floating}
+        if {replace(address, prefer="") for address in wanted} == before:
+            return running.floating
+        try:
+            require_unassigned(wanted, running.public_interface, running.private_interface)
+            sources = [source for address in wanted for source in address.source]
+            if reason := why_floating_source_unsupported(self._private, sources):
+                raise HostError(reason)
+        except (HostError, OSError) as error:
+            self.refusals.append(str(error))
+            return running.floating
+        return wanted
 
 
 def without_reload(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
-    """The running settings with those changes of services that need no other programs. Raises DataplaneError."""
-    places = {**running.floating_numbers}
-    for address, place in in_ranges(running.floating, (each.key[0] for each in wanted.listeners)).items():
-        places[address] = running.number_and_source(address, place)
-    moving = {address for address, _ in places.items() ^ wanted.floating_numbers.items()}
-    fitting = {
-        name: each if required_features(each) <= loaded_for and moving.isdisjoint(one.key[0] for one in each) else None
-        for name, each in wanted.by_service.items()
-    }
-    # A service that goes may leave its port to one that has to wait.
-    awaited = {one.key for name, each in wanted.by_service.items() if fitting[name] is None for one in each}
-    staying = {name: None for name, each in running.by_service.items() if any(one.key in awaited for one in each)}
-    lists = {name: each[0].access for name, each in {**running.by_service, **wanted.by_service}.items()}
-    served = {
-        name: each or _unchanged_listeners(running, name, lists[name]) for name, each in {**fitting, **staying}.items()
-    }
+    """Return the running settings with those changes of services that need no new programs. Raises DataplaneError.
+
+    `loaded_for` has the features that the running programs were loaded with.
+    """
+    numbers = {**running.floating_numbers}
+    for address, index in in_ranges(running.floating, (listener.key[0] for listener in wanted.listeners)).items():
+        numbers[address] = running.number_and_source(address, index)
+    changing_addresses = {address for address, _ in numbers.items() ^ wanted.floating_numbers.items()}
+
+    served: dict[str, list[Listener] | None] = {}
+    awaited = set[tuple[str, int, str]]()
+    for name, new in wanted.by_service.items():
+        has_features = required_features(new) <= loaded_for
+        if has_features and changing_addresses.isdisjoint(listener.key[0] for listener in new):
+            served[name] = new
+        else:
+            served[name] = _unchanged_listeners(running, name, new[0].access)
+            awaited.update(listener.key for listener in new)
+    # A service that leaves its port to one that has to wait must wait too, or nothing would serve that port.
+    for name, old in running.by_service.items():
+        if any(listener.key in awaited for listener in old):
+            served[name] = _unchanged_listeners(running, name, wanted.by_service.get(name, old)[0].access)
     return replace(running, listeners=merge_listeners(running.by_service, served, []))
 
 
 def _unchanged_listeners(running: DataplaneSettings, name: str, access: AccessList | None) -> list[Listener] | None:
-    """A service whose change has to wait keeps its listeners. Its access list does not wait."""
-    return [replace(each, access=access) for each in running.by_service.get(name, ())] or None
+    """Return the running listeners of a service whose change has to wait, or None if it has none.
+
+    They get the new access list, because a change of that must never wait.
+    """
+    return [replace(listener, access=access) for listener in running.by_service.get(name, ())] or None
 
 
 def merge_listeners(
     present: Mapping[str, Sequence[Listener]], wanted: Mapping[str, Sequence[Listener] | None], refusals: list[str]
 ) -> tuple[Listener, ...]:
-    """The wanted listeners of each service; None keeps the present ones. So does a service that asks for another's
-    destination, with a line in `refusals`: only this machine knows the addresses of its interface."""
-    chosen = {name: present.get(name, ()) if each is None else each for name, each in wanted.items()}
-    changed = [name for name, each in chosen.items() if each != present.get(name, ())]
+    """Return the wanted listeners of all services. A service that is wanted as None keeps its current listeners.
+
+    So does a service that asks for a destination that another service has, and a line is added to `refusals`. The
+    cluster cannot find such a conflict, because only this machine knows the addresses of its interface.
+    """
+    chosen = {name: present.get(name, ()) if new is None else new for name, new in wanted.items()}
+    changed = [name for name, new in chosen.items() if new != present.get(name, ())]
     while changed:
-        owners = {each.key: name for name in chosen.keys() - changed for each in chosen[name]}
+        owners = {listener.key: name for name in chosen.keys() - changed for listener in chosen[name]}
         refused = set[str]()
         for name in changed:
-            if taken := next((each for each in chosen[name] if each.key in owners), None):
+            if taken := next((listener for listener in chosen[name] if listener.key in owners), None):
                 refusals.append(
                     f"service {name}: service {owners[taken.key]} has {taken.address}"
-                    f" port {taken.port}/{taken.protocol} here: choose another address or port"
+                    f" port {taken.port}/{taken.protocol} on this machine: choose another address or port"
                 )
                 refused.add(name)
                 chosen[name] = present.get(name, ())
             else:
-                owners.update((each.key, name) for each in chosen[name])
-        changed = [name for name in changed if name not in refused] if refused else []
-    return tuple(listener for each in chosen.values() for listener in each)
+                owners.update((listener.key, name) for listener in chosen[name])
+        if not refused:
+            break
+        # A refused service keeps its old listeners, which the other changes may now collide with.
+        changed = [name for name in changed if name not in refused]
+    return tuple(listener for service_listeners in chosen.values() for listener in service_listeners)
 
 
 def _options(service: Service, port: int) -> ListenerOption:
-    return ListenerOption(
-        ListenerOption.PROXY_PROTOCOL * service.proxy_protocol
-        | ListenerOption.IN_RANGE * (port in service.ports_in_ranges)
-        | ListenerOption.LEAST_CONNECTIONS * (service.balance == "least_connections")
-    )
+    options = ListenerOption.NONE
+    if service.proxy_protocol:
+        options |= ListenerOption.PROXY_PROTOCOL
+    if port in service.ports_in_ranges:
+        options |= ListenerOption.IN_RANGE
+    if service.balance == "least_connections":
+        options |= ListenerOption.LEAST_CONNECTIONS
+    return options
 
 
 def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], interface: str) -> tuple[Listener, ...]:
-    """A listener for each address, protocol and port of each service. A service without addresses of its own is served
-    on the addresses of the public `interface`."""
+    """Return a listener for each address, protocol and port of each service.
+
+    A service without addresses of its own is served on `public_addresses`, the addresses of the public `interface`. It
+    raises HostError if there are none.
+    """
     result = tuple(
         Listener(
             service=service.name,
@@ -152,15 +192,19 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
 
 
 def require_unassigned(floating: Sequence[FloatingAddress], *interfaces: str) -> None:
-    """Raise HostError when one of these interfaces has a floating address. The kernel would always answer for it."""
-    wanted = [address for each in floating for address in (*each.public, *each.source)]
+    """Raise HostError if one of these interfaces has a floating address, which the kernel would always answer for."""
+    wanted = [
+        address for floating_address in floating for address in (*floating_address.public, *floating_address.source)
+    ]
     for interface in dict.fromkeys(interfaces if floating else ()):
         present = (*interface_addresses(interface), *interface_addresses(interface, 6))
         for address in in_ranges(floating, present):
-            raise HostError(f"floating_address: {interface} has {address}, which lies in `ranges`: leave it out there")
+            raise HostError(
+                f"floating_address: {interface} has {address}, which lies in `ranges`: leave it out of the ranges"
+            )
         for address in wanted:
             if address in present:
                 raise HostError(
-                    f"floating_address: {interface} has {address}, and this machine would answer for it beside the load"
-                    f" balancer that holds it: remove it from {interface}"
+                    f"floating_address: {interface} has {address}, and this machine would answer for it even while"
+                    f" another load balancer holds it: remove it from {interface}"
                 )

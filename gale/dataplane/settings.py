@@ -1,4 +1,7 @@
-"""The settings of the data plane of one load balancer. Listeners change in place; the rest needs new programs."""
+"""Defines the settings of one load balancer's data plane.
+
+Listeners can be changed by writing to the maps. A change of any other setting needs new programs.
+"""
 
 import socket
 from collections import Counter
@@ -15,18 +18,19 @@ from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
 
 FLOWS_MAX = 1 << 24
-"""Eight gigabytes of flow tables."""
+"""The flow tables take eight gigabytes at this size."""
 
 ROUTED = 255
-"""As in bpf/abi.h: in the place of a number, of addresses that every load balancer has."""
+"""An address that routers lead to every load balancer has this instead of the number of a floating address (bpf/abi.h).
+"""
 
 PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 MODES = {"l2": 2, "l3": 3, "l4": 4}
-"""enum mode of bpf/abi.h."""
+"""These are the values of `enum mode` in bpf/abi.h."""
 
 
 class ListenerOption(IntFlag):
-    """As in bpf/abi.h."""
+    """A ListenerOption is a flag of a listener, with the same value as in bpf/abi.h."""
 
     NONE = 0
     PROXY_PROTOCOL = 1
@@ -36,23 +40,24 @@ class ListenerOption(IntFlag):
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """An address, port and protocol that clients connect to. A service may have several."""
+    """A Listener is an address, a port and a protocol that clients connect to. A service may have several."""
 
     service: str
-    """Name of the service."""
     address: str
-    """IPv4 or IPv6."""
+    """The address may be IPv4 or IPv6."""
     port: int
     protocol: str
-    """ "tcp" or "udp"."""
+    """The protocol is "tcp" or "udp"."""
     target_port: int
-    """The port on the nodes: l4."""
+    """In mode l4, connections go to this port on the nodes."""
     mode: str = "l4"
-    """ "l2": the node gets the frame. "l3": the node gets the packet in a tunnel. "l4": addresses are translated."""
+    """In "l2" the node gets the frame, in "l3" it gets the packet in a tunnel, and in "l4" the addresses are
+    translated.
+    """
     tunnel: int = 4
-    """IP version of the tunnel's outer header, 4 or 6: l3."""
+    """In mode l3, this is the IP version of the tunnel's outer header, 4 or 6."""
     affinity: bool = False
-    """The client's address alone picks the node."""
+    """With affinity, the client's address alone picks the node."""
     options: ListenerOption = ListenerOption.NONE
     access: AccessList | None = None
 
@@ -62,8 +67,8 @@ class Listener:
 
 
 def required_features(listeners: Collection[Listener]) -> set[str]:
-    """What the programs must be loaded for: modes, and "IPv6"."""
-    return {each.mode for each in listeners} | {"IPv6" for each in listeners if ":" in each.address}
+    """Return what the programs must be loaded with for these listeners: their modes, and "IPv6" if they use it."""
+    return {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
 
 
 @dataclass(frozen=True)
@@ -76,31 +81,34 @@ class DataplaneSettings:
     """
 
     public_interface: str
-    """Where clients' packets arrive, and answers leave."""
+    """Clients' packets arrive on this interface, and replies leave by it."""
     private_interface: str
-    """Where nodes' packets arrive. May be the same interface."""
+    """Nodes' packets arrive on this interface. It may be the same as the public one."""
     source_address: str
-    """This load balancer's own IPv4 address. In l4, nodes see it as the client's."""
+    """This is the load balancer's own IPv4 address. In l4, nodes see it as the client's."""
     source_address6: str | None
-    """The same for IPv6; None if it has none."""
+    """This is the same for IPv6, or None if the load balancer has no such address."""
     listeners: tuple[Listener, ...]
     slots: int
-    """The most of one service: a power of two."""
+    """A service has at most this many slots. It is a power of two."""
     flows: int = 1 << 18
-    """The most flows of l4 at a time: a power of two. Then the least valuable ones make room."""
+    """The tables hold this many l4 flows, a power of two. When they are full, the least valuable flows are evicted."""
     learning_s: float = 60.0
-    """For this long after a slot moves (l2, l3), packets of unknown TCP connections go to its previous owner."""
+    """For this long after a slot has moved (l2, l3), packets of unknown TCP connections go to its previous owner."""
     floating: tuple[FloatingAddress, ...] = ()
-    """A place here is the number that `serve_address` takes."""
-    arp_per_second: int | None = None  # None: the default budget, which first announcements may exceed
-    """The most announcements and probes of floating addresses on each interface."""
+    """The index of an address in this tuple is what `serve_address` takes."""
+    arp_per_second: int | None = None
+    """This limits the announcements and probes of floating addresses on each interface. None selects the default
+    budget, which the first announcements after a move may exceed."""
     secret: bytes = field(default=b"", repr=False)
-    """Equal on all load balancers. By it they choose the same places and port for a flow whose floating address moves,
-    and nobody else can foresee them. If empty, this load balancer has random numbers of its own."""
+    """The secret is the same on all load balancers. With it they choose the same table entries and the same port for a
+    flow whose floating address moves, and nobody else can predict them. If it is empty, this load balancer uses random
+    numbers of its own.
+    """
     more_public: tuple[str, ...] = ()
-    """Other interfaces by which clients of l4 come, through the hairpin."""
+    """Clients of l4 may also arrive on these interfaces, through the hairpin."""
     public_addresses: tuple[str, ...] = field(default=(), compare=False)
-    """The IPv4 addresses of the public interface, for services without their own."""
+    """These are the IPv4 addresses of the public interface, for services that have no addresses of their own."""
 
     def __post_init__(self) -> None:
         if len(self.listeners) > self.last_listener:
@@ -125,28 +133,34 @@ class DataplaneSettings:
         if self._sources.get(canonical(listener.address)) == "":
             raise DataplaneError(
                 f"service {listener.service}: floating address {listener.address} in mode l4 needs a source address of"
-                " the same IP version, for nodes to answer to: give it one, or use l2 or l3"
+                " the same IP version, for nodes to reply to: give it one, or use l2 or l3"
             )
         if version(listener.address) == 6 and not self.source_address6:
             raise DataplaneError(
                 f"service {listener.service}: {listener.address} in mode l4 needs an IPv6 address on"
-                f" {self.private_interface}, for nodes to answer to: give it one, or use l2 or l3"
+                f" {self.private_interface}, for nodes to reply to: give it one, or use l2 or l3"
             )
 
     @cached_property
     def _sources(self) -> Mapping[str, str]:
-        """Floating address -> what nodes of l4 see; empty if there is nothing of its IP version."""
+        """Return the source that l4 nodes see for each floating address. It is empty if there is none of that IP
+        version.
+        """
         if not self._is_routed:
             return {address: source for address, (_, source) in self.floating_numbers.items()}
-        sources = {version(source): source for each in self.floating for source in each.source}
-        return {canonical(public): sources.get(version(public), "") for each in self.floating for public in each.public}
+        sources = {version(source): source for floating in self.floating for source in floating.source}
+        return {
+            canonical(public): sources.get(version(public), "")
+            for floating in self.floating
+            for public in floating.public
+        }
 
     def _require_distinct(self) -> None:
-        where = Counter((listener.address, listener.port, listener.protocol) for listener in self.listeners)
-        for (address, port, protocol), times in where.items():
+        destinations = Counter((listener.address, listener.port, listener.protocol) for listener in self.listeners)
+        for (address, port, protocol), times in destinations.items():
             if times > 1:
                 raise DataplaneError(
-                    f"{address} port {port}/{protocol} is listened to {times} times: a destination has one service"
+                    f"{address} port {port}/{protocol} has {times} listeners, but can belong to only one service"
                 )
 
     @property
@@ -155,29 +169,37 @@ class DataplaneSettings:
 
     @cached_property
     def ranged(self) -> Mapping[str, int]:
-        """The listeners' addresses that lie in ranges, in ascending order -> the place of their floating address."""
-        return in_ranges(self.floating, (canonical(each.address) for each in self.listeners))
+        """Return the listeners' addresses that lie in ranges, in ascending order, with the index of their floating
+        address.
+        """
+        return in_ranges(self.floating, (canonical(listener.address) for listener in self.listeners))
 
     @cached_property
     def floating_numbers(self) -> Mapping[str, tuple[int, str]]:
-        """Public address -> number of its floating address in the packet path, from 1 on, and the source of the same IP
-        version; without one that is empty. ROUTED: its flows have the sources of all floating addresses."""
-        if self._is_routed:
-            return {canonical(address): (ROUTED, "") for each in self.floating for address in each.public}
-        public = {canonical(address): place for place, each in enumerate(self.floating) for address in each.public}
-        return {address: self.number_and_source(address, place) for address, place in {**public, **self.ranged}.items()}
+        """Return the number in the packet path and the source address for each public address that floats.
 
-    def number_and_source(self, address: str, place: int) -> tuple[int, str]:
-        """A value of `floating_numbers`."""
-        sources = [source for source in self.floating[place].source if (":" in source) == (":" in address)]
-        return place + 1, canonical(sources[0]) if sources else ""
+        Numbers start at 1. The source is that of the same IP version, and is empty if there is none. A routed address
+        has the number ROUTED and no source, because its flows use the sources of all floating addresses.
+        """
+        if self._is_routed:
+            return {canonical(address): (ROUTED, "") for floating in self.floating for address in floating.public}
+        public = {
+            canonical(address): index for index, floating in enumerate(self.floating) for address in floating.public
+        }
+        return {address: self.number_and_source(address, index) for address, index in {**public, **self.ranged}.items()}
+
+    def number_and_source(self, address: str, index: int) -> tuple[int, str]:
+        """Return the value of `floating_numbers` for an address of the floating address with this index."""
+        sources = [source for source in self.floating[index].source if (":" in source) == (":" in address)]
+        return index + 1, canonical(sources[0]) if sources else ""
 
     @cached_property
     def by_service(self) -> Mapping[str, list[Listener]]:
-        found: dict[str, list[Listener]] = {}
+        """Return the listeners of each service."""
+        grouped: dict[str, list[Listener]] = {}
         for listener in self.listeners:
-            found.setdefault(listener.service, []).append(listener)
-        return found
+            grouped.setdefault(listener.service, []).append(listener)
+        return grouped
 
     @property
     def services(self) -> tuple[str, ...]:
@@ -185,14 +207,14 @@ class DataplaneSettings:
 
     @property
     def last_listener(self) -> int:
-        """The greatest number that a listener can have."""
+        """Return the highest number that a listener can have."""
         return ROUTED_LISTENERS_MAX if self._is_routed else LISTENERS_MAX
 
     def has_same_programs(self, other: "DataplaneSettings") -> bool:
-        """Whether nothing differs but listeners and the secret."""
+        """Tell whether the two settings differ in nothing but their listeners and their secret."""
         return replace(self, listeners=(), secret=b"") == replace(other, listeners=(), secret=b"")
 
     @property
     def has_l4(self) -> bool:
-        """Whether some service is of mode l4, so that answers come back through this machine."""
+        """Tell whether any service uses mode l4, so that replies come back through this machine."""
         return any(listener.mode == "l4" for listener in self.listeners)

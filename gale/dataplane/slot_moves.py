@@ -1,8 +1,11 @@
-"""The slot table of a service (l2, l3), with flags for slots that have moved to another node.
+"""Computes the flags of slots that have moved to another node, in the slot table of an l2 or l3 service.
 
-In a flagged slot the packet path looks for connections that must stay on the earlier owner (bpf/pinned_connections.h).
-Owners are
-equal on all load balancers; flags are not, because they depend on the flows that each one has seen.
+These modes keep no flow entries, so a connection would break when its slot gets another owner. In a flagged slot the
+packet path therefore looks for pinned connections, which must stay on the previous owner (bpf/pinned_connections.h).
+For a learning time after the move, it also pins every established connection that it sees there.
+
+The owners are the same on all load balancers. The flags are not, because they depend on the connections that each one
+has seen. All times here are in jiffies.
 """
 
 import struct
@@ -15,34 +18,36 @@ from functools import cache, cached_property
 from gale.core.view import NO_NODE
 
 MOVED = 0x8000
-"""The flag in the owner's two bytes (bpf/abi.h)."""
+"""This flag is set in the two bytes of a slot's owner (bpf/abi.h)."""
 
 _MOVE = struct.Struct("=IIHxx")
-"""struct move of bpf/abi.h: since when the slot is flagged, when it last began to learn, its owner until then."""
+"""This is `struct move` of bpf/abi.h: when the slot was flagged, when its learning time last began, and its owner until
+then.
+"""
 _OWNER = 2  # bytes
 JIFFIES = 1 << 32
-"""Time stamps are jiffies modulo this."""
+"""Timestamps are jiffies modulo this number."""
 _zeroes = cache(bytes)
 
 
 @dataclass(frozen=True)
 class MovedSlots:
-    """The slot table of one service."""
+    """MovedSlots is the slot table of one service, in the layout that the packet path reads."""
 
     owners: bytes
-    """Two bytes for each slot: the owner's number, and MOVED."""
+    """Each slot has two bytes here: the number of its owner, and the flag MOVED."""
     moves: bytes
-    """A struct move for each slot, all zeroes where the slot is not flagged."""
+    """Each slot has a `struct move` here, which is all zeroes unless the slot is flagged."""
 
     @staticmethod
     def of_bytes(table: bytes) -> "MovedSlots":
-        """A value of the map `slot_tables`, which versions up to 0.3 have."""
+        """Read a value of the map `slot_tables`, which versions up to 0.3 have."""
         owners = len(table) * _OWNER // (_OWNER + _MOVE.size)
         return MovedSlots(table[:owners], table[owners:])
 
     @staticmethod
     def of(owners: bytes) -> "MovedSlots":
-        """A table in which no slot has moved."""
+        """Return a table in which no slot has moved."""
         return MovedSlots(owners, _zeroes(len(owners) // _OWNER * _MOVE.size))
 
     @property
@@ -51,12 +56,15 @@ class MovedSlots:
 
     @cached_property
     def has_moved(self) -> bool:
-        """Whether a slot is flagged: the flag is the highest bit of an owner."""
-        return not self.owners[sys.byteorder == "little" :: _OWNER].isascii()
+        """Tell whether any slot is flagged. The flag is the highest bit of an owner, which `isascii` finds very
+        quickly.
+        """
+        high_byte = 1 if sys.byteorder == "little" else 0
+        return not self.owners[high_byte::_OWNER].isascii()
 
     @cached_property
     def moved(self) -> frozenset[int]:
-        """The flagged slots."""
+        """Return the flagged slots."""
         if not self.has_moved:
             return frozenset()
         return frozenset(slot for slot, owner in enumerate(memoryview(self.owners).cast("H")) if owner & MOVED)
@@ -65,27 +73,28 @@ class MovedSlots:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
     def learned(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
-        """Flagged slots whose learning time is over, and when it began. `learning`: its length in jiffies."""
+        """Yield each flagged slot whose learning time is over, with its start. `learning` is its length."""
         for slot in self.moved:
             _, began, _ = _move(self.moves, slot)
             if age(began, now) >= learning:
                 yield slot, began
 
     def flagged_for(self, slot: int, now: int) -> int:
-        """Jiffies since a slot was flagged."""
+        """Return the jiffies since a slot was flagged."""
         since, _, _ = _move(self.moves, slot)
         return age(since, now)
 
     def lost_by(self, node: int) -> list[int]:
+        """Return the flagged slots whose previous owner is this node."""
         return [slot for slot in self.moved if _move(self.moves, slot)[2] == node]
 
     def last_loss_age(self, node: int, now: int) -> int | None:
-        """Jiffies since the node last lost a slot; None if it lost none of the flagged ones."""
+        """Return the jiffies since the node last lost a slot, or None if it lost none of the flagged ones."""
         return min((age(began, now) for began in self._lost.get(node, ())), default=None)
 
     @cached_property
     def _lost(self) -> Mapping[int, set[int]]:
-        """Node -> when it lost flagged slots."""
+        """Return, for each node, the times at which it lost slots that are still flagged."""
         lost: dict[int, set[int]] = {}
         for slot in self.moved:
             _, began, previous = _move(self.moves, slot)
@@ -94,25 +103,27 @@ class MovedSlots:
 
 
 def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlots:
-    """The table after its slots were given to these owners: slots with another owner than before are flagged.
+    """Return the table after its slots were given to these owners. A slot that gets another owner is flagged.
 
-    The smaller of the two is repeated to the size of the larger, which sends every hash to the same node.
+    If the two tables differ in size, the smaller one is repeated to the size of the larger, which sends every hash to
+    the same node as before.
     """
     size = max(len(owners), len(table.owners))
     times = size // len(table.owners)
-    new_owners, moves = array("H", owners * (size // len(owners))), bytearray(table.moves * times)
+    new_owners = array("H", owners * (size // len(owners)))
+    moves = bytearray(table.moves * times)
     for slot, before in enumerate(memoryview(table.owners * times).cast("H")):
         previous = before & ~MOVED
         if new_owners[slot] == previous:
-            new_owners[slot] = before  # with its flag
+            new_owners[slot] = before  # It keeps its flag.
             continue
-        if before == NO_NODE:  # nobody has served it, so it has no connections
+        if before == NO_NODE:  # No node has served it, so it has no connections.
             continue
         if not before & MOVED:
             _MOVE.pack_into(moves, slot * _MOVE.size, now, now, previous)
         else:
-            # While a slot learns, connections without an entry belong to the owner that it had when it began to. So
-            # that owner stays noted until the learning time is over.
+            # During the learning time, connections that are not pinned belong to the owner that the slot had when that
+            # time began. So that owner stays recorded until the learning time is over.
             since, began, _ = _move(moves, slot)
             if previous != NO_NODE and age(began, now) >= learning:
                 _MOVE.pack_into(moves, slot * _MOVE.size, since, now, previous)
@@ -121,7 +132,7 @@ def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlo
 
 
 def settled(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
-    """The table without the flags of these slots."""
+    """Return the table without the flags of these slots."""
     owners, moves = array("H", table.owners), bytearray(table.moves)
     for slot in slots:
         owners[slot] &= ~MOVED
@@ -130,7 +141,10 @@ def settled(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
 
 
 def flagged(table: MovedSlots, slots: Mapping[int, int], began: int) -> MovedSlots:
-    """The table with flags for these slots, each since the given time. `began`: so long ago that none learns."""
+    """Return the table with these slots flagged, each since the given time.
+
+    `began` is recorded as the start of their learning time. It must be so long ago that this time is over.
+    """
     owners, moves = array("H", table.owners), bytearray(table.moves)
     for slot, since in slots.items():
         _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES, began % JIFFIES, owners[slot] & ~MOVED)
@@ -139,7 +153,9 @@ def flagged(table: MovedSlots, slots: Mapping[int, int], began: int) -> MovedSlo
 
 
 def renewed(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
-    """The table as if these slots had been flagged at that time. Entries from before then no longer count."""
+    """Return the table as if these slots had been flagged at that time. Connections last seen before then no longer
+    count.
+    """
     moves = bytearray(table.moves)
     for slot in slots:
         _, began, previous = _move(moves, slot)
@@ -148,11 +164,11 @@ def renewed(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
 
 
 def age(moment: int, now: int) -> int:
-    """Jiffies between two stamps, also across a wrap."""
+    """Return the jiffies between two timestamps, also if the clock has wrapped in between."""
     return (now - moment) % JIFFIES
 
 
 def _move(moves: bytes | bytearray, slot: int) -> tuple[int, int, int]:
-    """The fields of the slot's struct move."""
+    """Return the fields of a slot's `struct move`."""
     since, began, previous = _MOVE.unpack_from(moves, slot * _MOVE.size)
     return since, began, previous

@@ -1,7 +1,7 @@
-"""Room for slot tables of any size in two maps of fixed size (bpf/slots.c).
+"""Allocates space for slot tables of any size in two maps of fixed size (bpf/slots.c).
 
-A table is a run of pages in `slot_owners`. Pages with moved slots have their notes in `slot_moves`. A changed table is
-written to free pages, and one word in `active` then switches to it. So a packet never sees half a table.
+A table is a run of pages in `slot_owners`. A page with moved slots also has their records in `slot_moves`. A changed
+table is written to free pages, and one word in `active` then switches to it, so a packet never sees half a table.
 """
 
 from collections import deque
@@ -13,46 +13,56 @@ from gale.linux.bpf.bpf_map import BpfMap
 
 PAGE = 256  # slots
 QUARANTINED = 32
-"""So many freed tables stay as they are, for packets that are reading them."""
-_OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # bytes
+"""The pages of this many freed tables are not reused yet, because packets may still be reading them."""
+_OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # These are the bytes of a page in each of the two maps.
 _NO_MOVES = bytes(_MOVES)
 
 
 class SlotPages:
-    """A table's place is its word in `active`: the first page in the upper half, and the last slot in the lower."""
+    """SlotPages knows which pages are in use, and reads and writes whole tables.
+
+    The location of a table is the word that goes into `active`. Its upper half is the first page, and its lower half is
+    the last slot.
+    """
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._owners, self._moves = maps["slot_owners"], maps["slot_moves"]
         self._taken = bytearray(self._owners.max_entries)
-        self._taken[0] = 1  # it stays without owners, for services without a table
+        self._taken[0] = 1  # The first page never has owners. Services without a table point to it.
         self._quarantined = deque[int]()
         self._pages_with_moves = set[int]()  # pages in `slot_moves`
 
     def add(self, table: MovedSlots) -> int:
-        """Write a table, and return its place. Raises DataplaneError."""
+        """Write a table to free pages, and return its location. Raises DataplaneError."""
         count = -(-table.slots // PAGE)
         first = self._taken.find(bytes(count))
         if first < 0:
-            raise DataplaneError(f"no room for another table of {table.slots} slots: remove services")
+            raise DataplaneError(
+                f"the maps have no space for another table of {table.slots} slots: remove some services"
+            )
         location = first << 16 | table.slots - 1
         self.write(location, table)
         self._taken[first : first + count] = b"\1" * count
         return location
 
     def free(self, location: int) -> None:
+        """Put a table into quarantine, and free the pages of the one that has been there the longest."""
         self._quarantined.append(location)
-        for page in _pages(self._quarantined.popleft()) if len(self._quarantined) > QUARANTINED else ():
+        if len(self._quarantined) <= QUARANTINED:
+            return
+        for page in _pages(self._quarantined.popleft()):
             self._taken[page] = 0
             if page in self._pages_with_moves:
                 self._pages_with_moves.remove(page)
                 self._moves.delete(page)
 
     def write(self, location: int, table: MovedSlots) -> None:
+        """Write a table to its location. The records of moves come first, because a flag makes packets read them."""
         if table.has_moved:
             moves = {
-                page: notes
-                for page, notes in _cut(location, table.moves, _MOVES).items()
-                if notes != _NO_MOVES or page in self._pages_with_moves
+                page: records
+                for page, records in _cut(location, table.moves, _MOVES).items()
+                if records != _NO_MOVES or page in self._pages_with_moves
             }
             self._pages_with_moves.update(moves)
             self._moves.update_many(moves)
@@ -63,9 +73,8 @@ class SlotPages:
         table = MovedSlots.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
         if not table.has_moved:
             return table
-        return MovedSlots(
-            table.owners, b"".join(self._moves.lookup(page) or _NO_MOVES for page in pages)[: len(table.moves)]
-        )
+        moves = b"".join(self._moves.lookup(page) or _NO_MOVES for page in pages)
+        return MovedSlots(table.owners, moves[: len(table.moves)])
 
 
 def _pages(location: int) -> range:
@@ -73,4 +82,8 @@ def _pages(location: int) -> range:
 
 
 def _cut(location: int, content: bytes, size: int) -> dict[int, bytes]:
-    return {page: content[at * size : (at + 1) * size].ljust(size, b"\0") for at, page in enumerate(_pages(location))}
+    """Split the content of a table into its pages of `size` bytes, and pad the last one."""
+    return {
+        page: content[index * size : (index + 1) * size].ljust(size, b"\0")
+        for index, page in enumerate(_pages(location))
+    }

@@ -1,4 +1,9 @@
-"""Makes the kernel follow the committed state: writes the maps, attaches the programs, and repairs both."""
+"""Makes the kernel follow the committed state: it writes the maps, attaches the programs, and repairs both.
+
+The controller steps the reconciler every 50 ms and after each commit. The reconciler compares the view that the state
+asks for with the view that the maps hold, and turns the difference into a plan of single writes (gale/core/plan.py). A
+plan is safe to interrupt between any two writes, so a large one is spread over many steps.
+"""
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -24,16 +29,16 @@ from gale.runner import run_slice
 
 log = structlog.get_logger()
 
-NEIGHBOURS_MS = 1_000  # between two looks at the next hops
-INTERFACES_MS = 200  # between two looks at the interfaces
-VERIFY_MS = 60_000  # between two comparisons of all maps with what was written
-ATTACH_MS = 2_000  # for next hops and nodes to be ready, while the programs of an earlier start forward
-WRITES_MAX = 250  # map writes in one step
-SLICE_S = 0.02  # and their time
+NEIGHBOURS_MS = 1_000  # The next hops are refreshed this often.
+INTERFACES_MS = 200  # The attachment of the programs is checked this often.
+VERIFY_MS = 60_000  # All maps are compared with what was written this often.
+ATTACH_MS = 2_000  # While the previous programs forward, next hops and nodes get at least this long to become ready.
+WRITES_MAX = 250  # One step performs at most this many writes.
+SLICE_S = 0.02  # One step spends at most this long on writes, and as long on computing the view.
 
 STARTING = Condition("starting", "it starts", severity=Severity.STATE, blocks_addresses=True)
 ADDRESS_MISSING = Condition(
-    "address missing", "it cannot take up a floating address", severity=Severity.STATE, blocks_addresses=True
+    "address missing", "it cannot set up a floating address", severity=Severity.STATE, blocks_addresses=True
 )
 WRITE_FAILED = Condition("dataplane", blocks_readiness=True)
 INTERFACE_FAULT = Condition("interfaces", blocks_readiness=True, blocks_addresses=True)
@@ -43,7 +48,10 @@ VERIFICATION_FAILED = Condition("verification")
 
 
 class Reconciler:
-    """`wake` asks for the next step at once. `me` is this load balancer's address in the log."""
+    """A Reconciler keeps one load balancer's data plane in line with the cluster's state.
+
+    `wake` asks the controller for the next step at once. `me` is this load balancer's address in the log.
+    """
 
     def __init__(
         self,
@@ -54,25 +62,32 @@ class Reconciler:
         wake: Callable[[], None],
         me: str,
     ) -> None:
-        self._dataplane, self._health, self._conditions, self._wake = dataplane, health, conditions, wake
-        self.generation = 0  # of the view that the maps hold
-        self.attached = False  # the programs of this start forward; their maps held the committed view by then
+        self._dataplane = dataplane
+        self._health = health
+        self._clock = clock
+        self._conditions = conditions
+        self._wake = wake
+        self.generation = 0
+        """This is the generation of the view that the maps hold."""
+        self.attached = False
+        """This is true once this process's programs forward. Their maps held the committed view by then."""
+        self.floating: tuple[FloatingAddress, ...] | None = None
+        """These are the floating addresses in the order that the data plane uses, or None until they are written."""
         self.repairs = 0
         self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
-        self._viewing: tuple[object, Steps[View]] | None = None
-        self.floating: tuple[FloatingAddress, ...] | None = (
-            None  # as the data plane numbers them; None: not written yet
-        )
-        self._clock, self._wanted, self._writes = clock, View(), deque[Write]()
-        self._planned: object = None  # what the wanted view follows from
-        self._complete_since_ms: int | None = None  # since when the maps hold a committed view
-        self._neighbours_ms = self._interfaces_checked_ms = 0
+        self._wanted = View()
+        self._writes = deque[Write]()  # the rest of the current plan
+        self._planned: object = None  # the inputs from which the wanted view was computed
+        self._viewing: tuple[object, Steps[View]] | None = None  # an unfinished computation of a view, and its inputs
+        self._rules = FlowRules()  # They follow from the wanted view and the newest state that has this view.
+        self._complete_since_ms: int | None = None  # when the maps first held a committed view
+        self._neighbours_ms = 0
+        self._interfaces_checked_ms = 0
         self._verified_ms: int | None = None
-        self._rules = FlowRules()  # of the wanted view, and of the newest state that has this view
-        self._next_hop_lines = LogRateLimiter("more next hops changed than this")
+        self._next_hop_lines = LogRateLimiter("further changes of next hops were not logged")
 
     def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
-        """`own`: what this load balancer's file says."""
+        """Do the work of one step of the controller. `own` is the configuration in this load balancer's own file."""
         self._next_hop_lines.settle(now_ms)
         self._draining.heed(state)
         self._degrade(state, quorum, now_ms)
@@ -86,27 +101,33 @@ class Reconciler:
         if self._dataplane.floating_address_missing:
             yield ADDRESS_MISSING
         if self._dataplane.loading:
-            yield CHANGE_PENDING.because("it loads new programs for a change")
+            yield CHANGE_PENDING.because("it is loading new programs for a change")
 
     def flows_left(self, state: ClusterState, node: str) -> int | None:
+        """Return how many flows a draining node still has here, or None if that is not known yet."""
         if not self.attached:
-            return None  # the programs of an earlier start may still give the node new flows
+            return None  # The previous programs may still give the node new flows.
         return self._draining.left(state, node, self.generation)
 
     def member_flows_left(self, state: ClusterState, service: str, numbers: Collection[int]) -> int | None:
+        """Return how many flows these members of a service still have here, or None if that is not known yet."""
         return self._draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
 
     def verify(self) -> Sequence[str]:
+        """Compare all maps and programs with what they should be, repair them, and return the differences."""
         return self._record_repairs(self._dataplane.verify())
 
     def _record_repairs(self, differences: Sequence[str]) -> Sequence[str]:
         self.repairs += len(differences)
         for difference in differences:
-            log.warning("data plane repaired: the kernel held something else than was written", difference=difference)
+            log.warning("data plane repaired: the kernel differed from what was written", difference=difference)
         return differences
 
     def _degrade(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
-        """Without a quorum, remove nodes that are silent from this load balancer's maps. With one, follow the log."""
+        """Tell the health tracker whether there is a quorum, and log the nodes that it removes or restores locally.
+
+        Without a quorum, silent nodes are removed from this load balancer's maps only. With a quorum, the log decides.
+        """
         before = self.removed
         self._health.update_quorum(state, quorum, now_ms)
         removed = self.removed
@@ -118,21 +139,21 @@ class Reconciler:
 
     @property
     def removed(self) -> Mapping[str, str]:
+        """Return the nodes that are removed on this load balancer only, each with the cause."""
         return self._health.overlay.removed if self._health.overlay else {}
 
     def _reconcile(self, state: ClusterState, shared: SharedConfig, now_ms: int) -> None:
-        """Write the committed view to the maps, a bounded number of writes in each step. After a failure the next step
-        goes on: a plan may be interrupted between any two writes."""
+        """Perform the next writes. Once the maps hold the view, attach the programs and do the periodic work.
+
+        After a failure the next step tries again, because a plan may be interrupted between any two writes.
+        """
         try:
             if not self._write(state, shared):
                 return
             with self._conditions.catching(CHANGE_PENDING):
                 self._dataplane.apply_service_changes()
-            if (
-                not self.attached
-                and not self._dataplane.loading
-                and self._may_attach((state.shared if state.reference else shared).health, now_ms)
-            ):
+            policy = (state.shared if state.reference else shared).health
+            if not self.attached and not self._dataplane.loading and self._may_attach(policy, now_ms):
                 self._dataplane.attach()
                 self.attached = True
                 log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
@@ -152,15 +173,19 @@ class Reconciler:
             )
 
     def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
-        """Whether to attach the programs now. While the programs of an earlier start forward, this one waits until next
-        hops are known and nodes are prepared, but no longer than `checks_timeout`."""
-        self._complete_since_ms = now_ms if self._complete_since_ms is None else self._complete_since_ms
+        """Decide whether to attach the programs now.
+
+        While the programs of the previous gale-lb forward, this one waits until next hops are known and nodes are
+        prepared. It waits no longer than `checks_timeout` or ATTACH_MS, whichever is longer.
+        """
+        if self._complete_since_ms is None:
+            self._complete_since_ms = now_ms
         waits_for = self._dataplane.missing_preparation(self._health.detector.seen_addresses())
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False
         if waits_for:
-            log.warning("forwarding begins although something is missing", missing=waits_for)
+            log.warning("forwarding starts although not everything is ready", missing=waits_for)
         return True
 
     def _verify_when_due(self, now_ms: int) -> None:
@@ -175,38 +200,45 @@ class Reconciler:
                     self.verify()
 
     def plan_again(self) -> None:
-        """Compare the maps with the state anew, even if its generation is the one that they were planned for."""
+        """Compare the maps with the state again, even if they were already planned for its generation."""
         self._planned = self._viewing = None
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
-        """Take the next writes. True once the maps hold the view. A plan is finished before the next one is made."""
+        """Perform the next writes, and return whether none is left. A plan is finished before the next one is made."""
         refusing = self._health.overlay.refusing if self._health.overlay else {}
-        wants = (state.generation, frozenset(self.removed), refusing, shared)
-        if not self._writes and wants != self._planned:
-            if (view := self._view(state, wants)) is None:
+        inputs = (state.generation, frozenset(self.removed), refusing, shared)
+        if not self._writes and inputs != self._planned:
+            if (view := self._view(state, inputs)) is None:
                 self._wake()
                 return False
             view = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
-            self._wanted = view = view_during_replacement(state, view)
-            self._writes, self._planned = deque(plan(self._dataplane.view, self._wanted)), wants
+            view = view_during_replacement(state, view)
+            self._wanted = view
+            self._writes = deque(plan(self._dataplane.view, view))
+            self._planned = inputs
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
-                self._writes.append(SetServices(view.services, view.floating))  # the programs began with the file's
-        if wants == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
+                # The programs were loaded with the services of the file, which may differ from those of the log.
+                self._writes.append(SetServices(view.services, view.floating))
+        if inputs == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
             self._rules = FlowRules(state, self._wanted, self.removed)
         run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
             self.generation = self._wanted.generation
-        if self._writes or wants != self._planned:
+        if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes
 
-    def _view(self, state: ClusterState, wants: object) -> View | None:
-        """None while it is being worked out: without a quorum, many slot tables may have to change here."""
+    def _view(self, state: ClusterState, inputs: object) -> View | None:
+        """Return the view that the maps should hold, or None while it is still being computed.
+
+        That can take several steps without a quorum, because this load balancer may have to change many slot tables
+        itself.
+        """
         if self._health.overlay is None:
             self._viewing = None
             return state.view()
-        if self._viewing is None or self._viewing[0] != wants:
-            self._viewing = wants, self._health.overlay.viewing(state)
+        if self._viewing is None or self._viewing[0] != inputs:
+            self._viewing = inputs, self._health.overlay.viewing(state)
         progress = run_slice(self._viewing[1], SLICE_S, self._now_s)
         if progress.finished:
             self._viewing = None
@@ -221,6 +253,7 @@ class Reconciler:
             yield
 
     def _perform(self, write: Write) -> None:
+        """Perform one write. If it fails, drop the plan, so that the next step makes a new one."""
         try:
             self._dataplane.perform(write)
         except DataplaneError:

@@ -203,7 +203,7 @@ def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[SyncingBalance
 
 
 def test_entries_of_the_wrong_size_are_refused(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    with pytest.raises(DataplaneError, match="33 bytes are no flows of 32 bytes each"):
+    with pytest.raises(DataplaneError, match="33 bytes are not a whole number of 32-byte flows"):
         pair[1].sharing.adopt(SharedFlows({}, bytes(33)))
 
 

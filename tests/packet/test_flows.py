@@ -185,7 +185,7 @@ def test_without_l4_there_are_no_flows(dataplane: BpfDataplane) -> None:
     program = load(direct)
     maps = Maps(program, direct)
     none = FlowAdmin(FlowTables(program, maps, direct), pinned_connections(program, maps))
-    with pytest.raises(DataplaneError, match="no service is of mode l4"):
+    with pytest.raises(DataplaneError, match="no service uses mode l4"):
         asyncio.run(none.some(EVERY, 1))
     assert asyncio.run(none.count(EVERY)) == {}
 

@@ -20,6 +20,6 @@ def test_the_log_names_the_node(net: Network) -> None:
         loaded(net, replace(SETTINGS, listeners=six)).close()
     lines = [line["event"] for line in logs if "too_narrow" in line["event"]]
     assert lines == [
-        f"node 1, {NODE}: the way carries 1290 bytes, packets of IPv6 may need 1300: larger ones are dropped"
+        f"node 1, {NODE}: the path MTU is 1290 bytes, but IPv6 packets may need 1300: larger ones are dropped"
         " (too_narrow)"
     ]

@@ -79,7 +79,7 @@ def test_an_interface_that_is_gone_is_missing(facts: dict[int, EgressInterface])
         (4, ""),
         (5, ""),
         (6, "eth1 is down"),
-        (7, "can0 is no Ethernet interface"),
+        (7, "can0 is not an Ethernet interface"),
     ],
 )
 def test_an_unusable_interface_has_a_reason(facts: dict[int, EgressInterface], index: int, reason: str) -> None:

@@ -216,7 +216,7 @@ def test_malformed_records_are_refused(pair: tuple[SyncingBalancer, SyncingBalan
     unknown = pinned_sharing._RECORD.pack(bytes(36), *fields[1:])
     assert second.sharing.adopt(replace(part, strays=unknown)) == 0
     assert second.program.maps["strays"].entries() == []
-    with pytest.raises(DataplaneError, match=f"no connections of {SHARED_PINNED_SIZE} bytes each"):
+    with pytest.raises(DataplaneError, match=f"not a whole number of {SHARED_PINNED_SIZE}-byte connections"):
         second.sharing.adopt(replace(part, strays=bytes(65)))
 
 

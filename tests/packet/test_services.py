@@ -144,7 +144,7 @@ async def test_flows_and_counters_of_a_service_that_the_file_lacks_outlive_a_res
 @on_a_machine
 async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: Machine) -> None:
     machine.commit(Service("twin", WEB, 81, (PUBLIC,)), SITE, NAMES, MAIL)
-    with pytest.raises(DataplaneError, match=f"service twin: service web has {PUBLIC} port 80/tcp here"):
+    with pytest.raises(DataplaneError, match=f"service twin: service web has {PUBLIC} port 80/tcp on this"):
         machine.plane.apply_service_changes()
     check_alive = machine.connect(25, 2525)
 

@@ -70,7 +70,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
                 dataplane.check_attachment()
         (hop, _) = dataplane.nodes.next_hops(1)
-        assert hop.error == f"its route leads out of private and not of {NAME}: nothing is sent there unencrypted"
+        assert hop.error == f"its route uses private instead of {NAME}, and gale sends nothing there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
         for _ in range(10):
             client.sendto(SECRET, (PUBLIC, DNS))

@@ -1,8 +1,8 @@
 """Lists and counts flows for operators, and passes requests to end flows on to ending.py.
 
-Flows of l4 are in the table of return paths (table.py). It also has flows of floating addresses that another load
-balancer holds (sharing.py). Those are ended like the others, but listed and counted only there. Of l2 and l3 only the
-connections in moved slots are known, and they are only counted (pinned_connections.py).
+Flows of l4 are in the table of return paths (table.py). That table also has copies of the flows of floating addresses
+that another load balancer holds (sharing.py). These are ended like the others, but only their holder lists and counts
+them. In l2 and l3 only the connections in moved slots are known, and they are only counted (pinned_connections.py).
 """
 
 import asyncio
@@ -23,14 +23,17 @@ from gale.linux.bpf import jiffies
 from gale.runner import PAUSE_S, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
 
-_NO_L4 = "no service is of mode l4: flows of l2 and l3 are not listed, for nodes answer clients directly"
+_NO_L4 = "no service uses mode l4: flows of l2 and l3 cannot be listed, because nodes reply to clients directly"
 
 
 class FlowAdmin:
-    """Implements gale.contracts.FlowTable. One query at a time reads the table, with pauses for the event loop."""
+    """FlowAdmin implements gale.contracts.FlowTable. One query at a time reads the table, with pauses for the event
+    loop.
+    """
 
     def __init__(self, tables: FlowTables, pinned: PinnedConnections) -> None:
-        self.tables, self._pinned = tables, pinned
+        self.tables = tables
+        self._pinned = pinned
         self.ender = FlowEnder(tables)
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
@@ -70,12 +73,13 @@ class FlowAdmin:
         return self.ender.servers.waiting
 
     def follow(self, rules: FlowRules) -> None:
+        """End the flows that these rules end, in the background. It raises DataplaneError while that fails."""
         for service, number in rules.newly_failed(self._rules):
             self._pinned.release_slots(service, number)
         self._rules = rules
         self.ender.follow(rules)
         if error := self.ender.scans.error:
-            raise DataplaneError(f"flows that must end are not ended yet: {error}")
+            raise DataplaneError(f"some flows that must end could not be ended yet: {error}")
 
     async def kill(self, choice: FlowChoice, cause: str = "") -> int:
         if not self.tables.has_l4:
@@ -83,7 +87,10 @@ class FlowAdmin:
         return await self.ender.kill(choice, cause)
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
-        flows, now, current_node = list[Flow](), jiffies.now(), self._current_node()
+        """Return at most `most` of the chosen flows, and whether there are more."""
+        flows: list[Flow] = []
+        now = jiffies.now()
+        current_node = self._current_node()
         async with self._reading:
             directory = self.tables.maps.directory
             async for part, states in self._walk(choice, now):
@@ -98,6 +105,7 @@ class FlowAdmin:
         return flows, False
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
+        """Count the chosen flows of all modes by service, protocol, node and state."""
         counts = Counter[Row]()
         async with self._reading:
             async for batch in in_slices(self._pinned.count(choice, jiffies.now()), PAUSE_S):
@@ -110,14 +118,19 @@ class FlowAdmin:
         return self._pinned.settled(node)
 
     async def _count_l4(self, choice: FlowChoice) -> Counter[Row]:
-        """Counts raw numbers first, because there may be millions of flows, and names them afterwards."""
+        """Count the flows of l4. They are counted by their raw numbers and named afterwards, because there may be
+        millions.
+        """
         by_number: Counter[tuple[int, int, int, str]] = Counter()
         directory = self.tables.maps.directory
         async for part, states in self._walk(choice, jiffies.now()):
             if states:
-                listener_of, node_of, words = part.column("listener"), part.column("number"), part.words
-                by_number.update((listener_of[i], node_of[i], generation_of(words[i]), state) for i, state in states)
-        current_node, counts = self._current_node(), Counter[Row]()
+                listeners, nodes, words = part.column("listener"), part.column("number"), part.words
+                by_number.update(
+                    (listeners[index], nodes[index], generation_of(words[index]), state) for index, state in states
+                )
+        current_node = self._current_node()
+        counts = Counter[Row]()
         for (number, node, generation, state), count in by_number.items():
             listener = directory.entries[number]
             row = directory.service_of(listener), listener.protocol, current_node(node, generation), state
@@ -125,7 +138,7 @@ class FlowAdmin:
         return counts
 
     async def _walk(self, choice: FlowChoice, now: int) -> AsyncIterator[tuple[TableSlice, list[tuple[int, str]]]]:
-        """Yield each slice of the table, with index and state of the chosen flows that come to this load balancer."""
+        """Yield each slice of the table, with the index and state of the chosen flows that this machine serves."""
         tables = self.tables
         if not tables.has_l4:
             raise DataplaneError(_NO_L4)
@@ -136,6 +149,6 @@ class FlowAdmin:
             yield part, matching_flows(part, wanted, now)
 
     def _current_node(self) -> Callable[[int, int], int | None]:
-        """A function of a node's number and birth. It returns the number, or None if that node was removed."""
+        """Return a function that maps a node's number and generation to that number, or to None if the node is gone."""
         generations = cache(self.tables.generation)
         return lambda number, generation: number if generations(number) == generation else None

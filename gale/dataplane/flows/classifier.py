@@ -1,8 +1,8 @@
-"""Finds the flows in a slice of the table that must end, for ending.py.
+"""Decides which flows in a slice of the table must end, and why. ending.py then ends them.
 
-The cluster's state decides about members (gale/core/flow_rules.py). The maps show which nodes and listeners are gone
-and which clients are kept out. This module also remembers the names and addresses of what is gone, because the resets
-and the records need them.
+The cluster's state decides about members (gale/core/flow_rules.py). The maps show which nodes and listeners are gone,
+and which clients are denied. This module also remembers the names and addresses of removed nodes and services, because
+the resets and the records need them.
 """
 
 import time
@@ -22,11 +22,11 @@ from gale.linux.bpf import jiffies
 REMEMBERED_S = 10.0  # A departure is forgotten after a complete scan that began this much later.
 
 _BANNED, _DENIED = EndCause(Reason.CLIENT_BANNED), EndCause(Reason.CLIENT_DENIED)
-_OTHER_PORT = EndCause(Reason.SERVICE_CHANGED, "it has another target port")
+_OTHER_PORT = EndCause(Reason.SERVICE_CHANGED, "its target port has changed")
 
 
 class NodeName(NamedTuple):
-    """A node as operators and packets know it. Each field is empty if it is unknown."""
+    """A NodeName has the name and the addresses of a node. Each field is empty if it is unknown."""
 
     name: str
     address: str
@@ -35,56 +35,68 @@ class NodeName(NamedTuple):
 
 @dataclass
 class _Departure:
-    """A node that has left the maps, or has lost its IPv6 address."""
+    """A _Departure is a node that has left the maps, or has lost its IPv6 address."""
 
     node: NodeName
     ipv6_only: bool
-    ending: EndCause | None = None  # None until the rules that explain it have come
+    ending: EndCause | None = None  # This is None until the rules that explain the departure have arrived.
     explained_s: float = 0.0
     returned: int | None = None  # when the same node came back, in jiffies
-    is_scanned: bool = False  # a complete scan has ended its flows
+    is_scanned: bool = False  # A complete scan has ended its flows.
 
 
 class _Decision(NamedTuple):
-    """What becomes of the flows that one listener has to one node."""
+    """A _Decision says that the flows from one listener to one node must end, and why."""
 
     ending: EndCause
-    quiet_since: int | None = None  # in jiffies; if it is given, flows that had a packet since then go on
+    quiet_since: int | None = None  # If this time in jiffies is set, flows that have had a packet since then continue.
 
 
 class FlowClassifier:
+    """A FlowClassifier follows the changes of the maps and of the rules, and applies them to flows.
+
+    All flows from one listener to one node share a decision. It is cached until something changes.
+    """
+
     def __init__(self, tables: FlowTables) -> None:
         self._tables = tables
         self._rules: FlowRules | None = None
-        self._departures: dict[tuple[int, int], _Departure] = {}  # by the node's number and birth
-        self._former_services: dict[int, str] = {}  # by the number of a listener that is served no longer
-        self._staying: set[tuple[str, int]] = set()  # as in FlowRules.may_move_udp
-        self._has_changes = True
-        self._decisions: dict[tuple[int, int, int], _Decision | None] = {}  # by listener, node and birth
-        self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}
+        self._departures: dict[tuple[int, int], _Departure] = {}  # by the node's number and generation
+        self._former_services: dict[int, str] = {}  # by the number of a listener that is no longer served
+        # These members, by service and node, own no slots but have kept UDP flows (see FlowRules.may_move_udp).
+        self._staying: set[tuple[str, int]] = set()
+        self._has_changes = True  # The maps have changed in a way that `follow` has not seen yet.
+        self._decisions: dict[tuple[int, int, int], _Decision | None] = {}  # by listener, node and generation
+        self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}  # a cache: service -> its table, and the owners
 
     def use(self, tables: FlowTables) -> None:
-        """Judge the flows of these tables from now on."""
-        self._tables, self._has_changes = tables, True
+        """Classify the flows of these tables from now on."""
+        self._tables = tables
+        self._has_changes = True
         self._decisions.clear()
 
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
-        """Take note of a write to a node's entry. `before` is the node that had the number until then."""
-        now = self._tables.maps.node(number)
-        is_same = bool(before and now and now.generation == before.generation)
-        if before and not (is_same and (self._tables.maps.has_address6(number) or not any(before.address6))):
+        """Record a write to a node's entry. `before` is the node that had the number until then."""
+        maps = self._tables.maps
+        current = maps.node(number)
+        is_same = bool(before and current and current.generation == before.generation)
+        has_lost_ipv6 = before is not None and any(before.address6) and not maps.has_address6(number)
+        if before and (not is_same or has_lost_ipv6):
             known = self._rules.nodes.get(number) if self._rules else None
             node = NodeName(known.info.id if known else "", *_addresses(before))
-            self._departures[number, before.generation], self._has_changes = _Departure(node, is_same), True
-        elif now and (departure := self._departures.get((number, now.generation))) and departure.returned is None:
-            departure.returned = jiffies.now()
+            self._departures[number, before.generation] = _Departure(node, ipv6_only=is_same)
+            self._has_changes = True
+        elif current:
+            departure = self._departures.get((number, current.generation))
+            if departure and departure.returned is None:
+                departure.returned = jiffies.now()
         self._decisions.clear()
 
     def slots_changed(self) -> None:
         self._decisions.clear()
 
     def listeners_changed(self, before: Directory) -> None:
-        """Take note that the directory has replaced this one."""
+        """Record that the directory in the maps has replaced `before`."""
         for number, entry in before.entries.items():
             if entry.service != NO_SERVICE:
                 self._former_services[number] = before.service_of(entry)
@@ -97,26 +109,34 @@ class FlowClassifier:
         self._decisions.clear()
 
     def follow(self, rules: FlowRules) -> bool:
-        """Judge by these rules from now on. Return whether flows may have to end that did not have to before."""
+        """Classify by these rules from now on. Return whether flows may have to end that did not have to before."""
         if rules is self._rules and not self._has_changes:
             return False
-        before, self._rules = self._rules or FlowRules(), rules
-        has_changes, self._has_changes = self._has_changes, False
-        has_changes |= not before.removed_here.keys() <= rules.removed_here.keys()  # now the log decides about those
-        for (number, _), departure in self._departures.items() if has_changes else ():
+        before = self._rules or FlowRules()
+        self._rules = rules
+        # If a node is no longer removed only here, the log has decided, and its departure may have a new cause.
+        has_changes = self._has_changes or not before.removed_here.keys() <= rules.removed_here.keys()
+        self._has_changes = False
+        if has_changes:
+            self._explain_departures(rules)
+        self._decisions.clear()
+        if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
+            self._staying.clear()  # The scan finds them again.
+            return True
+        return False
+
+    def _explain_departures(self, rules: FlowRules) -> None:
+        """Give a cause to each departure that has none yet, or whose only cause so far is the lack of a quorum."""
+        for (number, _), departure in self._departures.items():
             is_local = departure.ending and departure.ending.reason is Reason.NO_QUORUM
             if departure.ending is None or (is_local and departure.returned is None):
                 if not departure.node.name and (known := rules.nodes.get(number)):
                     departure.node = departure.node._replace(name=known.info.id)
-                departure.ending, departure.explained_s = rules.for_departure(*departure.node), time.monotonic()
-        self._decisions.clear()
-        if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
-            self._staying.clear()  # the scan finds them again
-            return True
-        return False
+                departure.ending = rules.for_departure(*departure.node)
+                departure.explained_s = time.monotonic()
 
     def scanned(self, began_s: float) -> None:
-        """Forget the departures whose flows a complete scan has ended."""
+        """Record a complete scan that began at this time, and forget the departures that are old enough."""
         for departure in self._departures.values():
             departure.is_scanned |= departure.ending is not None and departure.explained_s <= began_s
         self._decisions.clear()
@@ -130,10 +150,11 @@ class FlowClassifier:
         """Name the node of a flow, even if it has left the maps."""
         if departure := self._departures.get((number, generation)):
             return departure.node
-        maps, known = self._tables.maps, self._rules.nodes.get(number) if self._rules else None
+        maps = self._tables.maps
+        known = self._rules.nodes.get(number) if self._rules else None
         if (present := maps.node(number)) and present.generation == generation:
             return NodeName(known.info.id if known else "", *_addresses(present))
-        if known and maps.generation(number) == generation:  # it left the maps before gale-lb was restarted
+        if known and maps.generation(number) == generation:  # It left the maps before gale-lb was restarted.
             return NodeName(known.info.id, known.info.address, known.info.address6)
         return NodeName("", "", "")
 
@@ -143,14 +164,13 @@ class FlowClassifier:
         return directory.service_of(directory.entries[listener]) or self._former_services.get(listener, "")
 
     def endings(self, part: TableSlice, now: int, checks_clients: bool) -> dict[int, EndCause]:
-        """Return the index of each flow that must end, with the reason. `checks_clients`: also ask bans and lists."""
-        listeners, numbers, words, decisions = (
-            part.column("listener"),
-            part.column("number"),
-            part.words,
-            self._decisions,
-        )
-        found: dict[int, EndCause] = {}
+        """Return the index of each flow that must end, with the cause.
+
+        With `checks_clients`, each client is also looked up in the bans and the access lists.
+        """
+        listeners, numbers, words = part.column("listener"), part.column("number"), part.words
+        decisions = self._decisions
+        causes: dict[int, EndCause] = {}
         for index in part.used:
             key = listeners[index], numbers[index], generation_of(words[index])
             if key not in decisions:
@@ -158,32 +178,35 @@ class FlowClassifier:
             if decision := decisions[key]:
                 since = decision.quiet_since
                 if since is None or idle_seconds(words[index], now) > idle_seconds(since, now):
-                    found[index] = decision.ending
-        if local := [index for index, ending in found.items() if ending.reason is Reason.NO_QUORUM]:
+                    causes[index] = decision.ending
+        if local := [index for index, ending in causes.items() if ending.reason is Reason.NO_QUORUM]:
             is_own = cache(self._tables.is_own)  # Another load balancer may still reach the node, so copies stay.
             for index in local:
                 if not is_own(listeners[index], getattr(part.entry(index), "source", 0)):
-                    del found[index]
+                    del causes[index]
         if checks_clients:
             maps = self._tables.maps
-            lists, admits = maps.directory.lists, cache(maps.access.admits)
+            lists = maps.directory.lists
+            admits = cache(maps.access.admits)
             for index in part.used:
                 client = part.client(index).to_bytes(16)
                 if not admits(client, lists.get(listeners[index], 0)):
-                    found[index] = _DENIED if admits(client, 0) else _BANNED
-        return found
+                    causes[index] = _DENIED if admits(client, 0) else _BANNED
+        return causes
 
     def _decide(self, listener: int, number: int, generation: int) -> _Decision | None:
+        """Decide about the flows from this listener to this node. None means that they continue."""
         maps, rules = self._tables.maps, self._rules
         entry = maps.directory.entries.get(listener)
         if entry is None or rules is None:
             return None
-        service, departure = self.service(listener), self._departures.get((number, generation))
+        service = self.service(listener)
+        departure = self._departures.get((number, generation))
         if entry.service == NO_SERVICE:
             return None if self._has_changes else _Decision(rules.for_listener(service))
         is_gone = not maps.has_node(number, generation) or (":" in entry.address and not maps.has_address6(number))
         if departure and departure.ending is None and (is_gone or not departure.ipv6_only):
-            return None  # `follow` is about to explain it, and then asks for a scan
+            return None  # `follow` is about to explain the departure, and then asks for a scan.
         if is_gone:
             return _Decision((departure and departure.ending) or rules.for_departure(*self.node(number, generation)))
         if number not in self._slot_owners(service):  # The rules may be older than the slots.
@@ -194,11 +217,12 @@ class FlowClassifier:
         if entry.protocol == "udp" and self._has_other_port(entry, number):
             return _Decision(_OTHER_PORT)
         if departure and departure.ending and not (departure.is_scanned or departure.ipv6_only):
-            return _Decision(departure.ending, departure.returned)  # it was back before the scan got to its flows
+            # The node was back before the scan got to its flows.
+            return _Decision(departure.ending, departure.returned)
         return None
 
     def _has_other_port(self, entry: ListenerEntry, number: int) -> bool:
-        """Decide whether the flows of a former listener go to a port that its service no longer uses."""
+        """Decide whether the flows of a previous listener go to a port that its service no longer uses."""
         node, rules = self._tables.maps.node(number), self._rules
         service = rules.services.get(self._tables.maps.directory.service_of(entry)) if rules else None
         if entry.served or service is None or service.mode != "l4" or (node and node.port):

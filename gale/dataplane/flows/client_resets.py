@@ -1,11 +1,13 @@
 """Resets the client's end of TCP connections whose flows have been removed.
 
-A client that sends something gets a reset from bpf/reset.c or from the kernel. A client that only waits gets an old
-acknowledgement first. TCP answers it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which gets the reset.
+A client that sends something gets a reset from bpf/reset.c or from the kernel. A client that only waits is sent an old
+acknowledgement first. TCP replies to it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which then gets the
+reset.
 
-Another load balancer may have opened a flow and told it (sharing.py). Until its node has sent something here, its
-return path has no sequence number, and there are two acknowledgements. Its way may be missing or old, so the kernel
-sends them too, by its own routes.
+A flow may have been opened by another load balancer and replicated here (sharing.py). Until its node has sent something
+through this machine, its return path has no sequence number, so the client gets two acknowledgements with different
+numbers. The replicated route to the client may be missing or outdated, so they are also sent by the kernel's own
+routes.
 """
 
 import errno
@@ -25,28 +27,28 @@ from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.runner import Job, WaitingSteps
 
-BUSY_S, BUSY_TRIES = 0.01, 100
-REPEAT_S, REPEATS = 1.0, 2
-REPEATED_MAX = 100_000  # clients that wait for a repetition
+BUSY_S, BUSY_TRIES = 0.01, 100  # While the interface is busy, a frame is tried again at this interval, this often.
+REPEAT_S, REPEATS = 1.0, 2  # The acknowledgements are repeated at this interval, this often.
+REPEATED_MAX = 100_000  # At most this many clients wait for a repetition.
 
-_TAGS, _OUTER_8021AD = 3, 4  # bpf/abi.h
-_REPLICATED_ROUTE = 8  # bpf/client_routes.c
+_TAGS, _OUTER_8021AD = 3, 4  # These are bits in the field `tags` of a return path (bpf/abi.h).
+_REPLICATED_ROUTE = 8  # This value of `tags` marks a route that came from another load balancer (bpf/client_routes.c).
 _SEQUENCES = 1 << 32
-_MACS, _ETHERNET = 12, 14  # bytes of a frame
+_MACS, _ETHERNET = 12, 14  # These are the bytes of both MAC addresses, and of the whole Ethernet header.
 _MAPPED = bytes(10) + b"\xff\xff"
 CANNOT_RESET = Condition("client resets", severity=Severity.NOTICE, event="clients cannot be reset")
 
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """What clients of a listener send to; the address has 16 bytes, as in the map."""
+    """A Destination is the address and port that a listener's clients send to. The address has 16 bytes."""
 
     address: bytes
     port: int
 
 
 class ClientResets:
-    """Sends clients old acknowledgements on the public interface, whose name `interface` returns.
+    """ClientResets sends old acknowledgements to clients, on the public interface whose name `interface` returns.
 
     It sends them three times, because one may be lost, or may reach a load balancer that still has a copy of the flow.
     """
@@ -54,7 +56,8 @@ class ClientResets:
     def __init__(self, interface: Callable[[], str]) -> None:
         self._interface = interface
         self._new: list[tuple[Any, Destination]] = []
-        self._queue = deque[tuple[float, int, Any, Destination]]()  # when, which repetition, and for whom
+        # Each item has the time, the number of the repetition, the return path and the destination.
+        self._queue = deque[tuple[float, int, Any, Destination]]()
         self._repetitions = Job(self._repeat, pause_s=0)
         self._out: socket.socket | None = None
         self._conditions = ConditionTracker()
@@ -64,7 +67,7 @@ class ClientResets:
         self._new.append((path, to))
 
     def add_later(self, path: Any, to: Destination) -> None:
-        """Send this client only the repetitions. That is for a flow that another load balancer should reset."""
+        """Send this client only the repetitions. This is for a flow that another load balancer should reset."""
         if len(self._queue) < REPEATED_MAX:
             self._queue.append((time.monotonic() + REPEAT_S, 1, path, to))
 
@@ -106,36 +109,40 @@ class ClientResets:
         if repetition < REPEATS and len(self._queue) < REPEATED_MAX:
             self._queue.append((time.monotonic() + REPEAT_S, repetition + 1, path, to))
         try:
-            # A stateful firewall drops an acknowledgement of unsent bytes. One of the two numbers is old.
-            for each in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
-                yield from self._send_with_retries(each)
+            # A stateful firewall drops an acknowledgement of bytes that were never sent. The repetitions therefore
+            # alternate between two numbers, of which one is old.
+            for acknowledgement in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
+                yield from self._send_with_retries(acknowledgement)
             self._conditions.clear(CANNOT_RESET)
         except OSError as error:
             self._conditions.report(CANNOT_RESET.because(error.strerror or str(error), interface=self._interface()))
 
-    def _send_with_retries(self, sent: bytes) -> WaitingSteps[None]:
-        """Wait for a busy interface, unless it has failed just before. Raises OSError."""
+    def _send_with_retries(self, packet: bytes) -> WaitingSteps[None]:
+        """Send a frame. Wait for a busy interface, unless sending has failed just before. Raises OSError."""
         for _ in range(0 if self._conditions.text_of(CANNOT_RESET) else BUSY_TRIES):
             with suppress(BlockingIOError):
-                self._send(sent)
+                self._send(packet)
                 return
             yield BUSY_S
-        self._send(sent)
+        self._send(packet)
 
-    def _send(self, sent: bytes) -> None:
+    def _send(self, packet: bytes) -> None:
+        """Send a frame through the hairpin, on the public interface, or by the kernel's routes if it has no MAC
+        addresses.
+        """
         interface = self._interface()
         self._out = self._out or socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-        if sent[:4] == hairpin_mac(0)[:4]:
-            with suppress(OSError):  # the hairpin is gone, and gale-lb is about to repair it
-                self._out.sendto(sent, (VethPair(interface).far, 0))
-        elif any(sent[:_MACS]):
-            self._out.sendto(sent, (interface, 0))
+        if packet[:4] == hairpin_mac(0)[:4]:
+            with suppress(OSError):  # The hairpin is gone, and gale-lb is about to repair it.
+                self._out.sendto(packet, (VethPair(interface).far, 0))
+        elif any(packet[:_MACS]):
+            self._out.sendto(packet, (interface, 0))
         else:
-            send_by_route(sent[_ETHERNET:], interface)
+            send_by_route(packet[_ETHERNET:], interface)
 
 
 def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes, ...]:
-    """The frames with old acknowledgements, for the client of this return path, a `struct return_path`."""
+    """Build the frames with old acknowledgements for the client of this return path, a `struct return_path`."""
     frame_head = bytes(path.macs)
     for index in range(path.tags & _TAGS):
         kind = TYPE_QINQ if not index and path.tags & _OUTER_8021AD else TYPE_VLAN
@@ -153,9 +160,9 @@ def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes
 
 
 def old_sequences(path: Any) -> tuple[int, ...]:
-    """The sequence number before the node's first one.
+    """Return the sequence number before the node's first one.
 
-    If that is unknown, two numbers: they are so far apart that no window has both.
+    If that is unknown, return two numbers that are so far apart that no window contains both.
     """
     sequence = (socket.ntohl(path.isn) - 1) % _SEQUENCES
     return (sequence,) if path.isn else (sequence, (sequence + _SEQUENCES // 2) % _SEQUENCES)
@@ -167,7 +174,8 @@ def send_by_route(packet: bytes, interface: str) -> None:
     family, destination = (socket.AF_INET, packet[16:20]) if is_ipv4 else (socket.AF_INET6, packet[24:40])
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as out:
         out.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-        with suppress(OSError):  # for `ip rule`, if this machine has the address
+        # If this machine has the source address, binding to it lets `ip rule` choose the route.
+        with suppress(OSError):
             out.bind((socket.inet_ntop(family, packet[12:16] if is_ipv4 else packet[8:24]), 0))
         try:
             out.sendto(packet, (socket.inet_ntop(family, destination), 0))

@@ -13,13 +13,13 @@ from gale.linux.bpf.test_run import run_program
 from gale.types import SHARED_COOKIE_SIZE, SharedFlows
 
 VALID_S = 125  # Linux accepts a cookie for at most two minutes.
-_IN_MESSAGE, _IN_FRAME = 2_048, 128
-_FRAME_HEAD = bytes(14 + 16)  # an Ethernet header, and struct sharing of bpf/flow_sync.c
-_SEEN = struct.Struct("=12xI")  # the time in struct cookie
+_IN_MESSAGE, _IN_FRAME = 2_048, 128  # A message and a frame each hold at most this many cookies.
+_FRAME_HEAD = bytes(14 + 16)  # This is an Ethernet header and `struct sync_header` of bpf/flow_sync.c.
+_SEEN = struct.Struct("=12xI")  # This reads the time in a `struct cookie`.
 
 
 class CookieTransfer:
-    """Reads this load balancer's recent cookies, and enters those of the others into its filter."""
+    """A CookieTransfer reads this load balancer's recent cookies, and enters those of the others into its filter."""
 
     def __init__(self, program: Program) -> None:
         self._program = program

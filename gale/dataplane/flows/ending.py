@@ -1,14 +1,15 @@
 """Ends flows of mode l4. This is the only routine that does so, whatever the cause.
 
-Anything that may end flows asks for a scan of the flow table. The scan judges each flow by everything that is known at
-that moment, so one scan serves all requests that have come since the last one. For a flow that must end, it
+Anything that may end flows asks for a scan of the flow table. The scan classifies each flow by everything that is known
+at that moment, so one scan serves all requests that have come since the last one. For a flow that must end, it
 
 1. removes its entries from both tables (bpf/kill.c),
 2. resets the client (client_resets.py) and the server (server_resets.py), if it is a TCP connection,
 3. records the reason for the log, the metrics and `gale-ctl flows resets`.
 
-Every load balancer does this by itself, so the copies of a floating address's flows go too. The holder of the address
-resets and records them. The others send the client a late reset too, because the address may have no holder just then.
+Every load balancer does this by itself, so the copies of a floating address's flows are removed too. The holder of the
+address resets and records them. The others also send the client a late reset, because the address may have no holder at
+that moment.
 """
 
 import asyncio
@@ -42,15 +43,15 @@ from gale.types import FlowChoice
 log = structlog.get_logger()
 
 HISTORY_MAX = 10_000
-BAN_SCAN_PAUSE_S = 1.0  # between two scans for bans, however many come
+BAN_SCAN_PAUSE_S = 1.0  # Scans for bans are at least this far apart, however many bans arrive.
 RETRY_S = 2.0
 LATE_COPIES_S = 2.0  # The holder of a floating address may have sent a flow just before it ended it.
-PROBED_WITHIN_S = 2.0  # An operator's command waits this long for the servers' first answers.
+PROBED_WITHIN_S = 2.0  # An operator's command waits this long for the servers' first replies.
 
 
 @dataclass
 class _Kill:
-    """An operator's request to end flows."""
+    """A _Kill is an operator's request to end flows."""
 
     choice: FlowChoice
     cause: str
@@ -60,7 +61,7 @@ class _Kill:
 
 @dataclass
 class _Scan:
-    """One pass through the table."""
+    """A _Scan is one pass through the table."""
 
     kills: list[tuple[_Kill, FlowFilter]]
     checks_clients: bool  # whether to look up each client in the bans and access lists, which is slow
@@ -68,26 +69,28 @@ class _Scan:
 
 
 class FlowEnder:
-    """It outlives the programs: `start` gives it the tables of the next ones."""
+    """A FlowEnder collects requests to end flows, and serves them by scans in the background.
+
+    It outlives a set of programs: `start` gives it the tables of the next ones.
+    """
 
     def __init__(self, tables: FlowTables) -> None:
-        self._tables, self._classifier = tables, FlowClassifier(tables)
+        self._tables = tables
+        self._classifier = FlowClassifier(tables)
         self._is_started = False
         self._clients = ClientResets(lambda: self._tables.settings.public_interface)
         self.servers = ServerResets(self._holds_source)
         self._kills: list[_Kill] = []
         self.scans = Job(self._scan, retry_s=RETRY_S)
         self._late_scan_s: float | None = None  # when the extra scan for late copies is due
-        self._clients_until_s: float | None = None  # scans look up clients until one has begun after this time
-        self._log_limiter = LogRateLimiter(
-            "flows of more services and nodes than this have ended: see gale-ctl flows resets"
-        )
+        self._clients_until_s: float | None = None  # Scans look up clients until one of them has begun after this time.
+        self._log_limiter = LogRateLimiter("further ended flows were not logged: see gale-ctl flows resets")
         self.history: deque[EndedFlow] = deque(maxlen=HISTORY_MAX)
         self.counts: Counter[str] = Counter()
         self.killed = 0
 
     def start(self, tables: FlowTables, left_behind: Mapping[int, NodeIncarnation]) -> None:
-        """Begin to judge the flows of these tables, whose programs are attached now.
+        """Start to classify the flows of these tables, whose programs are attached now.
 
         `left_behind` has the nodes that were removed while no gale-lb was running, by number.
         """
@@ -106,7 +109,7 @@ class FlowEnder:
     # Requests
 
     def node_changed(self, number: int, before: NodeIncarnation | None) -> None:
-        """Take note of a write to a node's entry. This change and the next two take effect with `follow`."""
+        """Record a write to a node's entry. Like changes of slots and listeners, it takes effect with `follow`."""
         if self._is_started:
             self._classifier.node_changed(number, before)
 
@@ -123,7 +126,7 @@ class FlowEnder:
         self.poll()
 
     def poll(self) -> None:
-        """Ask for a scan if a ban or an access list is new, and start the work that is waiting."""
+        """Ask for a scan if there is a new ban or a stricter access list, and let the event loop run the scans."""
         access = self._tables.maps.access
         if self._is_started and access.tightened:
             now_s = time.monotonic()
@@ -172,7 +175,8 @@ class FlowEnder:
         scan = _Scan(filters, clients_until_s is not None)
         try:
             for part in slices(tables.program.maps["returns"]) if tables.has_l4 else ():
-                if tables is not self._tables:  # new programs have taken over
+                # New programs have taken over, so the scan starts again with their tables.
+                if tables is not self._tables:
                     self._kills += kills
                     self._request()
                     return
@@ -189,18 +193,22 @@ class FlowEnder:
         for kill in kills:
             if not kill.done.done():
                 kill.done.set_result(kill.count)
+        # The clients have been checked late enough, unless another ban has arrived during the scan.
         if clients_until_s is not None and clients_until_s == self._clients_until_s and clients_until_s <= began_s:
             self._clients_until_s = None
         self._classifier.scanned(began_s)
 
     def _end_slice(self, part: TableSlice, scan: _Scan) -> WaitingSteps[None]:
+        """End the flows in one slice that the classifier or an operator has chosen."""
         tables, now = self._tables, jiffies.now()
         endings = self._classifier.endings(part, now, scan.checks_clients) if self._is_started else {}
         requests: dict[int, _Kill] = {}
         for kill, wanted in scan.kills:
             for index, _ in matching_flows(part, wanted, now):
-                endings[index], requests[index] = EndCause(Reason.OPERATOR, kill.cause), kill
-        indexes, is_own = list(endings), cache(tables.is_own)
+                endings[index] = EndCause(Reason.OPERATOR, kill.cause)
+                requests[index] = kill
+        indexes = list(endings)
+        is_own = cache(tables.is_own)
         for first in range(0, len(indexes), KILLED_AT_ONCE):
             for index in tables.kill(part, indexes[first : first + KILLED_AT_ONCE]):
                 own = self._finish(part.entry(index), endings[index], is_own, now, scan)
@@ -217,8 +225,10 @@ class FlowEnder:
         if listener is None:
             return False
         source_number = getattr(entry, "source", 0)
-        own, node = is_own(entry.listener, source_number), classifier.node(entry.number, generation_of(entry.word))
-        state, is_connected = state_of(entry.word, entry.protocol, now), _is_connected(entry, now)
+        own = is_own(entry.listener, source_number)
+        node = classifier.node(entry.number, generation_of(entry.word))
+        state = state_of(entry.word, entry.protocol, now)
+        is_connected = _is_connected(entry, now)
         if is_connected:
             address = node.address6 if ":" in listener.address else node.address
             if address and (source := tables.source(listener, source_number)):
@@ -253,7 +263,7 @@ class FlowEnder:
 def _is_connected(entry: Any, now: int) -> bool:
     """Decide whether either end may still have a TCP connection for this flow.
 
-    That includes an established flow that has timed out, because it goes on with its next packet.
+    That includes an established flow that has timed out, because it continues with its next packet.
     """
     bits, flag = flags_of(entry.word), flags()
     if entry.protocol != PROTOCOL_TCP or bits & flag["ended"]:

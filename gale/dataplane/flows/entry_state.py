@@ -1,6 +1,8 @@
-"""The state of a flow entry, which it keeps in one 64-bit word (bpf/flow.h).
+"""Interprets the 64-bit state word of a flow entry (bpf/flow.h).
 
-From the highest bits to the lowest: version (16), flags (8), birth of the node (8), last-seen time in jiffies (32).
+From the highest bits to the lowest, the word holds a version (16 bits), flags (8), the generation of the node (8), and
+the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that they have only one
+definition.
 """
 
 import re
@@ -16,14 +18,14 @@ WORD = 8  # bytes
 
 @cache
 def flags() -> dict[str, int]:
-    """Name in lower case -> the bit, among the eight of a word's flags."""
+    """Return the bit of each flag within the eight flag bits, by its name in lower case."""
     text = (BPF_DIRECTORY / "flow.h").read_text()
     return {match["name"].lower(): 1 << int(match["bit"]) for match in _FLAG.finditer(text)}
 
 
 @cache
 def quiet_s() -> dict[str, int]:
-    """State in lower case -> seconds without a packet after which the flow has ended (bpf/flow_timeout.h)."""
+    """Return the seconds without a packet after which a flow has ended, by state in lower case (bpf/flow_timeout.h)."""
     text = (BPF_DIRECTORY / "flow_timeout.h").read_text()
     return {match["name"].lower(): int(match["seconds"]) for match in _QUIET.finditer(text)}
 
@@ -37,12 +39,15 @@ def generation_of(word: int) -> int:
 
 
 def same_version(before: int, after: int) -> bool:
-    """Whether two words, read one after the other, are of the same flow: of one version, and neither is locked."""
+    """Tell whether two words, read one after the other, belong to the same flow.
+
+    They do if they have the same version and neither is locked.
+    """
     locked = flags()["locked"] << FLAGS_SHIFT
     return not (before ^ after) >> _VERSION_SHIFT and not (before | after) & locked
 
 
 def emptied(word: int) -> int:
-    """The word of an entry that is no longer in use. Its version is the next one, so that readers notice."""
+    """Return the word for an entry that is no longer in use. It has the next version, so that readers notice."""
     next_version = ((word >> _VERSION_SHIFT) + 1) & 0xFFFF
     return next_version << _VERSION_SHIFT

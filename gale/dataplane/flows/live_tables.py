@@ -1,4 +1,8 @@
-"""The flow tables of one set of programs, with what is needed to interpret and remove their entries."""
+"""Gives access to the flow tables of one set of programs, and interprets and removes their entries.
+
+With floating addresses the tables also hold copies of other load balancers' flows. The leases in the kernel decide
+which flows are this load balancer's own.
+"""
 
 import struct
 import time
@@ -19,13 +23,13 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
 
 KILLED_AT_ONCE = 16
-"""CHOICES of bpf/kill.c."""
+"""One run of the program removes at most this many flows. It is KILLS_PER_FRAME of bpf/kill.c."""
 _CHOICE = struct.Struct("=QII")
-"""struct kill_choice of bpf/kill.c."""
+"""This names one flow for bpf/kill.c: its state word, its index, and a field for the result."""
 _FRAME_HEAD = bytes(14)
 _ADDRESS = 16  # bytes
 _GRACE_NS = 2_000_000_000
-"""GRACE of bpf/floating.c."""
+"""This is LEASE_GRACE of bpf/floating.c."""
 _LEASE_END = struct.Struct("=Q")
 """A value of the map `leases` begins with the end of the lease, in nanoseconds of the monotonic clock."""
 
@@ -40,7 +44,10 @@ def receives_traffic(floating: int, leases: BpfMap | None) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class FlowTables:
-    """`view` returns what has been written to the maps. Of `settings`, the listeners may be out of date."""
+    """FlowTables are the flow tables of one set of programs, together with what is needed to interpret them.
+
+    `view` returns what has been written to the maps. The listeners in `settings` may be out of date.
+    """
 
     program: Program
     maps: Maps
@@ -53,26 +60,38 @@ class FlowTables:
         return KILL_PROGRAM in self.program.fds
 
     def generation(self, number: int) -> int | None:
-        """Return the birth of the node that has this number, or None if none has it."""
+        """Return the generation of the node that has this number, or None if no node has it."""
         node = self.maps.node(number)
         return node.generation if node else None
 
     def own_listeners(self, held: Set[str] = frozenset()) -> frozenset[int]:
-        """Return the numbers of the listeners whose clients come to this load balancer. `held`: as in FlowChoice."""
-        leases, entries, sure = self.program.maps.get("leases"), self.maps.directory.entries, self._numbers_of(held)
+        """Return the numbers of the listeners whose clients come to this load balancer.
+
+        The floating addresses named in `held` count as this load balancer's even if it has no lease for them at the
+        moment.
+        """
+        leases = self.program.maps.get("leases")
+        held_numbers = self._numbers_of(held)
         return frozenset(
-            n for n, entry in entries.items() if entry.floating in sure or receives_traffic(entry.floating, leases)
+            number
+            for number, entry in self.maps.directory.entries.items()
+            if entry.floating in held_numbers or receives_traffic(entry.floating, leases)
         )
 
     def own_sources(self, held: Set[str] = frozenset()) -> frozenset[int] | None:
-        """Return the numbers of the sources that nodes answer to here. None means that flows name no source."""
+        """Return the numbers of the sources that nodes reply to here, or None if flows do not record their source."""
         if "sources" not in self.program.maps:
             return None
-        sources, sure = self.program.maps["sources"], self._numbers_of(held)
-        return frozenset(n for n in (0, *self._sources) if sources[n].floating in sure or self._holds_numbered(n))
+        sources = self.program.maps["sources"]
+        held_numbers = self._numbers_of(held)
+        return frozenset(
+            number
+            for number in (0, *self._sources)
+            if sources[number].floating in held_numbers or self._holds_numbered(number)
+        )
 
     def is_own(self, listener: int, source: int) -> bool:
-        """Tell a flow of this load balancer from the copy of another one's, by the numbers in its entry."""
+        """Tell whether a flow is this load balancer's own rather than a copy, by the numbers in its entry."""
         entry = self.maps.directory.entries.get(listener)
         if entry is None:
             return False
@@ -87,25 +106,26 @@ class FlowTables:
         """
         is_ipv6 = ":" in listener.address
         if number:
-            address = self._sources.get(number, b"")[_ADDRESS * is_ipv6 :][:_ADDRESS]
+            offset = _ADDRESS if is_ipv6 else 0
+            address = self._sources.get(number, b"")[offset : offset + _ADDRESS]
             return unpacked(address) if any(address) else ""
         return listener.source or (self.settings.source_address6 if is_ipv6 else self.settings.source_address) or ""
 
     def holds_source(self, address: str) -> bool:
-        """Tell whether answers to this source address come to this load balancer."""
+        """Tell whether replies to this source address come to this load balancer."""
         return receives_traffic(self._floating_of_source.get(packed(address), 0), self.program.maps.get("leases"))
 
     def kill(self, part: TableSlice, indexes: list[int]) -> list[int]:
         """Remove these flows of a slice from both tables, and return the indexes of those that were still there."""
         request = b"".join(_CHOICE.pack(part.words[index], part.first + index, 0) for index in indexes)
         try:
-            answer = run_program(self.program.fds[KILL_PROGRAM], _FRAME_HEAD + request).packet[len(_FRAME_HEAD) :]
+            result = run_program(self.program.fds[KILL_PROGRAM], _FRAME_HEAD + request).packet[len(_FRAME_HEAD) :]
         except OSError as error:
             raise DataplaneError(f"{KILL_PROGRAM} cannot be run: {error.strerror}") from error
-        return [index for index, (*_, killed) in zip(indexes, _CHOICE.iter_unpack(answer), strict=True) if killed]
+        return [index for index, (*_, killed) in zip(indexes, _CHOICE.iter_unpack(result), strict=True) if killed]
 
     def _numbers_of(self, addresses: Set[str]) -> set[int]:
-        return {number for number, each in enumerate(self.settings.floating, start=1) if each.name in addresses}
+        return {number for number, address in enumerate(self.settings.floating, start=1) if address.name in addresses}
 
     def _holds_numbered(self, source: int) -> bool:
         return receives_traffic(self.program.maps["sources"][source].floating, self.program.maps.get("leases"))

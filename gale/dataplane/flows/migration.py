@@ -1,7 +1,9 @@
-"""Copies flows from the tables of an earlier gale-lb to new ones of another size or shape, or with other secrets.
+"""Copies flows from the tables of the previous programs into new tables of another size or layout, or with other
+secrets.
 
-Each table is copied twice: first while the old programs forward, then, once the new ones do, for what has changed
-meanwhile. The second time takes milliseconds. Flows that the new programs have opened are never overwritten.
+Each table is copied twice. The first run takes place while the old programs still forward. The second run, after the
+new programs have taken over, copies only what has changed in between, and takes milliseconds. Flows that the new
+programs have opened are never overwritten.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,78 +21,82 @@ from gale.linux.bpf.struct_array import StructArray
 from gale.linux.bpf.test_run import run_program
 
 _BLOCK_ENTRIES = 1 << 7
-"""Entries that are compared at once, before they are compared one by one."""
+"""This many entries are compared at once, before those of a block that differs are compared one by one."""
 _MANY = 1 << 12
-"""With more changed entries, it is quicker to convert the whole table."""
+"""If more entries of a slice than this have changed, it is quicker to convert the whole slice."""
 _FRAME_HEAD = bytes(14)
-_FRAME_ENTRIES = 32  # at most
+_FRAME_ENTRIES = 32  # One run of a helper program handles at most this many entries.
 _SET_OFFSETS = {"flows": tuple(range(8)), "returns": (0,)}
-"""The places that an entry may have, by their distance from the first one: FLOW_WAYS of bpf/flow.h."""
+"""An entry is at its first index XOR one of these offsets. `flows` is 8-way set-associative (FLOW_WAYS of bpf/flow.h).
+"""
 
 _INDEX_PROGRAMS = {"flows": "gale_flow_indexes", "returns": "gale_return_indexes"}
 _FINGERPRINTS_PROGRAM = "gale_fingerprints"
 _STAMP = 0xFFFFFFFF
 _SLICE_ENTRIES = 1 << 15
-"""Entries that are copied at once. Meanwhile no other thread runs."""
+"""This many entries are copied at once. No other thread runs in the meantime."""
 
 FlowKey = tuple[bytes, int, int]
-"""Client address, client port and listener: the key of a flow in both tables."""
+"""A FlowKey identifies a flow in both tables by its client address, client port and listener."""
 FingerprintChanges = Mapping[tuple[int, int], int]
-"""Number and birth of a node -> the bits in which its print has changed."""
+"""For a node's number and generation, this has the bits in which the fingerprint of its IPv6 address has changed."""
 
 
 def index_program(program: Program, secrets: Secrets | None = None) -> Program:
-    """The programs that compute the first place of entries, with the constants of the packet path `program`.
+    """Load the helper programs that compute table indexes and fingerprints as the packet path `program` does.
 
-    `secrets`: others than those of `program`.
+    If `secrets` are given, the helpers use them instead of those of `program`.
     """
     names = dict.fromkeys((*_INDEX_PROGRAMS.values(), _FINGERPRINTS_PROGRAM), "xdp")
     cflags = [*program.cflags, f"-DENTRIES={_FRAME_ENTRIES}"]
-    load_constants = (
-        {**program.load_constants, "SECRET_0": secrets.first, "SECRET_1": secrets.second}
-        if secrets
-        else program.load_constants
-    )
+    load_constants = dict(program.load_constants)
+    if secrets:
+        load_constants |= {"SECRET_0": secrets.first, "SECRET_1": secrets.second}
     return load_source(source("rehash.c"), cflags, names, load_constants=load_constants)
 
 
 def fingerprint_changes(
     nodes: Mapping[tuple[int, int], bytes], before: Secrets, program: Program
 ) -> "FingerprintChanges":
-    """How the prints of nodes' IPv6 addresses in `returns` change with the secrets.
+    """Compute how the fingerprints of nodes' IPv6 addresses in `returns` change with the secrets.
 
-    `nodes`: number and birth -> IPv6 address. `before`: the secrets of the old table. `program`: the new packet path.
+    `nodes` has the IPv6 address for each node's number and generation. `before` are the secrets of the old table, and
+    `program` is the new packet path.
     """
-    old, new = (_fingerprints(list(nodes.values()), index_program(program, secrets)) for secrets in (before, None))
-    return {node: one ^ other for node, one, other in zip(nodes, old, new, strict=True)}
+    addresses = list(nodes.values())
+    old = _fingerprints(addresses, index_program(program, before))
+    new = _fingerprints(addresses, index_program(program))
+    return {node: old_bits ^ new_bits for node, old_bits, new_bits in zip(nodes, old, new, strict=True)}
 
 
 def _fingerprints(addresses: Sequence[bytes], program: Program) -> list[int]:
     fingerprints = list[int]()
-    for begin in range(0, len(addresses), _FRAME_ENTRIES):
-        payload = b"".join(addresses[begin : begin + _FRAME_ENTRIES])
-        answer = run_program(program.fds[_FINGERPRINTS_PROGRAM], _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
-        fingerprints += memoryview(answer).cast("Q")[::2].tolist()
+    for start in range(0, len(addresses), _FRAME_ENTRIES):
+        payload = b"".join(addresses[start : start + _FRAME_ENTRIES])
+        result = run_program(program.fds[_FINGERPRINTS_PROGRAM], _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
+        fingerprints += memoryview(result).cast("Q")[::2].tolist()
     return fingerprints
 
 
 def copy_fragments(old: BpfMap, new: BpfMap) -> None:
     """Copy the entries of fragmented packets, so that their last fragments go where the first ones went."""
-    present, converter = {key for key, _ in new.items()}, EntryConverter(old.Leaf, new.Leaf)
+    present = {key for key, _ in new.items()}
+    converter = EntryConverter(old.Leaf, new.Leaf)
     new.update_many({key: converter.entry(value) for key, value in old.items() if key not in present})
 
 
 class EntryConverter:
-    """Copies entries to another struct, field by field, by name. Fields that only the new struct has are zero."""
+    """An EntryConverter copies entries to another struct, matching fields by name. Fields that are new become zero."""
 
     def __init__(self, old: Any, new: Any) -> None:
-        self._new, self._size = new, StructArray(b"", new).size
+        self._new = new
+        self._size = StructArray(b"", new).size
         old_fields, new_fields = fields(old), fields(new)
         self._moves = [
             (old_fields[name][0], new_fields[name][0], min(old_fields[name][1], new_fields[name][1]))
             for name in old_fields.keys() & new_fields.keys()
         ]
-        """Of each field: offset in the old struct, offset in the new one, size."""
+        """For each common field, this has its offset in the old struct, its offset in the new one, and its size."""
 
     def entry(self, old: bytes) -> bytes:
         new = bytearray(self._size)
@@ -99,7 +105,7 @@ class EntryConverter:
         return bytes(new)
 
     def array(self, old: bytes, old_size: int) -> StructArray:
-        """All entries of a table. Each assignment copies one byte of every entry: there may be millions."""
+        """Convert many entries at once. Each assignment copies one byte of every entry, as there may be millions."""
         new = bytearray(len(old) // old_size * self._size)
         for old_offset, new_offset, size in self._moves:
             for byte in range(size):
@@ -108,18 +114,18 @@ class EntryConverter:
 
 
 class TableMigration:
-    """The migration of one table, `flows` or `returns`."""
+    """A TableMigration copies one table, `flows` or `returns`, in one or more runs."""
 
     def __init__(self, old: BpfMap, new: BpfMap, program: Program, changes: FingerprintChanges | None = None) -> None:
-        """`program`: the new packet path. `changes`: None if it has the old one's secrets."""
+        """`program` is the new packet path. `changes` is None if it has the same secrets as the old one."""
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
         self._converter = EntryConverter(old.Leaf, new.Leaf)
         self._changes = changes if new.name == "returns" else None
         self._snapshot: dict[int, bytes] = {}
-        """The old table as the last run has seen it: the first place of each slice -> its entries."""
+        """This is the old table as the last run has seen it: the entries of each slice, by its first index."""
         self._copied: dict[int, int] = {}
-        """Place in the old table -> place in the new one."""
+        """For each copied entry, this maps its index in the old table to that in the new one."""
         self._offsets: tuple[int, ...] = (0,)
         self._index_program: Program | None = None
         if old.max_entries != new.max_entries or changes is not None:
@@ -127,68 +133,75 @@ class TableMigration:
             self._index_program = index_program(program)
         self._name = new.name
         self.broken: set[FlowKey] = set()
-        """Established flows that found no room."""
+        """These established flows have found no free entry in the new table."""
 
     def run(self, lost: set[FlowKey]) -> int:
-        """Copy what has changed since the last run, and return how many entries that were.
+        """Copy the entries that have changed since the last run, and return their number.
 
-        `lost`: flows whose return path was not copied. `returns` adds to them, and `flows` leaves them behind.
+        `lost` has the flows whose return path was not copied. The migration of `returns` adds to them, and that of
+        `flows` leaves them behind.
         """
         flag, now = flags(), jiffies.now()
-        entries, left, copied = list[tuple[int, Any]](), set[FlowKey](), set[FlowKey]()
-        for place, entry in self._changed_entries():
+        entries: list[tuple[int, Any]] = []
+        not_copied = set[FlowKey]()
+        copied = set[FlowKey]()
+        for old_index, entry in self._changed_entries():
             state, key = flags_of(entry.word), _key(entry)
             if not state & flag["used"] or state & flag["locked"] or (self._name == "flows" and key in lost):
                 continue
             if self._changes is None or self._is_worth_copying(entry, now):
-                entries.append((place, entry))
+                entries.append((old_index, entry))
             else:
-                left.add(key)
-        entries.sort(key=lambda placed: (_priority(placed[1].word), now - placed[1].word & _STAMP))
-        for (place, entry), first in zip(entries, self._first_indexes(entries), strict=True):
-            if self._insert(place, entry, first):
+                not_copied.add(key)
+        # The most valuable flows go first, and among equals the most recently active ones.
+        entries.sort(key=lambda item: (_priority(item[1].word), now - item[1].word & _STAMP))
+        for (old_index, entry), first in zip(entries, self._first_indexes(entries), strict=True):
+            if self._insert(old_index, entry, first):
                 copied.add(_key(entry))
             else:
-                left.add(_key(entry))
+                not_copied.add(_key(entry))
                 if _priority(entry.word) == 0:
                     self.broken.add(_key(entry))
         self.broken -= copied
-        lost |= left
-        lost -= copied  # a client's port may have an older return path beside the present one
+        lost |= not_copied
+        lost -= copied  # A client's port may have an older return path besides the current one.
         return len(entries)
 
     def _changed_entries(self) -> Iterator[tuple[int, Any]]:
-        """Place and new form of each entry that has changed since the last run, whose copy is removed."""
-        size = self._old.size
-        for begin in range(0, len(self._old), _SLICE_ENTRIES):
-            now = bytes(self._old.memory[begin * size : (begin + _SLICE_ENTRIES) * size])
-            before = self._snapshot.get(begin) or bytes(len(now))
-            if now == before:
-                continue
-            self._snapshot[begin] = now
-            changed = list(self._changed(before, now))
-            converted = self._converter.array(now, size) if len(changed) > _MANY else None
-            for index in changed:
-                self._withdraw(begin + index, before, index)
-                yield (
-                    begin + index,
-                    self._with_new_fingerprint(converted.entry(index)) if converted else self._convert(now, index),
-                )
+        """Yield the old index and the converted form of each entry that has changed since the last run.
 
-    def _changed(self, before: bytes, now: bytes) -> Iterator[int]:
-        """Entries of a slice that have changed, ignoring their last-seen time."""
+        The copy that the last run has made of such an entry is removed.
+        """
         size = self._old.size
-        for block in range(0, len(now), _BLOCK_ENTRIES * size):
-            block_end = min(block + _BLOCK_ENTRIES * size, len(now))
-            if now[block:block_end] == before[block:block_end]:
+        for start in range(0, len(self._old), _SLICE_ENTRIES):
+            current = bytes(self._old.memory[start * size : (start + _SLICE_ENTRIES) * size])
+            before = self._snapshot.get(start) or bytes(len(current))
+            if current == before:
                 continue
-            for begin in range(block, block_end, size):
-                entry, previous = now[begin : begin + size], before[begin : begin + size]
+            self._snapshot[start] = current
+            changed = list(self._changed(before, current))
+            converted = self._converter.array(current, size) if len(changed) > _MANY else None
+            for index in changed:
+                self._withdraw(start + index, before, index)
+                if converted:
+                    yield start + index, self._with_new_fingerprint(converted.entry(index))
+                else:
+                    yield start + index, self._convert(current, index)
+
+    def _changed(self, before: bytes, current: bytes) -> Iterator[int]:
+        """Yield the indexes of the entries of a slice that have changed in more than the time of their last packet."""
+        size = self._old.size
+        for block in range(0, len(current), _BLOCK_ENTRIES * size):
+            block_end = min(block + _BLOCK_ENTRIES * size, len(current))
+            if current[block:block_end] == before[block:block_end]:
+                continue
+            for start in range(block, block_end, size):
+                entry, previous = current[start : start + size], before[start : start + size]
                 if entry != previous and self._without_timestamp(entry) != self._without_timestamp(previous):
-                    yield begin // size
+                    yield start // size
 
     def _without_timestamp(self, entry: bytes) -> bytes:
-        """The last-seen time is the lower half of the word."""
+        """Return an entry without the time of its last packet, which is the lower half of the state word."""
         stamp = self._old.leaf.word.offset
         return entry[:stamp] + entry[stamp + WORD // 2 :]
 
@@ -197,61 +210,71 @@ class TableMigration:
         return self._with_new_fingerprint(self._new.leaf.from_buffer_copy(self._converter.entry(old)))
 
     def _with_new_fingerprint(self, entry: Any) -> Any:
-        """With the print that its node has by the new secrets."""
+        """Give an entry the fingerprint that its node has with the new secrets, and return it."""
         if self._changes and is_ipv6(bytes(entry.client)):
             entry.node ^= self._changes.get((entry.number, generation_of(entry.word)), 0)
         return entry
 
     def _is_worth_copying(self, path: Any, now: int) -> bool:
-        """With other secrets, ports of different nodes can meet in one place. So flows that are over, or whose node is
-        gone, take no room from others."""
+        """Tell whether a flow should be copied into a table with other secrets.
+
+        With other secrets, ports of different nodes can collide on one index. Flows that are over, or whose node is
+        gone, must not take that entry from a live flow.
+        """
         has_node = not is_ipv6(bytes(path.client)) or (path.number, generation_of(path.word)) in (self._changes or {})
         return has_node and not is_port_reusable(path.word, path.protocol, now)
 
     def _first_indexes(self, entries: Sequence[tuple[int, Any]]) -> list[int]:
-        """The first place that each entry may have in the new table."""
+        """Return the first index that each entry may have in the new table."""
         if self._index_program is None:
-            return [place for place, _ in entries]
-        descriptor, places = self._index_program.fds[_INDEX_PROGRAMS[self._name]], list[int]()
-        for begin in range(0, len(entries), _FRAME_ENTRIES):
-            payload = b"".join(bytes(entry) for _, entry in entries[begin : begin + _FRAME_ENTRIES])
-            answer = run_program(descriptor, _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
-            places += StructArray(answer, self._new.leaf).column("word").tolist()  # the program writes them there
-        return places
+            return [old_index for old_index, _ in entries]
+        descriptor = self._index_program.fds[_INDEX_PROGRAMS[self._name]]
+        indexes: list[int] = []
+        for start in range(0, len(entries), _FRAME_ENTRIES):
+            payload = b"".join(bytes(entry) for _, entry in entries[start : start + _FRAME_ENTRIES])
+            result = run_program(descriptor, _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
+            indexes += StructArray(result, self._new.leaf).column("word").tolist()  # The program writes them there.
+        return indexes
 
-    def _withdraw(self, place: int, before: bytes, index: int) -> None:
-        """Remove the copy that the last run has made of this entry, unless the new programs have changed it since.
+    def _withdraw(self, old_index: int, before: bytes, index: int) -> None:
+        """Remove the copy that the last run has made of an entry, unless the new programs have changed it since.
 
-        `before`, `index`: the slice that the last run has seen, and the entry's place there."""
-        copy = self._copied.pop(place, None)
+        `before` is the slice as the last run has seen it, and `index` is the entry's position in that slice.
+        """
+        copy = self._copied.pop(old_index, None)
         if copy is not None and self._new.raw(copy) == bytes(self._convert(before, index)):
             self._new_words[copy] = 0
 
-    def _insert(self, old_place: int, entry: Any, first: int) -> bool:
-        """Write an entry to its first free place, or to that of a flow that has ended. False if there is none.
+    def _insert(self, old_index: int, entry: Any, first: int) -> bool:
+        """Write an entry to the first free index of its set, or over a flow that has ended. Return False if there is
+        neither.
 
-        Where the new programs have opened the same flow, theirs stays, and only learns that it is established.
+        If the new programs have opened the same flow, their entry stays, and only takes over the flag that it is
+        established.
         """
-        flag, key, free, ended = flags(), _key(entry), None, None
-        for way in self._offsets:
-            place = first ^ way
-            present = self._new.entry(place)
+        flag, key = flags(), _key(entry)
+        free: int | None = None
+        ended: int | None = None
+        for offset in self._offsets:
+            index = first ^ offset
+            present = self._new.entry(index)
             if not flags_of(present.word) & flag["used"]:
-                free = place if free is None else free
+                free = index if free is None else free
             elif _key(present) == key:
                 established = flags_of(entry.word) & flag["established"]
-                self._new_words[place] = present.word | (established << FLAGS_SHIFT)
+                self._new_words[index] = present.word | (established << FLAGS_SHIFT)
                 return True
             elif flags_of(present.word) & flag["ended"]:
-                ended = place
-        free = ended if free is None and _priority(entry.word) < 2 else free
+                ended = index
+        if free is None and _priority(entry.word) < 2:
+            free = ended
         if free is None:
             return False
         target, data, word = self._new.raw(free), bytes(entry), self._new.leaf.word.offset
         target[:word] = data[:word]
         target[word + WORD :] = data[word + WORD :]
-        self._new_words[free] = entry.word  # last: without its word there is no entry
-        self._copied[old_place] = free
+        self._new_words[free] = entry.word  # The word comes last, because the entry does not exist without it.
+        self._copied[old_index] = free
         return True
 
 
@@ -260,7 +283,7 @@ def _key(entry: Any) -> FlowKey:
 
 
 def _priority(word: int) -> int:
-    """Established flows get room first, then opening ones, then those that have ended; of each, the latest."""
+    """Rank a flow for a place in the new table: 0 if it is established, 1 if it is opening, and 2 if it has ended."""
     state = flags_of(word)
     if state & flags()["ended"]:
         return 2

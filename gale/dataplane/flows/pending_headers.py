@@ -25,6 +25,8 @@ AT_ONCE = 256  # Each call handles at most this many, so that the event loop is 
 
 
 class PendingHeaders:
+    """PendingHeaders retransmits the segments that are waiting in one set of maps."""
+
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._pending, self._returns = maps["pending_headers"], maps["returns"]
 
@@ -45,17 +47,18 @@ class PendingHeaders:
                     sent += 1
         return sent
 
-    def _waiting_path(self, key: bytes, place: int) -> Any:
+    def _waiting_path(self, key: bytes, index: int) -> Any:
         """Return the flow's return path, or None unless it still waits for the header of this handshake."""
-        if place >= self._returns.max_entries:
+        if index >= self._returns.max_entries:
             return None
-        path, handshake = self._returns[place], self._pending.Key.from_buffer_copy(key)
+        path, handshake = self._returns[index], self._pending.Key.from_buffer_copy(key)
         state = flags_of(path.word) & (flags()["used"] | flags()["established"] | flags()["ended"])
         is_same = all(getattr(path, name) == getattr(handshake, name) for name in ("isn", "client_port", "source_port"))
         return path if is_same and state == flags()["used"] else None
 
 
 def _send(pending: Any, path: Any) -> None:
+    """Send the stored segment with its PROXY header to the node, with the flow's translated ports."""
     source, node = unpacked(bytes(pending.source)), unpacked(bytes(pending.node))
     tcp, header = bytearray(pending.tcp), bytes(pending.header)
     struct.pack_into("=HH", tcp, 0, path.source_port, path.node_port)

@@ -1,9 +1,9 @@
-"""Follows TCP connections of l2 and l3 that must stay on their node after their slot has moved
-(bpf/pinned_connections.h).
+"""Reads the table of pinned connections: TCP connections of l2 and l3 that stay on their node after their slot has
+moved.
 
-`PinnedConnections` counts them for operators. `PinnedConnectionSweeper` clears the flags of moved slots that no such
-connection needs
-any more, because each flag costs packets time.
+The packet path writes this table (bpf/pinned_connections.h), whose map is called `strays`. This module counts its
+entries for operators and for drains. cleanup.py deletes those that are no longer needed, and pinned_sharing.py
+replicates them.
 """
 
 import socket
@@ -23,16 +23,20 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice
 
 BATCH = 2_048
-"""Entries that are read together: a few milliseconds."""
+"""This many entries are read together, which takes a few milliseconds."""
 
-ACTIVE_S, ENDED_S = 60, 0.5
-"""After this long without a packet a connection counts as ended; the second is for one whose client has closed it."""
+ACTIVE_S = 60
+"""After this long without a packet, a connection is counted as ended."""
+ENDED_S = 0.5
+"""This replaces ACTIVE_S for a connection that its client has closed."""
 
-NEEDED_S, NEEDED_ENDED_S = 15 * 60, 60
-"""After this long without a packet a connection does not keep its slot flagged; the second as above."""
+NEEDED_S = 15 * 60
+"""After this long without a packet, a connection no longer keeps its slot flagged."""
+NEEDED_ENDED_S = 60
+"""This replaces NEEDED_S for a connection that its client has closed."""
 
 SETTLED_S = 5
-"""This long after a node has lost slots, every active connection has sent a packet."""
+"""This long after a node has lost slots, every active connection in them is assumed to have sent a packet."""
 
 FORGOTTEN_S = 24 * 3600
 """An entry without a packet for this long is deleted, long before its 32-bit time stamp wraps."""
@@ -40,40 +44,51 @@ FORGOTTEN_S = 24 * 3600
 _PROTOCOL = "tcp"
 
 Row = tuple[str, str, int | None, str]
-"""What flows are counted by: service, protocol, number of the node, state."""
+"""A Row is what flows are counted by: the service, the protocol, the number of the node, and the state."""
 
 
 class PinnedConnections:
+    """PinnedConnections gives access to the table of pinned connections in one set of maps."""
+
     def __init__(self, table: BpfMap, maps: Maps, generations: NodeGenerations) -> None:
-        self._table, self._maps, self._generations = table, maps, generations
+        self._table = table
+        self._maps = maps
+        self._generations = generations
         self.attached_at: int | None = None
-        """Jiffies. Earlier programs did not know of slots that have moved since."""
+        """The programs were attached at this time, in jiffies. The previous ones did not know of newly moved slots."""
         self.copies: dict[int, int] = {}
-        """Hash of a key -> when the connection was last seen, as another load balancer has told it (pinned_sharing.py).
-        Once its packets come here, the entry has another time."""
+        """This marks the entries that came from another load balancer (pinned_sharing.py). It maps the hash of a key to
+        the last-seen time that was received. Once the connection's packets come here, the entry has another time."""
 
     def batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
-        """Service, key and value of the entries about moved slots, in batches."""
+        """Yield the service, key and value of the connections that are pinned to a node, in batches."""
         for batch in self.all_batches():
-            yield [entry for entry in batch if not entry[1].zero]
+            yield [(service, key, connection) for service, key, connection in batch if not key.zero]
 
     def all_batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
-        """The same with entries about changed listeners. In their keys `zero` is not 0."""
-        for keys, values in self._table.batches(BATCH) if self._maps.directory.dsr_tcp_listeners else ():
-            many = len(keys) // self._table.key_size
+        """Yield the same as `batches`, including the connections that are pinned to a previous listener.
+
+        The field `zero` in their keys is not 0.
+        """
+        if not self._maps.directory.dsr_tcp_listeners:
+            return
+        for keys, values in self._table.batches(BATCH):
+            count = len(keys) // self._table.key_size
             pairs = zip(
-                (self._table.Key * many).from_buffer_copy(keys),
-                (self._table.Leaf * many).from_buffer_copy(values),
+                (self._table.Key * count).from_buffer_copy(keys),
+                (self._table.Leaf * count).from_buffer_copy(values),
                 strict=True,
             )
-            places = (
-                (bytes(key.address) + socket.ntohs(key.port).to_bytes(2), key, connection) for key, connection in pairs
-            )
-            known = self._maps.directory.dsr_tcp_listeners
-            yield [(known[place][0], key, connection) for place, key, connection in places if place in known]
+            listeners = self._maps.directory.dsr_tcp_listeners
+            batch = []
+            for key, connection in pairs:
+                if listener := listeners.get(bytes(key.address) + socket.ntohs(key.port).to_bytes(2)):
+                    service, _ = listener
+                    batch.append((service, key, connection))
+            yield batch
 
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
-        """Count the chosen connections that come here, batch by batch. `now`: jiffies."""
+        """Count the chosen connections that come to this load balancer, batch by batch. `now` is in jiffies."""
         generations = cache(self._generations)
         for batch in self.batches():
             rows = [
@@ -88,8 +103,9 @@ class PinnedConnections:
             )
 
     def settled(self, node: int) -> bool:
-        """Whether active connections in the slots that the node has lost have had time to send a packet."""
-        now, enough = jiffies.now(), min(jiffies.ticks(SETTLED_S), self._maps.slots.learning)
+        """Tell whether the active connections in the slots that a node has lost have had time to send a packet."""
+        now = jiffies.now()
+        enough = min(jiffies.ticks(SETTLED_S), self._maps.slots.learning)
         lost = (table.last_loss_age(node, now) for table in self._maps.slots.tables.values())
         ages = [passed for passed in lost if passed is not None]
         if ages and self.attached_at is not None:
@@ -97,7 +113,7 @@ class PinnedConnections:
         return all(passed >= enough for passed in ages)
 
     def release_slots(self, service: str, node: int) -> None:
-        """Connections in slots that the node has lost go to the new owners, which reset them."""
+        """Unflag the slots that a node has lost. Their connections then go to the new owners, which reset them."""
         if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by(node)):
             self._maps.slots.settle(service, slots)
 
@@ -106,13 +122,13 @@ class PinnedConnections:
         self.copies.pop(hash(bytes(key)), None)
 
 
-def is_needed(connection: Any, quiet_s: float) -> bool:
-    """Whether the connection may go on after so long without a packet."""
-    return quiet_s < (NEEDED_ENDED_S if connection.ended else NEEDED_S)
+def is_needed(connection: Any, idle_s: float) -> bool:
+    """Tell whether a connection may still continue after this long without a packet."""
+    return idle_s < (NEEDED_ENDED_S if connection.ended else NEEDED_S)
 
 
 def _node(connection: Any, generations: NodeGenerations) -> int | None:
-    """The node of the connection; None if it was removed. After only a SYN it is the node that got that."""
+    """Return the node of a connection, or None if it was removed. After only a SYN, it is the node that got the SYN."""
     if connection.node != NO_NODE:
         number, generation = connection.node, connection.birth
     else:
@@ -121,7 +137,7 @@ def _node(connection: Any, generations: NodeGenerations) -> int | None:
 
 
 def _state(connection: Any, now: int) -> str:
-    """The state, by the names that flows of l4 have."""
+    """Return the state of a connection, with the names that flows of l4 use."""
     if idle_seconds(connection.seen, now) >= (ENDED_S if connection.ended else ACTIVE_S):
         return "ended"
     return "established" if connection.node != NO_NODE else "opening"

@@ -1,7 +1,7 @@
-"""TCP connections of l2 and l3 whose slot has moved, for the other load balancers: where they belong
-(bpf/pinned_connections.h).
+"""Replicates the pinned connections of l2 and l3 (bpf/pinned_connections.h) between load balancers.
 
-The packet path does nothing for this. Its table is small, so all of it is read for each look.
+Another load balancer that gets a packet of such a connection must send it to the same node. The packet path does no
+work for this: the table is small, so each poll reads all of it and compares it with what was sent before.
 """
 
 import ctypes
@@ -23,150 +23,178 @@ from gale.linux.bpf.struct_array import StructArray
 from gale.types import SHARED_PINNED_SIZE, SharedFlows
 
 BATCH = 1_024
-"""Entries that are read together, and told in one part."""
+"""This many entries are read together, and sent in one part."""
 
 _RECORD = struct.Struct("=36s16sHHIB3x")
-"""The start of struct stray_key (client, address, ports), the node's address and number, the slot, milliseconds since
-the last packet, and whether the client has ended the connection."""
-_KEY, _KEY_END = 36, bytes(4)
-"""Bytes of the key that are told, and the rest of it, unless the entry is about a listener
-(bpf/previous_listener.c)."""
+"""A record has the start of `struct stray_key` (client, address and ports), the node's address and number, the slot,
+the milliseconds since the last packet, and whether the client has ended the connection.
+"""
+_KEY = 36
+"""This many bytes of a key are sent."""
+_KEY_END = bytes(4)
+"""This is the rest of the key, unless the connection is pinned to a listener (bpf/previous_listener.c)."""
 _MS = 1_000
 
 assert _RECORD.size == SHARED_PINNED_SIZE
 
 
 class PinnedConnectionTransfer:
-    def __init__(self, strays: PinnedConnections, table: BpfMap, maps: Maps, leases: BpfMap) -> None:
-        self._pinned, self._table, self._maps, self._leases = strays, table, maps, leases
+    """A PinnedConnectionTransfer exports this load balancer's pinned connections, and imports those of the others."""
+
+    def __init__(self, pinned: PinnedConnections, table: BpfMap, maps: Maps, leases: BpfMap) -> None:
+        self._pinned = pinned
+        self._table = table
+        self._maps = maps
+        self._leases = leases
         self._hz = jiffies.per_second()
-        self._keys, start = struct.Struct(f"{table.key_size}s"), table.Leaf.node.offset
+        self._keys = struct.Struct(f"{table.key_size}s")
+        start = table.Leaf.node.offset
         self._states = struct.Struct(f"{start}x{ctypes.sizeof(table.Leaf) - start}s")
-        """Of a value: all that says where the connection belongs."""
+        """This extracts the part of a value that says where the connection belongs."""
         self._sent = set[int]()
-        """Hashes of keys and states that the others know."""
+        """These are the hashes of the keys and states that the other load balancers know already."""
 
     def changes(self) -> Iterator[SharedFlows]:
-        """As gale.contracts.FlowSharing."""
-        before, told = self._sent, set[int]()
+        """Yield the connections that are new or have changed since the last call, batch by batch."""
+        before, sent = self._sent, set[int]()
         for keys, values in self._batches():
             states = zip(self._keys.iter_unpack(keys), self._states.iter_unpack(values), strict=True)
-            marks = list(map(hash, states))
-            told.update(before.intersection(marks))
-            new = [place for place, mark in enumerate(marks) if mark not in before]
-            found = self._serialise(keys, values, new, self._pinned.copies) if new else {}
-            told.update(marks[place] for place in found)
-            yield SharedFlows({}, b"", strays=b"".join(found.values()))
-        self._sent = told
+            hashes = list(map(hash, states))
+            sent.update(before.intersection(hashes))
+            new = [index for index, entry_hash in enumerate(hashes) if entry_hash not in before]
+            records = self._serialise(keys, values, new, self._pinned.copies) if new else {}
+            sent.update(hashes[index] for index in records)
+            yield SharedFlows({}, b"", strays=b"".join(records.values()))
+        self._sent = sent
 
     def everything(self) -> Iterator[SharedFlows]:
+        """Yield all connections that the other load balancers need, batch by batch."""
         for keys, values in self._batches():
-            found = self._serialise(keys, values, range(len(keys) // self._table.key_size), {})
-            yield SharedFlows({}, b"", strays=b"".join(found.values()))
+            records = self._serialise(keys, values, range(len(keys) // self._table.key_size), {})
+            yield SharedFlows({}, b"", strays=b"".join(records.values()))
 
     def _batches(self) -> Iterator[tuple[bytes, bytes]]:
         if self._maps.slots.has_moved:
             yield from self._table.batches(BATCH)
 
     def _serialise(
-        self, keys: bytes, values: bytes, places: Iterable[int], copies: Mapping[int, int]
+        self, keys: bytes, values: bytes, indexes: Iterable[int], copies: Mapping[int, int]
     ) -> dict[int, bytes]:
-        """What is to be told of these places, which is nothing for `copies`."""
-        size, now, strays = self._table.key_size, jiffies.now(), StructArray(values, self._table.Leaf)
+        """Return the record for each of these entries of a batch that other load balancers need.
+
+        An entry that came from a peer, according to `copies`, gets an empty record, so that it is not sent back.
+        """
+        size = self._table.key_size
+        now = jiffies.now()
+        connections = StructArray(values, self._table.Leaf)
+        nodes = connections.column("node").tolist()
         is_served = cache(lambda floating: receives_traffic(floating, self._leases))
-        numbers, found = strays.column("node").tolist(), dict[int, bytes]()
-        for place in places:
-            if numbers[place] == NO_NODE:
+        records: dict[int, bytes] = {}
+        for index in indexes:
+            if nodes[index] == NO_NODE:
                 continue
-            key, connection = keys[place * size : (place + 1) * size], strays.entry(place)
+            key = keys[index * size : (index + 1) * size]
+            connection = connections.entry(index)
             if copies and copies.get(hash(key)) == connection.seen:
-                found[place] = b""
+                records[index] = b""
                 continue
             service, floating = self._listener(key)
-            table, quiet = self._maps.slots.tables.get(service), _idle_jiffies(connection.seen, now)
+            table = self._maps.slots.tables.get(service)
             if table is None or not is_served(floating) or not self._maps.has_node(connection.node, connection.birth):
                 continue
-            if _is_in_effect(table, connection.slot, quiet, now) and is_needed(connection, quiet / self._hz):
-                address, quiet_ms = self._maps.address(connection.node), quiet * _MS // self._hz
-                found[place] = _RECORD.pack(
-                    key[:_KEY], address, connection.node, connection.slot, quiet_ms, connection.ended
+            idle = _idle_jiffies(connection.seen, now)
+            if _is_in_effect(table, connection.slot, idle, now) and is_needed(connection, idle / self._hz):
+                address = self._maps.address(connection.node)
+                idle_ms = idle * _MS // self._hz
+                records[index] = _RECORD.pack(
+                    key[:_KEY], address, connection.node, connection.slot, idle_ms, connection.ended
                 )
-        return found
+        return records
 
-    def adopt(self, told: bytes) -> int:
-        """Enter connections that another load balancer has told. Returns how many were none. Raises DataplaneError."""
-        if len(told) % SHARED_PINNED_SIZE:
-            raise DataplaneError(f"{len(told)} bytes are no connections of {SHARED_PINNED_SIZE} bytes each")
+    def adopt(self, records: bytes) -> int:
+        """Enter the connections that another load balancer has sent, and return how many of the records were invalid.
+
+        It raises DataplaneError if the data does not consist of whole records, or if a map cannot be written.
+        """
+        if len(records) % SHARED_PINNED_SIZE:
+            raise DataplaneError(
+                f"{len(records)} bytes are not a whole number of {SHARED_PINNED_SIZE}-byte connections"
+            )
         if not self._maps.slots.learning:
             return 0
-        now, refused, changed = jiffies.now(), 0, dict[bytes, Any]()
+        now = jiffies.now()
+        refused = 0
+        changed: dict[bytes, Any] = {}
         unflagged = defaultdict[str, dict[int, int]](dict)
-        for start, address, number, hashed, quiet_ms, ended in _RECORD.iter_unpack(told):
+        for start, address, number, hashed, idle_ms, ended in _RECORD.iter_unpack(records):
             key = start + _KEY_END
             service, _ = self._listener(key)
             table = self._maps.slots.tables.get(service)
             if table is None:
                 continue
-            if not self._maps.is_in_range(number, hashed) or quiet_ms > FORGOTTEN_S * _MS:
+            if not self._maps.is_in_range(number, hashed) or idle_ms > FORGOTTEN_S * _MS:
                 refused += 1
                 continue
-            slot, quiet = hashed % table.slots, quiet_ms * self._hz // _MS
+            slot, idle = hashed % table.slots, idle_ms * self._hz // _MS
             if slot in table.moved:
-                quiet = min(quiet, table.flagged_for(slot, now))
-            else:  # Its move has yet to come here, or was before this load balancer started.
-                unflagged[service][slot] = max(quiet, unflagged[service].get(slot, 0))
+                idle = min(idle, table.flagged_for(slot, now))
+            else:  # The slot has not moved here yet, or it moved before this load balancer started.
+                unflagged[service][slot] = max(idle, unflagged[service].get(slot, 0))
             identity = number, self._maps.generation_of(number, address), min(ended, 1)
-            if connection := self._updated_entry(self._existing_entry(key, table, now), identity, quiet, now):
-                connection.slot, connection.seen = hashed, (now - quiet) % JIFFIES
+            if connection := self._updated_entry(self._existing_entry(key, table, now), identity, idle, now):
+                connection.slot, connection.seen = hashed, (now - idle) % JIFFIES
                 changed[key] = connection
         self._table.update_many(changed)
-        if len(self._pinned.copies) > self._table.max_entries:  # the kernel has dropped some
+        if len(self._pinned.copies) > self._table.max_entries:  # The kernel has evicted some of them.
             self._pinned.copies.clear()
         self._pinned.copies.update((hash(key), connection.seen) for key, connection in changed.items())
         for service, slots in unflagged.items():
-            self._maps.slots.flag(service, {slot: now - quiet for slot, quiet in slots.items()})
+            self._maps.slots.flag(service, {slot: now - idle for slot, idle in slots.items()})
         return refused
 
     def _listener(self, key: bytes) -> tuple[str, int]:
-        """The service of a connection and the number of its floating address; no service if its address stays."""
+        """Return a connection's service and the number of its floating address. The service is empty if that does not
+        float.
+        """
         service, floating = self._maps.directory.dsr_tcp_listeners.get(_listener_key(key), ("", 0))
         return service if floating else "", floating
 
     def _existing_entry(self, key: bytes, table: MovedSlots, now: int) -> Any:
-        """The entry that is here, or None."""
+        """Return this load balancer's own entry for a connection, or None if it has none that is in effect."""
         value = self._table.lookup(key)
-        connection = self._table.Leaf.from_buffer_copy(value) if value else None
-        return (
-            connection
-            if connection and _is_in_effect(table, connection.slot, _idle_jiffies(connection.seen, now), now)
-            else None
-        )
+        if not value:
+            return None
+        connection = self._table.Leaf.from_buffer_copy(value)
+        return connection if _is_in_effect(table, connection.slot, _idle_jiffies(connection.seen, now), now) else None
 
-    def _updated_entry(self, known: Any, identity: tuple[int, int, int], quiet: int, now: int) -> Any:
-        """The entry with what was told; None if that is nothing new. Whoever saw the client last is right. What a SYN
-        has left stays."""
+    def _updated_entry(self, known: Any, identity: tuple[int, int, int], idle: int, now: int) -> Any:
+        """Return the entry with the received node, generation and end flag, or None if these are not newer than
+        `known`.
+
+        The load balancer that saw the client last is right. The fields that a SYN has set are kept.
+        """
         connection = known or self._table.Leaf()
         if known and known.node != NO_NODE:
-            later = _idle_jiffies(known.seen, now) - quiet
+            newer_by = _idle_jiffies(known.seen, now) - idle
             same = (known.node, known.birth, known.ended) == identity
-            if later < (self._hz if same else -self._hz):  # packets renew `seen` once a second
+            if newer_by < (self._hz if same else -self._hz):  # Packets renew `seen` only once a second.
                 return None
         connection.node, connection.birth, connection.ended = identity
         return connection
 
 
 def _listener_key(key: bytes) -> bytes:
-    """Address and port of the listener; nothing that is one for an entry about a listener."""
+    """Return the listener's address and port in a key, or nothing if the connection is pinned to a listener."""
     return key[16:32] + key[34:36] if key.endswith(_KEY_END) else b""
 
 
 def _idle_jiffies(seen: int, now: int) -> int:
-    """Jiffies since then. The packet path may have written it a little later than `now`."""
+    """Return the jiffies since `seen`, which the packet path may have written a little later than `now`."""
     ticks = age(seen, now)
     return ticks if ticks < JIFFIES // 2 else 0
 
 
-def _is_in_effect(table: MovedSlots, slot: int, quiet: int, now: int) -> bool:
-    """Whether the packet path heeds an entry that was last seen so long ago."""
+def _is_in_effect(table: MovedSlots, slot: int, idle: int, now: int) -> bool:
+    """Tell whether the packet path uses an entry in this slot that has been idle for so many jiffies."""
     slot %= table.slots
-    return slot in table.moved and quiet <= table.flagged_for(slot, now)
+    return slot in table.moved and idle <= table.flagged_for(slot, now)

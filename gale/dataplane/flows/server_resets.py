@@ -1,14 +1,16 @@
 """Resets the server's end of TCP connections whose flows have been removed.
 
-gale does not follow sequence numbers, so it cannot send a valid reset by itself. It sends the server a probe instead:
-an acknowledgement that lies outside of the window. The server answers with the right numbers (RFC 9293, 3.10.7.4), no
-flow claims that answer, and this machine's kernel replies with a reset. The server answers the next probe with a reset
-of its own, which confirms that the connection is gone. A probe does no harm to a new connection with the same ports.
+gale does not track sequence numbers, so it cannot send a valid reset by itself. It sends the server a probe instead: an
+acknowledgement that lies outside of the window. The server replies with the right numbers (RFC 9293, 3.10.7.4). No flow
+claims that reply, so this machine's kernel answers it with a reset. The server then replies to the next probe with a
+reset of its own, which confirms that the connection is gone. A probe does no harm to a new connection with the same
+ports.
 
-A server that is unreachable gets probes until it answers, or until its connections would have timed out anyway.
+A server that is unreachable gets probes until it replies, or until its connections would have timed out anyway.
 """
 
 import asyncio
+import itertools
 import random
 import socket
 import struct
@@ -28,25 +30,26 @@ from gale.runner import in_slices
 
 log = structlog.get_logger()
 
-CONNECTIONS_MAX = 500_000  # that wait for their reset; they take about 50 MB
-SERVERS_AT_ONCE = 64  # each needs a socket
-BATCH = 16  # connections that get their probes before gale waits for an answer
-TRIES = 4  # for one connection, while its server answers
+CONNECTIONS_MAX = 500_000  # At most this many connections wait for their reset. They take about 50 MB.
+SERVERS_AT_ONCE = 64  # Each server that is being probed needs a socket.
+BATCH = 16  # This many connections get their probes before gale waits for a reply.
+TRIES = 4  # A connection is given up after this many rounds in which its server has replied.
 REPLY_TIMEOUT_S = 0.5
-REPEAT_S = 1.0  # Linux answers one probe in 500 ms for each connection.
-SLOW_AFTER_S, SLOW_REPEAT_S = 600.0, 15.0
-SILENT_ROUNDS = 3  # before the log says that a server does not answer
+REPEAT_S = 1.0  # Linux replies to only one probe in 500 ms for each connection.
+SLOW_AFTER_S, SLOW_REPEAT_S = 600.0, 15.0  # After the first of these times, rounds are repeated at the second.
+SILENT_ROUNDS = 3  # After this many rounds without a reply, the log says that the server does not answer.
 
 _RST = 0x04
 _HALF = 1 << 31
 _UNUSED_PORT = 1
-"""A server answers a probe from this port with a reset. That shows it to be reachable even if all other answers belong
-to new flows by now, and go to their clients."""
+"""A server replies to a probe from this port with a reset. That shows that it is reachable, even if all its other
+replies belong to new flows by now and go to their clients.
+"""
 _PORTS_AND_FLAGS = struct.Struct("!HH9xB")
 
 
 class Server(NamedTuple):
-    """The two addresses of connections to a server."""
+    """A Server has the two addresses of the connections to one server."""
 
     address: str
     source: str  # the address that the server sees as its client's
@@ -54,7 +57,7 @@ class Server(NamedTuple):
 
 @dataclass
 class _Backlog:
-    """The connections of one server that are not confirmed to be gone."""
+    """A _Backlog holds the connections of one server that are not confirmed to be gone."""
 
     tries: dict[int, int] = field(default_factory=dict)  # source port << 16 | server's port -> answered rounds
     added_s: float = 0.0
@@ -64,9 +67,10 @@ class _Backlog:
 
 
 class ServerResets:
-    """`is_held` tells whether answers to a source address come to this load balancer.
+    """ServerResets probes servers in the background until their ended connections are gone.
 
-    Connections from a floating address that another load balancer holds wait here, in case the address moves.
+    `is_held` tells whether replies to a source address come to this load balancer. Connections from a floating address
+    that another load balancer holds wait here, in case the address moves.
     """
 
     def __init__(self, is_held: Callable[[str], bool]) -> None:
@@ -74,7 +78,7 @@ class ServerResets:
         self._backlogs: dict[Server, _Backlog] = {}
         self._count = 0
         self._task: asyncio.Task[None] | None = None
-        self._log_limiter = LogRateLimiter("more servers than this have connections that are not reset yet")
+        self._log_limiter = LogRateLimiter("further servers whose connections are not reset yet were not logged")
 
     @property
     def waiting(self) -> int:
@@ -82,7 +86,7 @@ class ServerResets:
         return sum(len(backlog.tries) for backlog in self._backlogs.values() if backlog.silent)
 
     def add(self, server: Server, source_port: int, port: int) -> None:
-        """Reset this connection soon. It needs a running event loop."""
+        """Have this connection reset soon. This needs a running event loop."""
         if self._count >= CONNECTIONS_MAX:
             self._warn("too many connections wait for their reset: further ones are not reset on their server", server)
             return
@@ -90,7 +94,8 @@ class ServerResets:
         key = source_port << 16 | port
         self._count += key not in backlog.tries
         backlog.tries[key] = 0
-        backlog.added_s, backlog.due_s = time.monotonic(), 0.0
+        backlog.added_s = time.monotonic()
+        backlog.due_s = 0.0
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -115,18 +120,24 @@ class ServerResets:
                 self._log_limiter.settle(int(now_s * 1_000))
                 rounds = {server: task for server, task in rounds.items() if not task.done()}
                 due = [
-                    server for server, each in self._backlogs.items() if each.due_s <= now_s and server not in rounds
+                    server
+                    for server, backlog in self._backlogs.items()
+                    if backlog.due_s <= now_s and server not in rounds
                 ]
                 due.sort(key=lambda server: self._backlogs[server].due_s)
                 for server in due[: SERVERS_AT_ONCE - len(rounds)]:
                     rounds[server] = asyncio.create_task(self._round(server, self._backlogs[server]))
-                await asyncio.sleep(0.02 + 5 * (time.monotonic() - now_s) if rounds else 0.2)
+                # With many servers this loop takes long itself, so it pauses in proportion to that.
+                busy_pause_s = 0.02 + 5 * (time.monotonic() - now_s)
+                await asyncio.sleep(busy_pause_s if rounds else 0.2)
         finally:
             for task in rounds.values():
                 task.cancel()
 
     async def _round(self, server: Server, backlog: _Backlog) -> None:
-        added_s, is_held = backlog.added_s, self._is_held(server.source)
+        """Probe one server's connections, and then schedule its next round or drop its backlog."""
+        added_s = backlog.added_s
+        is_held = self._is_held(server.source)
         if is_held:
             answered = await self._probe_all(server, backlog)
             if answered and backlog.silent >= SILENT_ROUNDS:
@@ -143,21 +154,22 @@ class ServerResets:
             backlog.due_s = time.monotonic() + (REPEAT_S if age_s < SLOW_AFTER_S else SLOW_REPEAT_S)
 
     async def _probe_all(self, server: Server, backlog: _Backlog) -> bool:
-        """Probe the connections batch by batch. Return False at the first batch that gets no answer."""
+        """Probe the connections batch by batch. Return False at the first batch that gets no reply."""
         family = socket.AF_INET6 if ":" in server.address else socket.AF_INET
         keys = list(backlog.tries)
         try:
-            with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as link:
-                link.bind((server.source, 0))
-                link.connect((server.address, 0))  # so it also receives a copy of each answer
+            with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as raw_socket:
+                raw_socket.bind((server.source, 0))
+                # Once it is connected, the socket also receives a copy of each reply.
+                raw_socket.connect((server.address, 0))
                 backlog.error = ""
                 async for first in in_slices(range(0, len(keys), BATCH)):
                     batch = [key for key in keys[first : first + BATCH] if key in backlog.tries]
                     if not batch:
                         continue
                     for probe in probes(server, [*batch, _UNUSED_PORT << 16 | batch[0] & 0xFFFF]):
-                        link.send(probe)
-                    answered = await self._await_reply(link, backlog)
+                        raw_socket.send(probe)
+                    answered = await self._await_reply(raw_socket, backlog)
                     for key in batch:  # They go to the end, so that the next round begins with others.
                         if (tries := backlog.tries.pop(key, None)) is None:
                             continue
@@ -172,22 +184,25 @@ class ServerResets:
             return False
         return True
 
-    async def _await_reply(self, link: socket.socket, backlog: _Backlog) -> bool:
-        """Wait for an answer to a probe, and read all that have come. Return whether there was one."""
+    async def _await_reply(self, raw_socket: socket.socket, backlog: _Backlog) -> bool:
+        """Wait for a reply to a probe, and read all replies that have arrived. Return whether there was one."""
         answered = False
         with suppress(TimeoutError):
             async with asyncio.timeout(REPLY_TIMEOUT_S):
                 while not answered:
-                    answered = self._on_packet(await asyncio.get_running_loop().sock_recv(link, 128), link, backlog)
+                    answered = self._on_packet(
+                        await asyncio.get_running_loop().sock_recv(raw_socket, 128), raw_socket, backlog
+                    )
                     await asyncio.sleep(0)
         with suppress(BlockingIOError):
             for _ in range(16 * BATCH):
-                answered |= self._on_packet(link.recv(128), link, backlog)
+                answered |= self._on_packet(raw_socket.recv(128), raw_socket, backlog)
         return answered
 
-    def _on_packet(self, packet: bytes, link: socket.socket, backlog: _Backlog) -> bool:
-        """Note what a packet of the server says. Return whether it answers a probe."""
-        start = 4 * (packet[0] & 0xF) if link.family == socket.AF_INET else 0  # only IPv4 comes with its header
+    def _on_packet(self, packet: bytes, raw_socket: socket.socket, backlog: _Backlog) -> bool:
+        """Process a packet from the server, and return whether it replies to a probe. A reset confirms a connection."""
+        # Only an IPv4 packet comes with its header.
+        start = 4 * (packet[0] & 0xF) if raw_socket.family == socket.AF_INET else 0
         if len(packet) < start + _PORTS_AND_FLAGS.size:
             return False
         port, source_port, flags = _PORTS_AND_FLAGS.unpack_from(packet, start)
@@ -214,8 +229,9 @@ def probes(server: Server, keys: list[int]) -> list[bytes]:
     """
     source, address = plain(server.source), plain(server.address)
     sequence, acknowledged = random.getrandbits(31), random.getrandbits(31)
+    numbers = list(itertools.product((sequence, sequence + _HALF), (acknowledged, acknowledged + _HALF)))
     return [
-        frame(b"", source, address, PROTOCOL_TCP, segment((key >> 16, key & 0xFFFF), *numbers, ACK))[-TCP.size :]
-        for numbers in [(sequence + one, acknowledged + other) for one in (0, _HALF) for other in (0, _HALF)]
+        frame(b"", source, address, PROTOCOL_TCP, segment((key >> 16, key & 0xFFFF), *pair, ACK))[-TCP.size :]
+        for pair in numbers
         for key in keys
     ]

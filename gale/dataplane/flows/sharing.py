@@ -1,8 +1,12 @@
-"""Flows of floating addresses, for the other load balancers: reads what is new in the flow tables, and enters what
-others tell.
+"""Exports the flows of floating addresses for the other load balancers, and imports theirs.
 
-The packet path does nothing for this. bpf/flow_sync.c has the programs for flows of l4, which run on frames made here.
-pinned_sharing.py has the connections of l2 and l3.
+A load balancer that takes over an address can then continue its connections. The packet path does no work for this.
+Instead, this module runs the programs of bpf/flow_sync.c on frames that it builds itself, and these programs go through
+the flow tables. The connections of l2 and l3 are handled in pinned_sharing.py, and gale/lb/floating/ carries both over
+the network.
+
+Each load balancer numbers its listeners and sources in its own way, so a message says what its numbers mean, and the
+receiver translates them.
 """
 
 import itertools
@@ -27,28 +31,33 @@ from gale.linux.bpf.test_run import run_program
 from gale.types import SHARED_FLOW_SIZE, SHARED_ROUTE_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
-"""A frame's Ethernet header, and struct sharing of bpf/flow_sync.c."""
+"""A frame begins with an Ethernet header and `struct sync_header` of bpf/flow_sync.c."""
 _RECORD_SIZE = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
-"""Of struct shared_flow."""
+"""This is the size of `struct shared_flow`, which is a flow followed by the route to its client."""
 _FLOWS_PER_FRAME = 64
-"""In a frame, at most: it must fit on a page."""
+"""A frame holds at most this many flows, because it must fit on one page."""
 _RUNS_PER_STEP = 256
-"""One after the other in the kernel, which takes well below a millisecond."""
+"""The kernel runs a program this many times in a row, which takes well below a millisecond."""
 FLOATING_NUMBERS = 128
-"""FLOATING of bpf/abi.h."""
+"""This is FLOATING_ADDRESSES of bpf/abi.h."""
 _LISTENER_AT, _SOURCE_AT, _VARIANT_AT = 18, 29, 30
-"""Offsets of the numbers of the listener and of the source, and of the variant, in struct shared_flow."""
+"""These are the offsets of the listener's number, the source's number and the variant in `struct shared_flow`."""
 
 Listeners = Mapping[int, tuple[str, int, str]]
 
 
 class FlowTransfer:
-    """Implements gale.contracts.FlowSharing for flows of l4. `addresses`: the names of the floating addresses."""
+    """FlowTransfer implements gale.contracts.FlowSharing for flows of l4.
+
+    `directory` returns the current listeners, and `addresses` are the names of the floating addresses.
+    """
 
     def __init__(self, program: Program, directory: Callable[[], Directory], addresses: Sequence[str]) -> None:
-        self._program, self._directory, self._addresses = program, directory, addresses
+        self._program = program
+        self._directory = directory
+        self._addresses = addresses
         self._known: tuple[Directory, Listeners] = Directory({}), {}
-        """The last directory, and its listeners at floating addresses."""
+        """This is the directory that was seen last, and its listeners at floating addresses."""
         self._variants: Mapping[int, int] = {}  # by the listener's number
         self._by_variant: Mapping[tuple[Key, int], int] = {}
         self._destinations = frozenset[tuple[str, int, str]]()
@@ -65,6 +74,7 @@ class FlowTransfer:
         yield from self._read(everything=True)
 
     def adopt(self, flows: SharedFlows) -> int:
+        """Enter another load balancer's flows and cookies, and return how many flows could not be entered."""
         self._cookies.adopt(flows.cookies)
         numbers = translation(flows.listeners, self._listeners())
         sources = None
@@ -74,12 +84,16 @@ class FlowTransfer:
 
         @cache
         def number_here(number: int, variant: int) -> int:
-            """Flows from before a change of the target port or the PROXY header belong to the earlier listener."""
+            """Return a listener's local number, or 0 if there is none.
+
+            Flows from before a change of the target port or the PROXY header belong to the previous listener.
+            """
             if number not in numbers:
                 return 0
             return self._by_variant.get((flows.listeners[number], variant), numbers[number])
 
-        entries, refused = renumbered(_join_routes(flows), number_here, sources), 0
+        entries = renumbered(_join_routes(flows), number_here, sources)
+        refused = 0
         for begin in range(0, len(entries), _FLOWS_PER_FRAME * _RECORD_SIZE):
             part = entries[begin : begin + _FLOWS_PER_FRAME * _RECORD_SIZE]
             count = len(part) // _RECORD_SIZE
@@ -92,104 +106,124 @@ class FlowTransfer:
         return self._destinations
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
-        """One pass through the table serves all addresses. Flows that grow old while it pauses do not expire."""
+        """End the copied flows of these addresses that were not received for `quiet_s`, and yield their number for each
+        part.
+
+        One pass through the table serves all addresses. Flows that reach that age only while the pass is under way do
+        not expire.
+        """
         chosen = bytes([0, *(address in addresses for address in self._addresses)]).ljust(FLOATING_NUMBERS, b"\0")
-        place, places, began_s = 0, self._program.maps["returns"].max_entries, time.monotonic()
-        while any(chosen) and place < places:
-            quiet = jiffies.ticks(quiet_s + time.monotonic() - began_s)
-            place, count, _ = self._run(EXPIRE_PROGRAM, (place, 0, 0, quiet), chosen, repeat=_RUNS_PER_STEP)
+        index, size = 0, self._program.maps["returns"].max_entries
+        began_s = time.monotonic()
+        while any(chosen) and index < size:
+            idle = jiffies.ticks(quiet_s + time.monotonic() - began_s)
+            index, count, _ = self._run(EXPIRE_PROGRAM, (index, 0, 0, idle), chosen, repeat=_RUNS_PER_STEP)
             yield count
 
     def _read(self, everything: bool) -> Iterator[SharedFlows]:
-        """A part may be empty: it tells the caller that time has passed."""
-        place, places = 0, self._program.maps["flows"].max_entries
-        room = bytes(_FLOWS_PER_FRAME * _RECORD_SIZE)
-        while place < places:
-            place, count, told = self._run(EXPORT_PROGRAM, (place, 0, int(everything), 0), room, repeat=_RUNS_PER_STEP)
-            flows, ways = _split_routes(told[: count * _RECORD_SIZE])
+        """Yield all established flows, or only the changed ones, part by part.
+
+        A part may be empty. It then only gives the caller a chance to let other tasks run.
+        """
+        index, size = 0, self._program.maps["flows"].max_entries
+        buffer = bytes(_FLOWS_PER_FRAME * _RECORD_SIZE)
+        while index < size:
+            head = (index, 0, int(everything), 0)
+            index, count, records = self._run(EXPORT_PROGRAM, head, buffer, repeat=_RUNS_PER_STEP)
+            flows, routes = _split_routes(records[: count * _RECORD_SIZE])
             numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
             listeners = self._listeners() if count else {}
             yield SharedFlows(
                 {number: listeners[number] for number in numbers if number in listeners},
                 _with_variants(flows, self._variants),
                 self._sources,
-                ways=ways,
+                ways=routes,
             )
 
     def _listeners(self) -> Listeners:
+        """Return the listeners at floating addresses by number, and keep what depends on them current."""
         directory, listeners = self._directory(), self._known[1]
         if directory is not self._known[0]:
-            # Of listeners with one destination, `translation` takes the last.
+            # The served listeners come last, because `translation` takes the last of several with the same destination.
             entries = sorted(directory.entries.items(), key=lambda item: item[1].served)
             listeners = {number: entry.key for number, entry in entries if entry.floating}
-            self._known, self._destinations = (directory, listeners), frozenset(listeners.values())
+            self._known = directory, listeners
+            self._destinations = frozenset(listeners.values())
             self._variants = {number: _variant(entry) for number, entry in entries if entry.floating}
             self._by_variant = {(listeners[number], variant): number for number, variant in self._variants.items()}
         return listeners
 
     def _run(self, name: str, head: tuple[int, int, int, int], flows: bytes, repeat: int) -> tuple[int, int, bytes]:
-        """Run a program on a frame. Returns where it has ended, its count, and the flows in the frame."""
+        """Run a program on a frame. Return the index where it has stopped, its count, and the flows in the frame."""
         try:
             frame = run_program(self._program.fds[name], _HEAD.pack(*head) + flows, repeat).packet
         except OSError as error:
             raise DataplaneError(f"{name} cannot be run: {error.strerror}") from error
-        following, count, _, _ = _HEAD.unpack_from(frame)
-        return following, count, frame[_HEAD.size :]
+        next_index, count, _, _ = _HEAD.unpack_from(frame)
+        return next_index, count, frame[_HEAD.size :]
 
 
 class CombinedTransfer:
-    """Implements gale.contracts.FlowSharing for all modes. Either part may be None."""
+    """CombinedTransfer implements gale.contracts.FlowSharing for all modes. Either of its parts may be None."""
 
-    def __init__(self, flows: FlowTransfer | None, strays: PinnedConnectionTransfer | None) -> None:
-        self._flows, self._pinned = flows, strays
+    def __init__(self, flows: FlowTransfer | None, pinned: PinnedConnectionTransfer | None) -> None:
+        self._flows = flows
+        self._pinned = pinned
 
     def changes(self) -> Iterator[SharedFlows]:
-        for each in (self._pinned, self._flows):
-            yield from each.changes() if each else ()
+        if self._pinned:
+            yield from self._pinned.changes()
+        if self._flows:
+            yield from self._flows.changes()
 
     def everything(self) -> Iterator[SharedFlows]:
-        for each in (self._pinned, self._flows):
-            yield from each.everything() if each else ()
+        if self._pinned:
+            yield from self._pinned.everything()
+        if self._flows:
+            yield from self._flows.everything()
 
     def adopt(self, flows: SharedFlows) -> int:
-        strays = self._pinned.adopt(flows.strays) if self._pinned and flows.strays else 0
-        return strays + (self._flows.adopt(flows) if self._flows and (flows.entries or flows.cookies) else 0)
+        refused = 0
+        if self._pinned and flows.strays:
+            refused += self._pinned.adopt(flows.strays)
+        if self._flows and (flows.entries or flows.cookies):
+            refused += self._flows.adopt(flows)
+        return refused
 
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         return self._flows.destinations() if self._flows else frozenset()
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
-        """Connections of l2 and l3 need none of it: a new one from the same port takes their place."""
+        """Expire flows of l4. Pinned connections need no expiry, because a new one from the same port replaces them."""
         return self._flows.expire(addresses, quiet_s) if self._flows else iter(())
 
 
 def flow_sharing(
-    program: Program, maps: Maps, strays: PinnedConnections, settings: DataplaneSettings
+    program: Program, maps: Maps, pinned: PinnedConnections, settings: DataplaneSettings
 ) -> CombinedTransfer | None:
-    """None without floating addresses."""
+    """Return the transfer for these programs, or None if they have no floating addresses."""
     if "leases" not in program.maps:
         return None
-    addresses = [each.name for each in settings.floating]
+    addresses = [address.name for address in settings.floating]
     flows = FlowTransfer(program, lambda: maps.directory, addresses) if EXPORT_PROGRAM in program.fds else None
-    return CombinedTransfer(
-        flows, PinnedConnectionTransfer(strays, program.maps["strays"], maps, program.maps["leases"])
-    )
+    pinned_transfer = PinnedConnectionTransfer(pinned, program.maps["strays"], maps, program.maps["leases"])
+    return CombinedTransfer(flows, pinned_transfer)
 
 
-def translation(theirs: Listeners, ours: Listeners) -> dict[int, int]:
-    """Number of a listener at another load balancer -> its number here, where both have it."""
-    numbers = {key: number for number, key in ours.items()}
-    return {number: numbers[key] for number, key in theirs.items() if key in numbers}
+def translation(remote: Listeners, local: Listeners) -> dict[int, int]:
+    """Map the number of each listener at another load balancer to its number here, for those that both have."""
+    numbers = {key: number for number, key in local.items()}
+    return {number: numbers[key] for number, key in remote.items() if key in numbers}
 
 
 def _variant(entry: ListenerEntry) -> int:
-    """Return a number, never 0, that tells a listener from the earlier ones at its address and port."""
+    """Return a number, never 0, that tells a listener from the previous ones at the same address and port."""
     settings = (entry.mode, entry.target_port, entry.source, ListenerOption.PROXY_PROTOCOL in entry.options)
     return zlib.crc32(repr(settings).encode()) % 0xFFFF + 1
 
 
 def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:
-    """Note in each flow the variant of its listener. Versions before 0.5.0 ignore it."""
+    """Write the variant of its listener into each flow. Versions before 0.5.0 ignore it."""
     words, step = array("H", flows), SHARED_FLOW_SIZE // 2
     words[_VARIANT_AT // 2 :: step] = array(
         "H", map(variants.get, words[_LISTENER_AT // 2 :: step], itertools.repeat(0))
@@ -198,43 +232,49 @@ def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:
 
 
 def _split_routes(flows: bytes) -> tuple[bytes, bytes]:
-    """Entries and ways, as messages carry them."""
-    begins = range(0, len(flows), _RECORD_SIZE)
+    """Split records into their flows and their routes, which a message carries in separate fields."""
+    starts = range(0, len(flows), _RECORD_SIZE)
     return (
-        b"".join([flows[at : at + SHARED_FLOW_SIZE] for at in begins]),
-        b"".join([flows[at + SHARED_FLOW_SIZE : at + _RECORD_SIZE] for at in begins]),
+        b"".join([flows[start : start + SHARED_FLOW_SIZE] for start in starts]),
+        b"".join([flows[start + SHARED_FLOW_SIZE : start + _RECORD_SIZE] for start in starts]),
     )
 
 
 def _join_routes(flows: SharedFlows) -> bytes:
-    """Each entry with its way. Raises DataplaneError for what are no flows."""
+    """Join each flow of a message with its route. Raises DataplaneError if the data does not consist of whole flows."""
     if len(flows.entries) % SHARED_FLOW_SIZE:
-        raise DataplaneError(f"{len(flows.entries)} bytes are no flows of {SHARED_FLOW_SIZE} bytes each")
+        raise DataplaneError(f"{len(flows.entries)} bytes are not a whole number of {SHARED_FLOW_SIZE}-byte flows")
     entries = struct.iter_unpack(f"{SHARED_FLOW_SIZE}s", flows.entries)
     return b"".join(
-        (entry + flows.ways[place * SHARED_ROUTE_SIZE : (place + 1) * SHARED_ROUTE_SIZE]).ljust(_RECORD_SIZE, b"\0")
-        for place, (entry,) in enumerate(entries)
+        (entry + flows.ways[index * SHARED_ROUTE_SIZE : (index + 1) * SHARED_ROUTE_SIZE]).ljust(_RECORD_SIZE, b"\0")
+        for index, (entry,) in enumerate(entries)
     )
 
 
 def renumbered(
     entries: bytes, number_here: Callable[[int, int], int], sources: Mapping[int, int] | None = None
 ) -> bytes:
-    """The flows whose listener and source have a number here, with those. `number_here` takes a listener's number at
-    the other load balancer and its variant."""
+    """Return the flows with the local numbers of their listeners and sources. Flows that have none here are left out.
+
+    `number_here` takes a listener's number at the other load balancer, and its variant.
+    """
     changed = bytearray(entries)
     column = memoryview(changed).cast("H")[_LISTENER_AT // 2 :: _RECORD_SIZE // 2]
-    found = list(map(number_here, column, memoryview(entries).cast("H")[_VARIANT_AT // 2 :: _RECORD_SIZE // 2]))
+    local_numbers = list(map(number_here, column, memoryview(entries).cast("H")[_VARIANT_AT // 2 :: _RECORD_SIZE // 2]))
     if sources is not None:
-        theirs = entries[_SOURCE_AT::_RECORD_SIZE]
-        found = [number if source in sources else 0 for number, source in zip(found, theirs, strict=True)]
-        for place, source in enumerate(theirs):
-            changed[place * _RECORD_SIZE + _SOURCE_AT] = sources.get(source, 0)
-    for place, number in enumerate(found):
-        column[place] = number
+        remote_sources = entries[_SOURCE_AT::_RECORD_SIZE]
+        local_numbers = [
+            number if source in sources else 0 for number, source in zip(local_numbers, remote_sources, strict=True)
+        ]
+        for index, source in enumerate(remote_sources):
+            changed[index * _RECORD_SIZE + _SOURCE_AT] = sources.get(source, 0)
+    for index, number in enumerate(local_numbers):
+        column[index] = number
     column.release()
-    if all(found):
+    if all(local_numbers):
         return bytes(changed)
     return b"".join(
-        changed[place * _RECORD_SIZE : (place + 1) * _RECORD_SIZE] for place, number in enumerate(found) if number
+        changed[index * _RECORD_SIZE : (index + 1) * _RECORD_SIZE]
+        for index, number in enumerate(local_numbers)
+        if number
     )

@@ -1,7 +1,8 @@
-"""The map `sources`: what nodes of l4 see as the client where routers lead clients to every load balancer.
+"""Writes and reads the map `sources`, which lists the source addresses that l4 nodes see with `announce = "route"`.
 
-Each flow names its source by a number. It therefore stays with its addresses as long as they are configured, over
-restarts and changes of the configuration.
+Routers then lead clients to every load balancer, so a listener has no single source. Each flow records its source as a
+number instead. A number therefore keeps its addresses for as long as they are configured, across restarts and changes
+of the configuration.
 """
 
 import struct
@@ -15,48 +16,52 @@ from gale.linux.bpf.bpf_map import BpfMap
 
 _NO_ADDRESS = bytes(16)
 _ENTRY = struct.Struct("=32sI4x")
-"""struct source of bpf/abi.h: an IPv4 and an IPv6 address, and the number of the floating address."""
+"""This is `struct source` of bpf/abi.h: an IPv4 address, an IPv6 address, and the number of the floating address."""
 _KEY = 32
-"""So many bytes of it are the addresses."""
+"""The two addresses take this many bytes of an entry."""
 
 
-def number_sources(wanted: Sequence[bytes], before: Mapping[int, bytes], places: int) -> dict[int, int]:
-    """Number of a source -> its place in `wanted`. `before`: the numbers of an earlier start. Numbers begin with 1.
+def number_sources(wanted: Sequence[bytes], before: Mapping[int, bytes], capacity: int) -> dict[int, int]:
+    """Assign a number to each source, and return the source's index in `wanted` for each number.
 
-    Numbers of sources that are gone are used last: flows may still name them. Number 0 is this load
-    balancer's own address.
+    `before` has the numbers that the previous programs used. The numbers of sources that are gone are reused last,
+    because flows may still refer to them. Numbers start at 1, and 0 stands for this load balancer's own address.
     """
-    places_of = {addresses: place for place, addresses in enumerate(wanted)}
-    numbers = {number: places_of[addresses] for number, addresses in before.items() if addresses in places_of}
-    new = [place for place in range(len(wanted)) if place not in numbers.values()]
-    free = [number for number in range(1, places) if number not in before]
+    index_of = {addresses: index for index, addresses in enumerate(wanted)}
+    numbers = {number: index_of[addresses] for number, addresses in before.items() if addresses in index_of}
+    new = [index for index in range(len(wanted)) if index not in numbers.values()]
+    free = [number for number in range(1, capacity) if number not in before]
     gone = [number for number in before if number not in numbers]
     if len(new) > len(free) + len(gone):
-        raise DataplaneError(f"{len(wanted)} floating addresses: at most {places - 1} are possible")
+        raise DataplaneError(f"{len(wanted)} floating addresses: at most {capacity - 1} are possible")
     return numbers | dict(zip((*free, *gone), new, strict=False))
 
 
 def write_sources(table: BpfMap, settings: DataplaneSettings, old: BpfMap | None) -> None:
-    """Fill the map. `old`: that of an earlier start."""
-    used = {place: _addresses(each.source) for place, each in enumerate(settings.floating) if each.source}
-    before, places = numbered_sources(old), list(used)
+    """Fill the map. `old` is the map of the previous programs, whose numbers are kept."""
+    used = {index: _addresses(floating.source) for index, floating in enumerate(settings.floating) if floating.source}
+    floating_indexes = list(used)
+    before = numbered_sources(old)
     numbers = number_sources(list(used.values()), before, table.max_entries)
     entries = {number: _ENTRY.pack(addresses, 0) for number, addresses in before.items()}
-    for number, at in numbers.items():
-        entries[number] = _ENTRY.pack(used[places[at]], places[at] + 1)
+    for number, position in numbers.items():
+        index = floating_indexes[position]
+        entries[number] = _ENTRY.pack(used[index], index + 1)
     entries[0] = _ENTRY.pack(_addresses(filter(None, (settings.source_address, settings.source_address6))), 0)
     for number, entry in entries.items():
         table.update(number, entry)
 
 
 def numbers_of(floating: Iterable[FloatingAddress], table: BpfMap | None) -> dict[int, int]:
-    """Place of a floating address -> the number of its source."""
+    """Return the number of each floating address's source, by the index of the floating address."""
     numbers = {addresses: number for number, addresses in numbered_sources(table).items()}
-    return {place: numbers[key] for place, each in enumerate(floating) if (key := _addresses(each.source)) in numbers}
+    return {
+        index: numbers[key] for index, address in enumerate(floating) if (key := _addresses(address.source)) in numbers
+    }
 
 
 def numbered_sources(table: BpfMap | None) -> dict[int, bytes]:
-    """Number -> the source's addresses, without those of this load balancer itself."""
+    """Return the addresses of each source by number, without this load balancer's own."""
     if table is None:
         return {}
     values = {number: (table.lookup(number) or b"")[:_KEY] for number in range(1, table.max_entries)}

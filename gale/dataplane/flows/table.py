@@ -1,6 +1,8 @@
-"""Finds flows in the table of return paths while the packet path writes to it.
+"""Finds flows in the table of return paths while the packet path is writing to it.
 
-The table may have millions of entries. It is read slice by slice, and each slice column by column.
+The table may have millions of entries. It is read slice by slice through shared memory, and each slice column by
+column, which is much faster in Python than reading entry by entry. No lock is taken: the version in an entry's state
+word shows whether it has changed since it was read. Every `now` in this module is a time in jiffies.
 """
 
 import socket
@@ -22,33 +24,34 @@ from gale.types import Flow, FlowChoice
 _SLICE_ENTRIES = 1_024
 _ADDRESS = 16  # bytes
 _STAMP = 0xFFFFFFFF
-_LEAD = 1 << 16  # jiffies, a minute or more
+_LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
 _ALL_FLAGS = range(0x100)
 PORT_REUSE_S = 120
-"""The longer one of the REST times in bpf/flow_timeout.h."""
+"""This is the longer one of the two PORT_REUSE_DELAY times in bpf/flow_timeout.h."""
 
 NodeGenerations = Callable[[int], int | None]
-"""Number of a node -> its birth; None if no node has the number."""
+"""This function returns the generation of the node with a given number, or None if no node has the number."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowFilter:
-    """An operator's choice, in the terms of the table."""
+    """A FlowFilter is an operator's choice of flows, translated into the numbers that the table uses."""
 
     choice: FlowChoice
     listeners: Set[int]
-    """The numbers of the listeners that are chosen."""
+    """These are the numbers of the chosen listeners."""
     generations: Mapping[int, int | None]
-    """Of the chosen node, by its numbers."""
+    """This has the current generation for each number of the chosen node."""
     prefix: int
-    """What the first bits of a client's address must be."""
+    """A client's address must begin with these bits."""
     shift: int
-    """How many bits follow the prefix."""
+    """This many bits follow the prefix."""
     sources: Set[int] | None = None
-    """Numbers of what nodes see as the client (sources.py), if only some are chosen."""
+    """If only flows with certain source addresses are chosen, these are their numbers (sources.py)."""
 
 
 def flow_filter(choice: FlowChoice, directory: Directory, generations: NodeGenerations) -> FlowFilter:
+    """Translate an operator's choice for the table, by the current listeners and nodes."""
     listeners = {
         number
         for number, listener in directory.entries.items()
@@ -61,7 +64,7 @@ def flow_filter(choice: FlowChoice, directory: Directory, generations: NodeGener
 
 
 class TableSlice:
-    """A run of entries of the table, as they were when it was read; `is_unchanged` compares with the live table."""
+    """A TableSlice is a copy of consecutive entries of the table. `is_unchanged` compares one with the live table."""
 
     def __init__(self, table: BpfMap, first: int) -> None:
         live = table.mapped(first, min(_SLICE_ENTRIES, table.max_entries - first))
@@ -70,11 +73,11 @@ class TableSlice:
         self.words: list[int] = self._live_words.tolist()
         used, locked = flags()["used"] << FLAGS_SHIFT, flags()["locked"] << FLAGS_SHIFT
         self.used = [index for index, word in enumerate(self.words) if word & used and not word & locked]
-        # The words come first: an entry that changes while the rest is copied has another version afterwards.
+        # The words are read first. An entry that changes while the rest is copied then has another version afterwards.
         self._entries = StructArray(bytes(live.memory) if self.used else b"", table.Leaf)
 
     def column(self, field: str) -> list[int]:
-        """A numeric field of every entry."""
+        """Return one numeric field of every entry."""
         return self._entries.column(field).tolist()
 
     def of_listeners(self, numbers: Collection[int]) -> list[int]:
@@ -83,40 +86,42 @@ class TableSlice:
         return [index for index in self.used if listeners[index] in numbers]
 
     def client(self, index: int) -> int:
-        """The client's address, as a number."""
+        """Return the client's address of an entry as a number."""
         start = self._entries.leaf.client.offset
         return int.from_bytes(self._entries.raw(index)[start : start + _ADDRESS])
 
     def entry(self, index: int) -> Any:
-        """A `Leaf`, with the word that was read first."""
+        """Return one entry as a ctypes struct, with the state word that was read first."""
         leaf = self._entries.entry(index)
         leaf.word = self.words[index]
         return leaf
 
     def is_unchanged(self, index: int) -> bool:
-        """The entry is still the flow that it was when its word was read."""
+        """Tell whether an entry of the live table is still the flow that it was when its word was read."""
         return same_version(self.words[index], self._live_words[index])
 
     def empty(self, index: int) -> None:
-        """Free an entry of the live table without its lock. No packet may be able to find the entry any more."""
+        """Free an entry of the live table without its lock. This is only safe if no packet can find it any more."""
         self._live_words[index] = emptied(self._live_words[index])
 
 
 def slices(table: BpfMap) -> Iterator[TableSlice]:
+    """Yield the whole table slice by slice. Each slice is read only when it is asked for."""
     yield from (TableSlice(table, first) for first in range(0, table.max_entries, _SLICE_ENTRIES))
 
 
 def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, str]]:
-    """The index and the state of each entry in the slice that passes the filter. `now`: jiffies."""
+    """Return the index and the state of each entry in the slice that passes the filter."""
     if not part.used:
         return []
     choice, indexes = wanted.choice, part.of_listeners(wanted.listeners)
     if choice.node is not None:
         nodes = part.column("number")
         indexes = [
-            i
-            for i in indexes
-            if nodes[i] in wanted.generations and generation_of(part.words[i]) == wanted.generations[nodes[i]]
+            index
+            for index in indexes
+            if nodes[index] in wanted.generations
+            and generation_of(part.words[index]) == wanted.generations[nodes[index]]
         ]
     if wanted.sources is not None:
         sources = part.column("source")
@@ -141,9 +146,10 @@ def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple
 
 
 def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int]:
-    """Empty every entry of these listeners. Yields how many there were in each slice of the tables.
+    """Empty every entry of these listeners, and yield how many there were in each slice of the tables.
 
-    The listeners must not be served any more. Then the packet path writes to such an entry only to reuse its place.
+    The listeners must no longer be served. The packet path then writes to such an entry only to reuse it for another
+    flow.
     """
     for table in tables:
         for part in slices(table):
@@ -154,7 +160,7 @@ def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int
 
 
 def state_of(word: int, protocol: int, now: int) -> str:
-    """Name the state of a flow by the word of its return path. `now`: jiffies."""
+    """Return the state of a flow, by the state word of its return path."""
     state, timeout = _states()[protocol][flags_of(word)]
     return "ended" if _idle_jiffies(word, now) >= timeout else state
 
@@ -176,27 +182,27 @@ def describe_flow(entry: Any, state: str, listener: ListenerEntry, service: str,
 
 
 def idle_seconds(word: int, now: int) -> float:
-    """Seconds since the flow's last packet. `word`: of its entry, or the last-seen time alone. `now`: jiffies."""
+    """Return the seconds since a flow's last packet. `word` is its state word, or just the time of that packet."""
     return _idle_jiffies(word, now) / jiffies.per_second()
 
 
 def _idle_jiffies(word: int, now: int) -> int:
-    """Jiffies since the last packet. That may be a little later than `now`, which was read first."""
+    """Return the jiffies since the last packet, which may have arrived a little after `now` was read."""
     ticks = (now - word) & _STAMP
     return 0 if ticks > _STAMP - _LEAD else ticks
 
 
 def is_port_reusable(word: int, protocol: int, now: int) -> bool:
-    """The flow has ended, and for so long that another one may have its port."""
+    """Tell whether a flow has ended so long ago that another one may have its port."""
     _, timeout = _states()[protocol][flags_of(word)]
     return _idle_jiffies(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
 
 
 @cache
 def _states() -> Mapping[int, list[tuple[str, int]]]:
-    """Protocol -> for each combination of flags: the flow's state, and the jiffies without a packet that end it.
+    """Return, for each protocol and combination of flags, the flow's state and the idle jiffies after which it ends.
 
-    The same rule as life_over in bpf/flow_timeout.h.
+    This is the same rule as is_expired() in bpf/flow_timeout.h.
     """
     flag, timeouts_s, ticks_per_s = flags(), quiet_s(), jiffies.per_second()
 
@@ -213,7 +219,7 @@ def _states() -> Mapping[int, list[tuple[str, int]]]:
 
 
 def _prefix(clients: IPv4Network | IPv6Network | None) -> tuple[int, int]:
-    """The first bits of the network's addresses in the map, and how many bits follow."""
+    """Return the bits with which the network's addresses begin in the map, and the number of bits that follow."""
     if clients is None:
         return 0, 8 * _ADDRESS
     shift = clients.max_prefixlen - clients.prefixlen

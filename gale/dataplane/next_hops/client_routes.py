@@ -1,7 +1,8 @@
-"""Copies the kernel's routes to clients of l4 into a BPF map, for answers (bpf/client_routes.c).
+"""Copies the kernel's routes to clients into BPF maps, for the replies of mode l4 (bpf/client_routes.c).
 
-Answers leave by the public interface. Where the kernel's route from the service's address has routers there, the map
-has the MAC address of one. Everywhere else answers go back to where the client's frames came from.
+Replies leave by the public interface. If the kernel's route from the service's address has gateways on that interface,
+the map holds the MAC address of one of them. In all other cases a reply goes back to where the client's frames came
+from.
 """
 
 import struct
@@ -32,7 +33,7 @@ from gale.linux.netlink.messages import (
 )
 from gale.linux.netlink.policy import Hops, Prefix, SourceClass, read_policy
 
-# linux/rtnetlink.h, if_link.h
+# These constants come from linux/rtnetlink.h and if_link.h.
 _NDA_DST, _NDA_LLADDR = 1, 2
 _IFLA_LINK, _IFLA_LINKINFO = 5, 18
 _INFO_KIND, _INFO_DATA = 1, 2
@@ -42,41 +43,47 @@ _ETH_P_8021Q = b"\x81\x00"
 ROUTES_MAX = 4096
 ON_LINK_CLIENTS_MAX = 4096
 VIEWS_MAX = 16
-"""Service addresses of one IP version with the same routes share a view. CLIENT_WAYS of bpf/abi.h has room for all."""
+"""Policy routing may give each service address other routes. Addresses of one IP version with the same routes share a
+view, and CLIENT_ROUTES of bpf/abi.h has capacity for this many views.
+"""
 VALID_S = 5
-"""How long the packet path trusts the map after the last `renew`."""
+"""The packet path trusts the map for this long after the last `renew`."""
 _STATES = 16
-"""The map's content has a number, which changes with it. So each flow looks into the map once for each content."""
-_TOO_MANY_S = 600.0
+"""The map's content has a version number below this, which changes with it. A flow only looks up its route again when
+that number has changed.
+"""
+_TOO_MANY_S = 600.0  # If there were too many routes, they are not read again for this long.
 _NEIGHBOURS_MAX = 1 << 16
-_SOON_S = 0.1
+_SOON_S = 0.1  # Events within this time of the last update wait for the next one.
 _MAPPED = bytes(10) + b"\xff\xff"
 _KEY, _ROUTE = struct.Struct("=II16s"), struct.Struct("=6s2sB3x")
-"""struct client_key and struct client_way of bpf/abi.h."""
+"""These are `struct client_route_key` and `struct client_route` of bpf/abi.h."""
 _VIEW_BITS = 32
 TOO_MANY_ROUTES = Condition(
     "too many routes",
-    "too many routes to follow: answers of l4 go back to where clients' packets come from",
+    "there are too many routes to copy: replies of l4 go back to where the clients' packets came from",
     severity=Severity.NOTICE,
     log_fields={"routes_max": ROUTES_MAX, "source_rules_max": VIEWS_MAX},
 )
 
 
 class RouteKind(IntEnum):
-    """enum way of bpf/abi.h."""
+    """A RouteKind says how a route's next hop is found. It mirrors `enum route_kind` of bpf/abi.h."""
 
-    FRAMES = 0
-    ROUTER = 1
-    ROUTERS = 2
-    NEIGHBOUR = 3
-    UNREAD = 4
+    FRAMES = 0  # There is no gateway, so replies go to where the client's frames came from.
+    ROUTER = 1  # There is exactly one gateway.
+    ROUTERS = 2  # There are several gateways.
+    NEIGHBOUR = 3  # A client on the link has a new MAC address.
+    UNREAD = 4  # The kernel has too many routes to copy.
 
 
-def entry(way: RouteKind, mac: bytes = b"", vlan: int = 0) -> bytes:
-    return _ROUTE.pack(mac, vlan.to_bytes(2), way)
+def entry(kind: RouteKind, mac: bytes = b"", vlan: int = 0) -> bytes:
+    """Return a value of the map `client_routes`."""
+    return _ROUTE.pack(mac, vlan.to_bytes(2), kind)
 
 
 def key(prefix: Prefix, view: int = 0) -> bytes:
+    """Return the key of the map `client_routes` for a prefix in a view."""
     address, bits = prefix
     if len(address) == 4:
         address, bits = _MAPPED + address, bits + 96
@@ -84,33 +91,43 @@ def key(prefix: Prefix, view: int = 0) -> bytes:
 
 
 class ClientRoutes:
-    """Keeps the maps current. Methods raise OSError or DataplaneError; the next `renew` tries again."""
+    """ClientRoutes keeps the routes to clients current in one set of maps.
+
+    Its methods raise OSError or DataplaneError. The next `renew` then tries again.
+    """
 
     def __init__(self, maps: Mapping[str, BpfMap], public: int, directory: Callable[[], Directory]) -> None:
-        self._maps, self._uplink, self._public = maps, maps["uplink"], public
-        self._kernel, self._resolver = NetlinkSocket(), Resolver()
-        self._directory, self._read_for, self._sources = directory, Directory({}), list[str]()
-        self._vlans: dict[int, int] = {}
-        self._views: dict[str, int] = {}
-        self._routes: dict[tuple[Prefix, int], Hops] = {}
-        """Destination and view -> routers on the public interface."""
+        self._maps = maps
+        self._uplink = maps["uplink"]
+        self._public = public
+        self._kernel = NetlinkSocket()
+        self._resolver = Resolver()
+        self._directory = directory
+        self._read_for = Directory({})  # the directory from which `_sources` was made
+        self._sources: list[str] = []  # the services' addresses, which are the sources of replies
+        self._vlans: dict[int, int] = {}  # index of an interface on the public side -> its VLAN ID
+        self._views: dict[str, int] = {}  # source address -> its view
+        self._routes: dict[tuple[Prefix, int], Hops] = {}  # destination and view -> gateways on the public interface
         self._own_mac = 0
         self._macs: dict[Neighbour, bytes] = {}
-        self._on_link_clients: dict[Prefix, bytes] = {}
-        self._written: dict[str, dict[bytes, bytes]] = {}
-        self._stale, self._too_many = True, False
+        self._on_link_clients: dict[Prefix, bytes] = {}  # the routes to clients whose MAC address has changed
+        self._written: dict[str, dict[bytes, bytes]] = {}  # name of a map -> its entries
+        self._stale = True
+        self._too_many = False
         self._conditions = ConditionTracker()
-        self._renewed_s, self._read_s = 0.0, 0.0
+        self._renewed_s = 0.0
+        self._read_s = 0.0
 
     def close(self) -> None:
         self._kernel.close()
         self._resolver.close()
 
     def on_event(self, event: Event) -> bool:
-        """True if answers may need another next hop now."""
+        """Record a kernel event, and return whether replies may need another next hop now."""
         match event:
             case NeighbourLearned((index, address) as neighbour, mac) if index in self._vlans:
-                before, self._macs[neighbour] = self._macs.get(neighbour), mac
+                before = self._macs.get(neighbour)
+                self._macs[neighbour] = mac
                 if before in (None, mac):
                     return False
                 self._remember_client(address, entry(RouteKind.NEIGHBOUR, mac, self._vlans[index]))
@@ -121,18 +138,22 @@ class ClientRoutes:
         return False
 
     def renew(self, soon: bool = False) -> None:
-        """Update the map. To be called once a second, and with `soon` after events, of which many count as one."""
+        """Update the maps. Call this once a second, and with `soon` after events, so that a burst of them counts as
+        one.
+        """
         now_s = time.monotonic()
         if soon and now_s - self._renewed_s < _SOON_S:
             return
         late = now_s - self._renewed_s > VALID_S
         self._renewed_s = now_s
         if (directory := self._directory()) is not self._read_for:
-            self._sources = sorted({each.address for each in directory.entries.values()})
-            self._read_for, self._stale = directory, True
+            self._sources = sorted({listener.address for listener in directory.entries.values()})
+            self._read_for = directory
+            self._stale = True
         if self._stale and (not self._too_many or now_s - self._read_s > _TOO_MANY_S):
             self._read(now_s)
         changed = sum(self._write(name, entries) for name, entries in self._wanted().items())
+        # The field `ways` is the version number of the routes, and `ways_until` is the time until which they are valid.
         leaf = self._uplink[0]
         if changed or late or not leaf.ways or leaf.mac != self._own_mac:
             self._own_mac = leaf.mac
@@ -140,15 +161,16 @@ class ClientRoutes:
         leaf.ways_until = (jiffies.now() + VALID_S * jiffies.per_second()) % (1 << 32)
         self._uplink.update(0, leaf)
 
-    def _remember_client(self, address: bytes, way: bytes) -> None:
-        """Note the MAC address of a client on the link. The oldest notes make room."""
+    def _remember_client(self, address: bytes, route: bytes) -> None:
+        """Remember the route to a client on the link that has a new MAC address. The oldest such routes are dropped."""
         host = address, 8 * len(address)
         self._on_link_clients.pop(host, None)
-        self._on_link_clients[host] = way
+        self._on_link_clients[host] = route
         if len(self._on_link_clients) > ON_LINK_CLIENTS_MAX:
             del self._on_link_clients[next(iter(self._on_link_clients))]
 
     def _read(self, now_s: float) -> None:
+        """Read the public interfaces, their neighbours and their routes from the kernel."""
         self._read_s = now_s
         self._vlans = self._public_links()
         if not self._macs or len(self._macs) > _NEIGHBOURS_MAX:
@@ -161,7 +183,9 @@ class ClientRoutes:
         self._stale = False
 
     def _read_routes(self) -> bool:
-        """False if there are too many."""
+        """Read the routes for each source address, and group the sources into views. Return False if there are too
+        many.
+        """
         policy = read_policy(self._kernel, self._public, ROUTES_MAX)
         self._views, self._routes = {}, {}
         if policy is None:
@@ -186,7 +210,7 @@ class ClientRoutes:
         return True
 
     def _public_links(self) -> dict[int, int]:
-        """Index of the public interface and of those stacked on it -> VLAN ID."""
+        """Return the VLAN ID of the public interface and of each interface that is stacked on it, by index."""
         vlans = {self._public: 0}
         for link in (
             self._kernel.dump(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, 0, 0, 0), {}), IFINFOMSG.size) or ()
@@ -204,34 +228,39 @@ class ClientRoutes:
         return vlans
 
     def _neighbours(self) -> dict[Neighbour, bytes]:
+        """Return the MAC addresses that the kernel knows on the public side."""
         macs = {}
-        for each in self._kernel.dump(NetlinkRequest(RTM_GETNEIGH, NDMSG.pack(0, 0, 0, 0), {}), NDMSG.size) or ():
-            _, index, state, _ = NDMSG.unpack(each.head)
+        for neighbour in self._kernel.dump(NetlinkRequest(RTM_GETNEIGH, NDMSG.pack(0, 0, 0, 0), {}), NDMSG.size) or ():
+            _, index, state, _ = NDMSG.unpack(neighbour.head)
             if index in self._vlans and state & MAC_KNOWN:
-                macs[index, each.attributes.get(_NDA_DST, b"")] = each.attributes.get(_NDA_LLADDR, b"")
+                macs[index, neighbour.attributes.get(_NDA_DST, b"")] = neighbour.attributes.get(_NDA_LLADDR, b"")
         return macs
 
     def _wanted(self) -> dict[str, dict[bytes, bytes]]:
-        """The entries that each map should have."""
+        """Return the entries that each map should have."""
         if self._too_many:
-            noted = {key(host): way for host, way in self._on_link_clients.items()}
+            on_link = {key(host): route for host, route in self._on_link_clients.items()}
             return {
                 "routers": {},
-                "client_routes": noted | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
+                "client_routes": on_link | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
                 "route_views": {},
             }
         routers = list({router for hops in self._routes.values() for router in hops})
         macs = {router: mac for router, mac in zip(routers, self._resolver.macs(routers), strict=True) if mac}
-        ways = {
-            key(host, view): way for view in set(self._views.values()) for host, way in self._on_link_clients.items()
+        client_entries = {
+            key(host, view): route
+            for view in set(self._views.values())
+            for host, route in self._on_link_clients.items()
         }
         return {
             "routers": dict.fromkeys((struct.pack("=Q", mac_number(mac)) for mac in macs.values()), b"\1"),
-            "client_routes": ways | {key(*where): self._entry(hops, macs) for where, hops in self._routes.items()},
+            "client_routes": client_entries
+            | {key(*destination): self._entry(hops, macs) for destination, hops in self._routes.items()},
             "route_views": {packed(source): struct.pack("=I", view) for source, view in self._views.items() if view},
         }
 
     def _entry(self, routers: Hops, macs: Mapping[Neighbour, bytes]) -> bytes:
+        """Return the route through the first of these gateways whose MAC address is known."""
         for router in routers:
             if router in macs:
                 return entry(
@@ -240,12 +269,14 @@ class ClientRoutes:
         return entry(RouteKind.FRAMES)
 
     def _write(self, name: str, wanted: dict[bytes, bytes]) -> bool:
-        """Whether the map has changed. After a failure, the next call reads what it holds."""
+        """Make a map hold these entries, and return whether it has changed. After a failure, the next call reads the
+        map.
+        """
         table = self._maps[name]
         before = self._written.pop(name) if name in self._written else dict(table.items())
-        for each, value in wanted.items() - before.items():
-            table.update(each, value)
-        for each in before.keys() - wanted.keys():
-            table.delete(each)
+        for map_key, value in wanted.items() - before.items():
+            table.update(map_key, value)
+        for map_key in before.keys() - wanted.keys():
+            table.delete(map_key)
         self._written[name] = wanted
         return before != wanted

@@ -1,7 +1,8 @@
 """Keeps the next hops of all nodes current.
 
-Kernel events (netlink/events.py) tell which addresses may have another next hop now. The tracker resolves these again,
-and writes the node if the answer differs. A slow sweep over all addresses finds the changes that cause no event.
+Kernel events (gale/linux/netlink/events.py) show which addresses may have another next hop now. The tracker marks these
+as stale, resolves them again, and writes a node if the result differs. A slow sweep over all addresses finds the
+changes that cause no event.
 """
 
 import time
@@ -19,14 +20,14 @@ from gale.linux.netlink.interfaces import EgressInterface
 from gale.linux.netlink.messages import Neighbour
 
 SWEEP_MAX = 500
-"""Addresses that a sweep resolves again. Half of them are unreachable ones, if there are so many."""
-_CHUNK = 32  # addresses that are resolved together
-_PREFIXES_MAX = 8  # prefix lengths that are compared; with more, every address is resolved again
+"""One sweep marks at most this many addresses as stale. Up to half of them are unreachable ones."""
+_CHUNK = 32  # This many addresses are resolved in one step.
+_PREFIXES_MAX = 8  # If routes of more prefix lengths than this have changed, every address is resolved again.
 
 
 @dataclass(frozen=True, slots=True)
 class NextHopChange:
-    """An address of a node has another next hop."""
+    """A NextHopChange records that an address of a node has got another next hop."""
 
     number: int
     address: str
@@ -38,13 +39,16 @@ class NextHopChange:
 
 
 Write = Callable[[int, str, str, NextHop, NextHop], None]
-"""Writes a node: number, IPv4 address, IPv6 address or "", and their next hops. Raises DataplaneError; then nothing has
-changed."""
+"""This function writes a node. It takes the number, the IPv4 address, the IPv6 address or "", and their next hops. If
+it raises DataplaneError, nothing has changed.
+"""
 
 _NO_ADDRESS = NextHop(error="it has no such address")
 
 
 class NextHopTracker:
+    """A NextHopTracker knows the next hop of each node's addresses, and calls `write` when a node must be written."""
+
     def __init__(self, write: Write, monitor: Monitor | None = None, resolver: Resolver | None = None) -> None:
         self._write = write
         self._resolver = resolver or Resolver()
@@ -55,8 +59,9 @@ class NextHopTracker:
         self._values: dict[int, dict[str, int]] = {4: {}, 16: {}}  # addresses as numbers, by their length
         self._neighbours: dict[Neighbour, set[str]] = {}  # next hop -> addresses that are reached through it
         self._stale: dict[str, None] = {}  # addresses to resolve again, in order
-        self._prefixes: dict[tuple[int, int], set[int]] = {}  # of changed routes, by length of address and prefix
-        self._cursors = {"all": "", "unreachable": ""}  # the last address of each round of sweeps
+        # the prefixes of changed routes, by address length and prefix length
+        self._prefixes: dict[tuple[int, int], set[int]] = {}
+        self._cursors = {"all": "", "unreachable": ""}  # the address at which each of the two sweeps has stopped
         self._path_mtus: dict[str, tuple[int, float]] = {}  # address -> path MTU, and until when it holds
         self._changes: list[NextHopChange] = []
 
@@ -66,26 +71,30 @@ class NextHopTracker:
 
     @property
     def neighbours_full(self) -> bool:
-        """The kernel's neighbour table has no room for all next hops."""
+        """Tell whether the kernel's neighbour table is too small for all next hops."""
         return self._resolver.full
 
     def put(self, number: int, address: str, address6: str) -> None:
-        """Add a node, or change its addresses. Raises DataplaneError; then nothing has changed."""
-        addresses = [each for each in (address, address6) if each]
-        next_hops = {each: self._next_hops[each] for each in addresses if each in self._next_hops}
-        resolved = self._resolver.resolve([each for each in addresses if each not in next_hops])
-        next_hops |= {each: self._with_path_mtu(each, next_hop) for each, next_hop in resolved.items()}
+        """Add a node, or change its addresses. If it raises DataplaneError, nothing has changed."""
+        addresses = [node_address for node_address in (address, address6) if node_address]
+        next_hops = {
+            node_address: self._next_hops[node_address] for node_address in addresses if node_address in self._next_hops
+        }
+        resolved = self._resolver.resolve([node_address for node_address in addresses if node_address not in next_hops])
+        next_hops |= {
+            node_address: self._with_path_mtu(node_address, next_hop) for node_address, next_hop in resolved.items()
+        }
         self._write(
             number, address, address6, next_hops.get(address, _NO_ADDRESS), next_hops.get(address6, _NO_ADDRESS)
         )
         self.clear(number)
         self._nodes[number] = address, address6
-        for each in addresses:
-            self._numbers.setdefault(each, set()).add(number)
-            self._remember(each, next_hops[each])
+        for node_address in addresses:
+            self._numbers.setdefault(node_address, set()).add(number)
+            self._remember(node_address, next_hops[node_address])
 
     def lower_mtu(self, address: str, mtu: int) -> None:
-        """A router has reported this path MTU to an address, which may be a node's (path_mtu.py)."""
+        """Use a smaller path MTU that a router has reported, if the address is a node's (path_mtu.py)."""
         if address in self._next_hops and mtu < self._next_hops[address].mtu:
             self._path_mtus[address] = mtu, time.monotonic() + PATH_MTU_VALID_S
             self._mark_stale([address])
@@ -101,73 +110,78 @@ class NextHopTracker:
 
     @property
     def no_route_reason(self) -> str:
-        """Why no node can be reached; empty if one can, or there is none. A missing MAC address is no reason."""
+        """Return why no node can be reached, or an empty string if one can or if there are no nodes.
+
+        A missing MAC address does not count as a reason.
+        """
         if any(not next_hop.error for next_hop in self._next_hops.values()):
             return ""
         return next((next_hop.error for next_hop in self._next_hops.values()), "")
 
     def interface_to(self, address: str) -> str:
-        """The interface that frames to a node's address leave by; empty if it is no node's."""
+        """Return the interface by which frames to a node's address leave, or an empty string if no node has the
+        address.
+        """
         next_hop = self._next_hops.get(address)
         return next_hop.interface if next_hop else ""
 
     def link(self, index: int) -> EgressInterface | None:
-        """An interface; None if it is gone."""
+        """Return the interface with this index, or None if it is gone."""
         return self._resolver.link(index)
 
     def reread_link(self, index: int) -> EgressInterface | None:
-        """The same, read anew from the kernel."""
+        """Read an interface from the kernel again, and return it."""
         self._resolver.forget_links()
         return self._resolver.link(index)
 
     def addresses(self, number: int) -> tuple[str, ...]:
-        """The addresses of a node."""
+        """Return the addresses of a node."""
         return tuple(address for address in self._nodes.get(number, ()) if address)
 
     def next_hops(self, number: int) -> tuple[NextHop, ...]:
-        """The next hops of a node's addresses."""
+        """Return the next hop of each address of a node."""
         return tuple(self._next_hops[address] for address in self.addresses(number))
 
     @property
     def unreachable(self) -> Mapping[int, str]:
-        """Nodes with an address that cannot be reached, and why."""
-        return {
-            number: "; ".join(
-                dict.fromkeys(str(next_hop) for next_hop in self.next_hops(number) if not next_hop.is_reachable)
-            )
-            for number in sorted(self._nodes)
-            if not all(next_hop.is_reachable for next_hop in self.next_hops(number))
-        }
+        """Return the nodes that have an address that cannot be reached, each with the reasons."""
+        reasons = {}
+        for number in sorted(self._nodes):
+            if texts := [str(next_hop) for next_hop in self.next_hops(number) if not next_hop.is_reachable]:
+                reasons[number] = "; ".join(dict.fromkeys(texts))
+        return reasons
 
     def interfaces(self) -> Mapping[str, str]:
-        """Interface that nodes are reached by -> why through TC; empty where XDP redirects."""
+        """Return each interface that leads to nodes, with the reason why it needs TC. That is empty where XDP
+        redirects.
+        """
         return {next_hop.interface: next_hop.handover for next_hop in self._next_hops.values() if next_hop.is_reachable}
 
     def other_interfaces(self) -> set[str]:
-        """The interfaces that lead to nodes, without the private one."""
+        """Return the interfaces other than the private one that lead to nodes."""
         return {next_hop.other_interface for next_hop in self._next_hops.values() if next_hop.other_interface}
 
     def set_native(self, native: bool) -> None:
-        """Tell whether XDP runs in the driver. Only then do interfaces need drivers that accept redirected frames."""
+        """Set whether XDP runs in the driver. Only then do interfaces need drivers that accept redirected frames."""
         self._resolver.targets.native = native
         self._resolver.forget_links()
         self._mark_stale(self._next_hops)
 
     def read_events(self) -> tuple[Event, ...]:
-        """Read the kernel's events, note which addresses they concern, and return them."""
+        """Read the kernel's events, mark the addresses that they concern as stale, and return the events."""
         events = tuple(self.monitor.read())
         for event in events:
             self._on_event(event)
         return events
 
     def sweep(self) -> None:
-        """Let `resolve_stale` resolve some addresses again, each in its turn, and those whose path MTU has expired."""
+        """Mark the next few addresses in turn as stale, and also those whose learned path MTU has expired."""
         self._resolver.forget_links()
         now = time.monotonic()
-        over = [address for address, (_, until) in self._path_mtus.items() if until <= now]
-        for address in over:
+        expired = [address for address, (_, until) in self._path_mtus.items() if until <= now]
+        for address in expired:
             del self._path_mtus[address]
-        self._mark_stale(address for address in over if address in self._next_hops)
+        self._mark_stale(address for address in expired if address in self._next_hops)
         unreachable = sorted(address for address, next_hop in self._next_hops.items() if not next_hop.is_reachable)
         self._mark_stale(self._next_batch("unreachable", unreachable, SWEEP_MAX // 2))
         self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
@@ -188,19 +202,22 @@ class NextHopTracker:
             self._compare_prefixes()
 
     def changes(self) -> tuple[NextHopChange, ...]:
-        """The changes since the last call."""
+        """Return the changes since the last call."""
         changes, self._changes = tuple(self._changes), []
         return changes
 
     def _on_event(self, event: Event) -> None:
+        """Mark the addresses that an event concerns. Changed routes are collected, and compared later all at once."""
         match event:
             case NeighbourLearned(neighbour, mac):
-                self._mark_stale(a for a in self._neighbours.get(neighbour, ()) if self._next_hops[a].mac != mac)
+                self._mark_stale(
+                    address for address in self._neighbours.get(neighbour, ()) if self._next_hops[address].mac != mac
+                )
             case LinkChanged(index):
                 self._resolver.forget_links()
                 self._mark_stale(
-                    a
-                    for a, next_hop in self._next_hops.items()
+                    address
+                    for address, next_hop in self._next_hops.items()
                     if index in (next_hop.out, next_hop.neighbour[0]) or next_hop.error
                 )
             case RouteChanged(prefix, bits):
@@ -211,24 +228,26 @@ class NextHopTracker:
                 self._mark_stale(self._next_hops)
 
     def _compare_prefixes(self) -> None:
-        """Doubt the addresses below the prefixes of changed routes."""
+        """Mark the addresses inside the prefixes of changed routes as stale."""
         prefixes, self._prefixes = self._prefixes, {}
         if len(prefixes) > _PREFIXES_MAX:
             self._mark_stale(self._next_hops)
             return
         for (length, bits), values in prefixes.items():
             shift = 8 * length - bits
-            self._mark_stale([address for address, own in self._values[length].items() if own >> shift in values])
+            self._mark_stale([address for address, value in self._values[length].items() if value >> shift in values])
 
     def _mark_stale(self, addresses: Iterable[str]) -> None:
         self._stale.update(dict.fromkeys(addresses))
 
     def _update(self, address: str, next_hop: NextHop) -> set[Neighbour]:
-        """Write the nodes with this address, if its next hop has changed.
+        """Write the nodes that have this address, if its next hop has changed.
 
-        Returns neighbours of their other addresses that still have the old MAC address. Probably it has changed, too.
+        It returns the neighbours of their other addresses that still have the old MAC address, which has probably
+        changed too.
         """
-        before, outdated = self._next_hops.get(address), set[Neighbour]()
+        before = self._next_hops.get(address)
+        outdated = set[Neighbour]()
         if before is None:
             return outdated
         after = _keep_mac(before, next_hop)
@@ -236,11 +255,11 @@ class NextHopTracker:
             return outdated
         for number in sorted(self._numbers[address]):
             pair = self._nodes[number]
-            four, six = (after if each == address else self._next_hops.get(each, _NO_ADDRESS) for each in pair)
-            self._write(number, *pair, four, six)
+            hop4, hop6 = (after if own == address else self._next_hops.get(own, _NO_ADDRESS) for own in pair)
+            self._write(number, *pair, hop4, hop6)
             self._changes.append(NextHopChange(number, address, before, after))
             if before.mac and before.mac != after.mac:
-                others = (each for each in (four, six) if each is not after and each.out == before.out)
+                others = (hop for hop in (hop4, hop6) if hop is not after and hop.out == before.out)
                 outdated.update(other.neighbour for other in others if other.mac == before.mac)
         self._remember(address, after)
         return outdated
@@ -266,14 +285,14 @@ class NextHopTracker:
                 del self._neighbours[next_hop.neighbour]
 
     def _next_batch(self, name: str, addresses: list[str], most: int) -> list[str]:
-        """The next addresses after those of the last call. After the last one it begins again."""
-        begin = bisect_right(addresses, self._cursors[name])
-        selected = (addresses[begin:] + addresses[:begin])[:most]
+        """Return the addresses that follow those of the last call with this name. At the end it starts again."""
+        start = bisect_right(addresses, self._cursors[name])
+        selected = (addresses[start:] + addresses[:start])[:most]
         self._cursors[name] = selected[-1] if selected else self._cursors[name]
         return selected
 
 
 def _keep_mac(before: NextHop, after: NextHop) -> NextHop:
-    """Keep the MAC address of the same next hop. The kernel forgets neighbours that it does not use itself."""
+    """Keep the MAC address of an unchanged next hop, because the kernel forgets neighbours that it does not use."""
     forgotten = before.mac and after.mac is None and before.neighbour == after.neighbour
     return replace(after, mac=before.mac) if forgotten else after

@@ -1,4 +1,4 @@
-"""Packets that the packet path never sees: who asks a service from elsewhere than the public side."""
+"""Tests the explanation for packets that the packet path never sees, because they do not arrive on the public side."""
 
 from dataclasses import replace
 
@@ -15,22 +15,22 @@ ASKED = PacketQuery("10.0.0.9", 40_000, "203.0.113.10", 80)
 
 
 @pytest.mark.parametrize(
-    ("settings", "question", "own", "leads_to", "words"),
+    ("settings", "question", "is_local", "source_interface", "words"),
     [
-        (TWO_ARMS, ASKED, True, "", "a process of this load balancer asks"),
-        (ONE_ARM, ASKED, True, "", "a process of this load balancer asks"),
-        (TWO_ARMS, ASKED, False, "private", "a node asks through the private side"),
+        (TWO_ARMS, ASKED, True, "", "the client is a process on this load balancer"),
+        (ONE_ARM, ASKED, True, "", "the client is a process on this load balancer"),
+        (TWO_ARMS, ASKED, False, "private", "the client is a node on the private side"),
         (TWO_ARMS, ASKED, False, "public", ""),
         (replace(TWO_ARMS, listeners=(replace(SERVICE, mode="l4"),)), ASKED, True, "", ""),
         (ONE_ARM, ASKED, False, "private", ""),
         (TWO_ARMS, ASKED, False, "", ""),
-        (TWO_ARMS, replace(ASKED, destination="10.0.0.2"), False, "private", ""),  # an answer of a node
+        (TWO_ARMS, replace(ASKED, destination="10.0.0.2"), False, "private", ""),  # This is a node's reply.
     ],
 )
-def test_who_asks_from_elsewhere_is_told_so(
-    settings: DataplaneSettings, question: PacketQuery, own: bool, leads_to: str, words: str
+def test_a_client_that_is_not_on_the_public_side_gets_its_own_explanation(
+    settings: DataplaneSettings, question: PacketQuery, is_local: bool, source_interface: str, words: str
 ) -> None:
-    answer = explain_unserved(question, own, settings, leads_to)
+    answer = explain_unserved(question, is_local, settings, source_interface)
     assert bool(answer) == bool(words)
     if answer:
         assert (answer.verdict, answer.action) == ("no_service", "pass")

@@ -1,4 +1,4 @@
-"""For how long a flow was quiet, by stamps that wrap."""
+"""Tests how long a flow counts as idle, given that its timestamp wraps around."""
 
 import pytest
 
@@ -9,9 +9,9 @@ NOW = 5
 
 
 @pytest.mark.parametrize("ticks", [0, 1, 1 << 30, (1 << 31) + 1, 3 << 30])
-def test_a_flow_is_quiet_since_it_was_seen(ticks: int) -> None:
+def test_a_flow_has_been_idle_since_its_last_packet(ticks: int) -> None:
     assert idle_seconds((NOW - ticks) % (1 << 32), NOW) == ticks / jiffies.per_second()
 
 
-def test_one_that_was_seen_since_the_clock_was_read_is_not() -> None:
+def test_a_flow_with_a_packet_after_the_clock_was_read_is_not_idle() -> None:
     assert idle_seconds(NOW + 3, NOW) == 0

@@ -1,4 +1,4 @@
-"""Frames built from questions and taken apart again, held against Scapy, which knows packets by itself."""
+"""Tests building and dissecting frames, by comparing the results with Scapy's."""
 
 import pytest
 from scapy.layers.inet import ICMP, IP, TCP, UDP
@@ -23,7 +23,7 @@ def test_a_built_frame_is_what_scapy_would_build(ends: tuple[str, int, str, int]
     assert isinstance(transport, TCP if protocol == "tcp" else UDP)
     assert protocol == "udp" or str(transport.flags) == ("S" if opening else "A")
     again = Ether(frame)
-    for layer in again[1], again[2]:  # Scapy fills in what is missing: all checksums must come out as they were
+    for layer in again[1], again[2]:  # Scapy computes the missing fields, and they must come out as they were.
         layer.fields.pop("chksum", None)
         layer.fields.pop("len", None)
         layer.fields.pop("plen", None)
@@ -34,7 +34,7 @@ def names(headers: tuple[Header, ...]) -> list[str]:
     return [header.name for header in headers]
 
 
-def test_tags_tunnels_and_both_versions_are_taken_apart() -> None:
+def test_vlan_tags_tunnels_and_both_ip_versions_are_dissected() -> None:
     packet = (
         Ether(src="02:00:00:00:00:02", dst="02:00:00:00:00:01")
         / Dot1Q(vlan=7)
@@ -55,7 +55,7 @@ def test_tags_tunnels_and_both_versions_are_taken_apart() -> None:
     assert [header.fields.get("id") for header in headers[1:3]] == ["100", "5"]
 
 
-def test_errors_fragments_and_what_is_unknown() -> None:
+def test_icmp_errors_fragments_and_unknown_protocols_are_dissected() -> None:
     assert dissect(bytes(Ether() / IP() / ICMP(type=3, code=4)))[-1] == Header("icmp", {"type": "3", "code": "4"})
     assert names(dissect(bytes(Ether() / IPv6() / ICMPv6DestUnreach()))) == ["ethernet", "ipv6", "icmpv6"]
     first, later = Ether() / IP(flags="MF") / UDP(), Ether() / IP(frag=10, proto=17) / b"12345678"
@@ -67,7 +67,7 @@ def test_errors_fragments_and_what_is_unknown() -> None:
     assert names(dissect(bytes(Ether() / IP(proto=47) / b"gre"))) == ["ethernet", "ipv4"]
 
 
-def test_a_frame_that_is_cut_off_tells_what_is_whole() -> None:
+def test_a_truncated_frame_gives_its_complete_headers() -> None:
     frame = build(PacketQuery(*V4))
     for size in range(len(frame) + 1):
         whole = (size >= 14) + (size >= 34) + (size >= 54)

@@ -31,9 +31,9 @@ SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (WEB, WEB6, DNS), slo
         ),
         (
             {"listeners": (replace(WEB6, mode="l4"),)},
-            "service web: 2001:db8::80 in mode l4 needs an IPv6 address on lo, for nodes to answer to",
+            "service web: 2001:db8::80 in mode l4 needs an IPv6 address on lo, for nodes to reply to",
         ),
-        ({"listeners": (WEB, replace(WEB, service="other"))}, "192.0.2.80 port 80/tcp is listened to 2 times"),
+        ({"listeners": (WEB, replace(WEB, service="other"))}, "192.0.2.80 port 80/tcp has 2 listeners"),
         (
             {"floating": (FloatingAddress(("192.0.2.80",), ("fd00::80",)),)},
             "service web: floating address 192.0.2.80 in mode l4 needs a source address of the same IP version",

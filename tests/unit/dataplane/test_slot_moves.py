@@ -1,4 +1,4 @@
-"""What the kernel is told of slots that move: flags, whose they were, and since when."""
+"""Tests what the kernel is told about slots that move: their flags, their previous owners, and when they moved."""
 
 import struct
 from array import array
@@ -28,7 +28,7 @@ def moved(held: MovedSlots, wanted: bytes, now: int) -> MovedSlots:
 
 
 def move(held: MovedSlots, slot: int) -> tuple[int, ...]:
-    """Since when it is flagged, when it began to learn, whose it was."""
+    """Return when the slot was flagged, when its learning time began, and its previous owner."""
     return struct.unpack_from("=IIH", held.moves, 12 * slot)
 
 
@@ -40,7 +40,7 @@ def test_a_slot_that_moves_is_flagged_and_others_are_not() -> None:
     assert (after.moved, after.owner(1)) == (frozenset({1, 3}), 3)
 
 
-def test_while_it_learns_the_first_owner_stays() -> None:
+def test_the_first_owner_stays_recorded_during_the_learning_time() -> None:
     once = moved(table(1), owners(2), NOW)
     twice = moved(once, owners(3), NOW + LEARNING - 1)
     assert (twice.owners, move(twice, 0)) == (owners(3 | MOVED), (NOW, NOW, 1))
@@ -48,24 +48,24 @@ def test_while_it_learns_the_first_owner_stays() -> None:
     assert (later.owners, move(later, 0)) == (owners(4 | MOVED), (NOW, NOW + LEARNING, 3))
 
 
-def test_what_does_not_change_keeps_what_is_known() -> None:
+def test_an_unchanged_slot_keeps_its_record() -> None:
     once = moved(table(1, 1), owners(2, 1), NOW)
     assert moved(once, owners(2, 1), NOW + 10 * LEARNING) == once
 
 
-def test_back_to_where_it_was_is_a_move_too() -> None:
-    """Connections were opened in between."""
+def test_returning_to_the_previous_owner_is_a_move_too() -> None:
+    """Connections may have been opened on the other owner in between."""
     back = moved(moved(table(1), owners(2), NOW), owners(1), NOW + 5)
     assert (back.owners, move(back, 0)) == (owners(1 | MOVED), (NOW, NOW, 1))
 
 
-def test_nobody_is_no_earlier_owner() -> None:
+def test_a_slot_without_an_owner_keeps_its_last_real_owner_on_record() -> None:
     none = moved(table(1), owners(0), NOW)
     again = moved(none, owners(2), NOW + 2 * LEARNING)
     assert (again.owners, move(again, 0)) == (owners(2 | MOVED), (NOW, NOW, 1))
 
 
-def test_the_clock_goes_round() -> None:
+def test_the_learning_time_is_right_when_the_clock_wraps() -> None:
     begin = (1 << 32) - 5
     once = moved(table(1), owners(2), begin)
     assert move(moved(once, owners(3), 5), 0) == (begin, begin, 1)
@@ -73,13 +73,13 @@ def test_the_clock_goes_round() -> None:
     assert list(once.learned(begin + LEARNING & 0xFFFFFFFF, LEARNING)) == [(0, begin)]
 
 
-def test_flags_are_taken_away() -> None:
+def test_settled_slots_lose_their_flags() -> None:
     once = moved(table(1, 1), owners(2, 3), NOW)
     assert settled(once, [0]).owners == owners(2, 3 | MOVED)
     assert settled(once, once.moved) == table(2, 3)
 
 
-def test_how_long_ago_a_node_has_lost_a_slot() -> None:
+def test_the_age_of_a_loss_is_that_of_the_last_slot_that_the_node_lost() -> None:
     held = moved(moved(table(1, 1, 2), owners(3, 1, 2), NOW), owners(3, 3, 2), NOW + 7)
     assert held.last_loss_age(1, NOW + 10) == 3
     assert held.last_loss_age(2, NOW + 10) is None
@@ -87,17 +87,17 @@ def test_how_long_ago_a_node_has_lost_a_slot() -> None:
 
 @given(STEPS)
 def test_owners_are_those_that_were_asked_for(steps: list[tuple[bytes, int]]) -> None:
-    """And whoever is named as an earlier owner was one."""
-    held, now, were = table(*[1] * SLOTS), NOW, [{1} for _ in range(SLOTS)]
+    """In addition, the node that is recorded as a slot's previous owner has really owned it."""
+    held, now, past_owners = table(*[1] * SLOTS), NOW, [{1} for _ in range(SLOTS)]
     for wanted, pause in steps:
         now += pause
         held = moved(held, wanted, now)
         for slot, owner in enumerate(memoryview(wanted).cast("H")):
             assert held.owner(slot) == owner
             flagged = slot in held.moved
-            assert flagged == (len(were[slot] | {owner}) > 1)
+            assert flagged == (len(past_owners[slot] | {owner}) > 1)
             if flagged:
-                since, began, earlier = move(held, slot)
+                since, began, previous = move(held, slot)
                 assert since <= began <= now
-                assert earlier in were[slot] - {0}
-            were[slot].add(owner)
+                assert previous in past_owners[slot] - {0}
+            past_owners[slot].add(owner)
