@@ -22,14 +22,14 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 ROOT = Path(__file__).parents[1]
 PREFIX = own_prefix("gale-docs")
 TOUR = re.compile(r"<!-- tour -->\n```\n(.*?)```\n\n```text\n(.*?)```.*?\n```\n(.*?)```", re.DOTALL)
-"""Commands, the output of the last one, and commands that follow."""
+"""This matches the tour's first commands, the output of the last of them, and the commands that follow."""
 MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
-"""Commands, and their output where the page shows it."""
+"""This matches a block of commands, and its output if the page shows one."""
 VALUE = re.compile(
     r"\d{4}-\d\d-\d\dT\S+|(?:[0-9a-f]{2}:){5}[0-9a-f]{2}|\b[0-9a-f]{8}\b|/run/\S+|\b\d[\d.]*(?::\d+)?(?:/s)?"
     r"|\b(?:joining|routing|failed|draining|banned|leader|follower|opening|established|ended|native|generic)\b"
 )
-"""What differs from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses, states."""
+"""These values differ from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses and states."""
 IN_THE_LAB = {
     "web-1": "node-1",
     "--service web": "--service default",
@@ -37,20 +37,20 @@ IN_THE_LAB = {
     "203.0.113.10:443": "10.77.1.10:8080",
     "203.0.113.2:8080": "10.77.1.10:8080",
 }
-GOES_ON = re.compile(r"gale-ctl top|--follow|--watch|--interval 10")
-"""Commands that do not end by themselves, or not soon."""
+LONG_RUNNING = re.compile(r"gale-ctl top|--follow|--watch|--interval 10")
+"""These commands do not end by themselves, or not soon."""
 WITHIN_S = 60 * PATIENCE
 FLOATING = "HIGH-AVAILABILITY.md Floating addresses"
 NEXT = "-- next block --"
 
 
 def commands(block: str) -> list[str]:
-    """Without remarks, which stand behind two blanks or more."""
+    """Return the commands of a block, without sudo and without the comments that follow two or more spaces."""
     return [re.split(r" {2,}", line)[0].replace("sudo ", "") for line in block.splitlines() if line]
 
 
-def said_by(*words: str, folder: Path = ROOT) -> str:
-    """What a command says. It must be content."""
+def output_of(*words: str, folder: Path = ROOT) -> str:
+    """Run a command, require that it succeeds, and return its output."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
@@ -61,12 +61,12 @@ def said_by(*words: str, folder: Path = ROOT) -> str:
 
 
 def lab(command: str) -> str:
-    return said_by("bash", "-euc", command.replace("gale-lab ", f"gale-lab --prefix {PREFIX} "))
+    return output_of("bash", "-euc", command.replace("gale-lab ", f"gale-lab --prefix {PREFIX} "))
 
 
 @pytest.fixture(scope="module")
 def tour() -> Iterator[Mapping[str, str]]:
-    """Every step of the tour but the last -> what was said; then the lab is whole again."""
+    """Run the tour except for its last step, restart the killed node, and yield each step's output by its command."""
     text = (ROOT / "docs/GETTING-STARTED.md").read_text()
     ((first, _, then),) = TOUR.findall(text)
     assert "`sudo scripts/install`" in text.split(first)[0]
@@ -74,17 +74,17 @@ def tour() -> Iterator[Mapping[str, str]]:
     assert down == "gale-lab down"
     lab("gale-lab down")
     try:
-        said = {step: lab(step) for step in steps}
+        outputs = {step: lab(step) for step in steps}
         lab("gale-lab start node-1")
-        yield said
+        yield outputs
     finally:
         lab(down)
 
 
 def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
     ((_, shown, _),) = TOUR.findall((ROOT / "docs/GETTING-STARTED.md").read_text())
-    (said,) = (said for step, said in tour.items() if step.endswith("cluster status"))
-    assert forms(shown) == forms(said)
+    (output,) = (output for step, output in tour.items() if step.endswith("cluster status"))
+    assert forms(shown) == forms(output)
 
 
 def test_the_tour_shows_what_it_promises(tour: Mapping[str, str]) -> None:
@@ -96,13 +96,13 @@ def test_the_tour_shows_what_it_promises(tour: Mapping[str, str]) -> None:
 
 
 def test_inside_gale_ctl_asks_the_lab(tour: Mapping[str, str]) -> None:
-    """Also where another gale-lb runs on the machine, or is named in the environment."""
+    """This must hold even if another gale-lb runs on the machine, or is named in the environment."""
     asked = "GALE_SERVER=127.0.0.1:1 gale-lab exec lb-1 -- gale-ctl config show -o json"
     assert f"/{PREFIX}/" in lab(asked)
 
 
 def blocks() -> dict[str, list[tuple[str, str]]]:
-    """Page and heading -> the marked commands there, with the output that the page shows."""
+    """Map each page and heading to its marked blocks of commands, with the outputs that the page shows."""
     files = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
     sections = {
         f"{file.name} {section.partition(chr(10))[0]}": MARKED.findall(section)
@@ -113,7 +113,7 @@ def blocks() -> dict[str, list[tuple[str, str]]]:
 
 
 def forms(output: str) -> set[str]:
-    """Each line without its values: headings of columns, keys and fixed words are left."""
+    """Return the lines without their variable values, so that only column headings, keys and fixed words remain."""
     return {
         re.sub(r"(# )+", "# ", " ".join(VALUE.sub("#", line).split()) + " ").strip() for line in output.splitlines()
     }
@@ -141,9 +141,9 @@ def in_the_lab(text: str) -> str:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("section", [each for each in blocks() if each != FLOATING])
+@pytest.mark.parametrize("section", [section for section in blocks() if section != FLOATING])
 def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str], section: str, tmp_path: Path) -> None:
-    """On a load balancer, those of a section one after the other, in one folder."""
+    """The blocks of a section run one after the other on a load balancer, in the same folder."""
 
     def routes() -> str | None:
         return None if lab("gale-lab exec lb-0 -- gale-ctl node show node-1").count("routing") else "node-1 to route"
@@ -160,26 +160,27 @@ def test_the_blocks_about_floating_addresses(tmp_path: Path) -> None:
     def unsettled() -> str | None:
         try:
             return differences(FLOATING, prefix, tmp_path) or None
-        except AssertionError as refusal:  # a load balancer takes no address before it has the flows
+        except AssertionError as refusal:  # A load balancer cannot take an address until it has received the flows.
             return str(refusal)
 
     try:
-        said_by("gale-lab", "--prefix", prefix, "up", "--floating", "--nodes", "1")
+        output_of("gale-lab", "--prefix", prefix, "up", "--floating", "--nodes", "1")
         until(unsettled, within_s=20)
     finally:
-        said_by("gale-lab", "--prefix", prefix, "down")
+        output_of("gale-lab", "--prefix", prefix, "down")
 
 
 def differences(section: str, prefix: str, folder: Path) -> str:
+    """Run the blocks of a section, and describe each one whose output does not have the form that the page shows."""
     marked = blocks()[section]
-    typed = [[line for line in commands(block) if not GOES_ON.search(line)] for block, _ in marked]
+    typed = [[line for line in commands(block) if not LONG_RUNNING.search(line)] for block, _ in marked]
     script = f"\necho '{NEXT}'\n".join("\n".join(lines) for lines in typed)
-    said = said_by(
+    output = output_of(
         "gale-lab", "--prefix", prefix, "exec", "lb-0", "--", "bash", "-euxc", in_the_lab(script), folder=folder
     )
     return "".join(
         f"{block} answers:\n{answer}"
-        for (block, shown), answer in zip(marked, said.split(f"{NEXT}\n"), strict=True)
+        for (block, shown), answer in zip(marked, output.split(f"{NEXT}\n"), strict=True)
         if forms(in_the_lab(shown)) - forms(answer)
     )
 

@@ -1,4 +1,4 @@
-"""The documents agree with the code: links, configuration keys, verdicts, limits, quoted messages."""
+"""Checks that the manual agrees with the code: its links, configuration keys, verdicts, limits and quoted messages."""
 
 import ast
 import re
@@ -39,7 +39,7 @@ PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "bpf" / "README.
 FENCED = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 VERDICT = re.compile(r'VERDICT\(([A-Z0-9_]+), ([A-Z]+), "')
-TROUBLES = DOCS / "TROUBLESHOOTING.md"
+TROUBLESHOOTING_PAGE = DOCS / "TROUBLESHOOTING.md"
 RELEASED_PAGES = """
 API ARCHITECTURE CLIENTS CONCEPTS CONFIGURATION DESIGN FAILOVER GALE-CTL GETTING-STARTED GLOSSARY INSTALLING KUBERNETES
 LAB MIGRATING MONITORING NETWORK-CARDS NODES OPERATING PERFORMANCE REQUIREMENTS SECURITY SIZING TESTING TROUBLESHOOTING
@@ -50,12 +50,14 @@ VERDICT_NAMES = [name for name, _ in VERDICT.findall((BPF_DIRECTORY / "verdict.h
 
 @dataclass(frozen=True)
 class Page:
+    """A Page holds the links in a Markdown file, and the anchors that other pages can link to."""
+
     links: tuple[str, ...]
     anchors: frozenset[str]
 
 
 def slug(heading: str) -> str:
-    """The anchor that GitHub makes of a heading, and the site too (mkdocs.yml)."""
+    """Return the anchor that GitHub and the site (mkdocs.yml) generate for a heading."""
     text = re.sub(r"\]\([^)]*\)", "", heading).lower()
     return re.sub(r"[^\w\- ]", "", text).strip().replace(" ", "-")
 
@@ -63,7 +65,8 @@ def slug(heading: str) -> str:
 def page(file: Path) -> Page:
     text = FENCED.sub("", file.read_text())
     headings = [slug(anchor) for anchor in re.findall(r"^#+ (.+)$", text, re.MULTILINE)]
-    once = frozenset(anchor for anchor in headings if headings.count(anchor) == 1)  # of twins each counts differently
+    # GitHub and the site number repeated headings differently, so those have no usable anchor.
+    once = frozenset(anchor for anchor in headings if headings.count(anchor) == 1)
     return Page(tuple(LINK.findall(re.sub(r"`[^`]*`", "", text))), once)
 
 
@@ -73,6 +76,7 @@ def pages() -> dict[Path, Page]:
 
 
 def broken(links: Iterator[str] | tuple[str, ...], of: Path, pages: dict[Path, Page]) -> Iterator[str]:
+    """Yield the links of the page `of` whose file or anchor does not exist."""
     for link in links:
         if link.startswith(("https://", "http://")):
             continue
@@ -84,7 +88,7 @@ def broken(links: Iterator[str] | tuple[str, ...], of: Path, pages: dict[Path, P
 
 def test_every_link_leads_to_a_file_and_every_anchor_to_one_heading(pages: dict[Path, Page]) -> None:
     assert sum(len(page.links) for page in pages.values()) > 100
-    assert not [each for file, page in pages.items() for each in broken(page.links, file, pages)]
+    assert not [link for file, page in pages.items() for link in broken(page.links, file, pages)]
 
 
 @pytest.mark.parametrize("link", ["docs/NOWHERE.md", "docs/OPERATING.md#no-such-heading", "#nor-here"])
@@ -112,7 +116,7 @@ def test_every_page_is_in_the_navigation_of_the_site() -> None:
 
 
 def keys(table: type[Table]) -> Iterator[str]:
-    """ "table.key" of each; tables that may be there many times are not among them."""
+    """Yield "table.key" for every key of a file. Repeatable tables, such as [[service]], are left out."""
     for name, kind in table.__annotations__.items():
         for part in get_args(kind) if isinstance(kind, UnionType) else (kind,):
             if isinstance(part, type) and issubclass(part, Table):
@@ -120,7 +124,7 @@ def keys(table: type[Table]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("file", "heading"), [(LbFile, "## lb.toml"), (NodeFile, "## node.toml")])
-def test_every_key_of_the_configuration_is_documented_and_none_else(file: type[Table], heading: str) -> None:
+def test_the_reference_lists_exactly_the_keys_that_exist(file: type[Table], heading: str) -> None:
     part = (DOCS / "REFERENCE.md").read_text().split(heading)[1].split("\n## ")[0].split("\n### ")[0]
     cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
     documented = [key for cell in cells for key in re.findall(r"`(\w+\.\w+)`", cell)]
@@ -149,38 +153,38 @@ def test_every_key_of_a_listed_node_is_documented() -> None:
     ids=["public", "node"],
 )
 def test_every_verdict_is_explained_with_what_to_do(source: str, part: tuple[int, str]) -> None:
-    text = TROUBLES.read_text().split("\n## Verdicts\n")[1].split(part[1])[part[0]]
+    text = TROUBLESHOOTING_PAGE.read_text().split("\n## Verdicts\n")[1].split(part[1])[part[0]]
     rows = re.findall(r"^\| `(\w+)` \| (\w+) \| [^|]+ \| [^|]+ \|$", text, re.MULTILINE)
     named = [(name.lower(), action.lower()) for name, action in VERDICT.findall((BPF_DIRECTORY / source).read_text())]
     assert len(named) > 5
     assert sorted(rows) == sorted(named)
 
 
-def sayings() -> Iterator[str]:
-    """Every text in gale's sources, with ... for what is filled in."""
+def source_strings() -> Iterator[str]:
+    """Yield every string in gale's source code. A newline replaces each value that an f-string fills in."""
     for file in (ROOT / "gale").rglob("*.py"):
         for part in ast.walk(ast.parse(file.read_text())):
             if isinstance(part, ast.Constant) and isinstance(part.value, str):
                 yield part.value
             elif isinstance(part, ast.JoinedStr):
-                yield "".join(str(each.value) if isinstance(each, ast.Constant) else "\n" for each in part.values)
+                yield "".join(str(piece.value) if isinstance(piece, ast.Constant) else "\n" for piece in part.values)
 
 
 def quoted() -> Iterator[str]:
-    """What the first column of TROUBLESHOOTING.md's tables "it says" and "reason" has in backquotes."""
-    for table in re.findall(r"^\| (?:it says|reason)\b.*\n(?:\|.*\n)+", TROUBLES.read_text(), re.MULTILINE):
+    """Yield the quoted messages in the first column of the troubleshooting tables headed "it says" or "reason"."""
+    for table in re.findall(r"^\| (?:it says|reason)\b.*\n(?:\|.*\n)+", TROUBLESHOOTING_PAGE.read_text(), re.MULTILINE):
         for row in table.splitlines()[2:]:
             yield from re.findall(r"`([^`]+)`", row.split(" | ")[0])
 
 
-def test_what_gale_is_quoted_with_it_says() -> None:
-    """Between the dots, and without the interfaces of the examples. Commands and alerts are not its words."""
-    texts = [*sayings(), *map(str.lower, VERDICT_NAMES)]
-    words = [saying for saying in quoted() if not saying.startswith(("gale-ctl ", "Gale"))]
-    assert len(words) > 30
-    for saying in words:
-        parts = [part.strip(" :;,") for part in re.split(r"…|\beth\d\b", saying)]
-        assert not [part for part in parts if not any(part in text for text in texts)], saying
+def test_every_quoted_message_is_in_the_source_code() -> None:
+    """Ellipses and example interfaces stand for variable parts. Commands and alert names are not messages."""
+    texts = [*source_strings(), *map(str.lower, VERDICT_NAMES)]
+    quotes = [quote for quote in quoted() if not quote.startswith(("gale-ctl ", "Gale"))]
+    assert len(quotes) > 30
+    for quote in quotes:
+        parts = [part.strip(" :;,") for part in re.split(r"…|\beth\d\b", quote)]
+        assert not [part for part in parts if not any(part in text for text in texts)], quote
 
 
 def causes() -> Iterator[str]:
@@ -205,7 +209,7 @@ def test_every_cause_of_an_event_is_explained() -> None:
     assert not [cause for cause in phrases if cause not in re.sub(r"\W+", " ", explained)]
 
 
-LEAST = {
+REQUIRED_TABLES = {
     load_lb: {
         "private_interface": 'net_interface_private = "eth0"',
         "public_interface": 'net_interface_public = "eth1"',
@@ -213,11 +217,11 @@ LEAST = {
     },
     load_node: {"load_balancer": 'addresses = [{ ip = "192.168.1.2" }]', "node": 'name = "web-1"'},
 }
-"""What a piece of a file needs around it to be a whole one."""
+"""These are the tables that an example needs around it to become a complete file."""
 
 
 def pieces() -> list[tuple[str, str]]:
-    """Whole blocks, and what commands write into the two files."""
+    """Return every TOML block in the manual, and everything that its commands write into lb.toml or node.toml."""
     either = re.compile(r"(?:```toml|/etc/gale/(?:lb|node)\.toml <<'END')\n(.*?)\n(?:```|END)", re.DOTALL)
     blocks = [(file.name, piece) for file in PAGES for piece in either.findall(file.read_text())]
     assert len(blocks) > 4
@@ -227,7 +231,7 @@ def pieces() -> list[tuple[str, str]]:
 @pytest.mark.parametrize(("page", "piece"), pieces())
 def test_every_piece_of_configuration_is_right(page: str, piece: str, tmp_path: Path) -> None:
     refusals = []
-    for load, least in LEAST.items():
+    for load, least in REQUIRED_TABLES.items():
         missing = [f"[{table}]\n{keys}\n" for table, keys in least.items() if f"[{table}]" not in piece]
         file = tmp_path / "file.toml"
         file.write_text("\n".join([*missing, piece]))
@@ -240,18 +244,19 @@ def test_every_piece_of_configuration_is_right(page: str, piece: str, tmp_path: 
 
 
 def rows(file: Path, head: str) -> list[list[str]]:
-    """The cells of the table that begins with this head."""
+    """Return the cells of the table that has this header line."""
     table = file.read_text().split(f"\n{head}\n", 1)[1].split("\n\n")[0]
     return [[cell.strip() for cell in row.strip("|").split("|")] for row in table.splitlines()[1:]]
 
 
 def test_packages_are_documented_in_the_order_of_their_import_contracts() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    layers = [set(re.findall(r"\w+", layer)) for each in contracts for layer in each.get("layers", ())]
+    (top_level,) = (contract for contract in contracts if contract.get("containers") == ["gale"])
+    layers = [set(re.findall(r"\w+", layer)) for layer in top_level["layers"]]
     only = {
         package: set(re.findall(r"\w+", libraries)) - {"and"}
-        for each in contracts
-        for package, libraries in re.findall(r"only gale\.(\w+) imports (.+)", each["name"])
+        for contract in contracts
+        for package, libraries in re.findall(r"only gale\.(\w+) imports (.+)", contract["name"])
     }
     documented = rows(DOCS / "contributing" / "ARCHITECTURE.md", "| packages | content | only here |")
     assert [set(re.findall(r"`(\w+)`", packages)) for packages, _, _ in documented] == layers
@@ -302,7 +307,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
 
-def test_the_sample_configurations_are_whole(tmp_path: Path) -> None:
+def test_the_sample_configurations_are_complete(tmp_path: Path) -> None:
     marked = re.compile(r"<!-- sample -->\n```toml\n(.*?)```", re.DOTALL)
     samples = [sample for file in PAGES for sample in marked.findall(file.read_text())]
     assert len(samples) == 3

@@ -1,4 +1,5 @@
-"""Every call of gale's programs in the documents can be typed."""
+"""Checks that every gale command in the manual is valid, and that every block of commands can be pasted into a
+shell."""
 
 import re
 import shlex
@@ -21,15 +22,16 @@ PROGRAMS: dict[str, click.Command] = {"gale-ctl": ctl, "gale-lab": lab, "gale-lb
 FILES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "cmd").glob("*.toml"))]
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 COMMANDS = ("", "text")
-"""Blocks to be pasted, and usage lines."""
+"""Blocks with these languages contain commands to paste, or usage lines."""
 BEFORE = r"^|(?:sudo|do|then|--|[;|(]|&&) |\$\(|=-/usr/local/bin/"
 CALL = re.compile(rf"(?:{BEFORE})(gale-(?:ctl|lab|lb|node)) (.*)")
 BEYOND = re.compile(r" {2,}| #|;| &&| \|\|?(?= )| >|\)|(?<=\w)['\"]$")
-"""What ends a call in a line: a remark, another command, a shell's signs."""
+"""A command ends at a comment, at another command, or at a shell operator."""
 
 
 def calls(line: str) -> Iterator[tuple[str, str]]:
-    """Program and words of each call in a line, those within others too: gale-lab exec lb-0 -- gale-ctl ..."""
+    """Yield the program and arguments of each command in a line, including nested ones after `gale-lab exec lb-0
+    --`."""
     call = CALL.search(line.strip())
     while call:
         words = BEYOND.split(call[2], maxsplit=1)[0]
@@ -38,7 +40,7 @@ def calls(line: str) -> Iterator[tuple[str, str]]:
 
 
 def named() -> Iterator[tuple[str, str, str, bool]]:
-    """Where, program, words, and whether it must be whole."""
+    """Yield the file, program and arguments of each command in the manual, and whether it must be complete."""
     for file in FILES:
         text, name = file.read_text(), str(file.relative_to(ROOT))
         for line in (line for kind, block in BLOCK.findall(text) if kind in COMMANDS for line in block.splitlines()):
@@ -47,19 +49,19 @@ def named() -> Iterator[tuple[str, str, str, bool]]:
             yield from ((name, *call, False) for call in calls(" ".join(code.replace("\n#", " ").split())))
 
 
-def meant(words: str) -> Iterator[list[str]]:
-    """Each way to read a usage line, with all that is optional."""
+def expansions(words: str) -> Iterator[list[str]]:
+    """Yield every command line that a usage line describes, with all of its optional parts included."""
     plain = words.replace("...", " ").replace("…", " ")
     while (shorter := re.sub(r"\[((?:-|[A-Z])[^][]*)\]", r"\1", plain)) != plain:
         plain = shorter
     alternatives = [word.split("|") if re.fullmatch(r"[\w|-]+", word) else [word] for word in shlex.split(plain)]
-    yield from (list(each) for each in product(*alternatives))
+    yield from (list(choice) for choice in product(*alternatives))
 
 
-def unfit(program: str, words: list[str], whole: bool) -> str:
-    """What is wrong with a call; empty when nothing is.
+def usage_error(program: str, words: list[str], whole: bool) -> str:
+    """Return what is wrong with a command, or an empty string if it is valid.
 
-    A call in a block of code must be whole. One between backquotes may leave arguments out.
+    A command in a code block must be complete (`whole`). One between backticks may leave arguments out.
     """
     command, context = PROGRAMS[program], click.Context(PROGRAMS[program], info_name=program)
     try:
@@ -67,7 +69,7 @@ def unfit(program: str, words: list[str], whole: bool) -> str:
         while isinstance(command, click.Group) and rest:
             name = str(rest[0])
             if name.isupper():
-                return ""  # any command
+                return ""  # This is a placeholder for any command.
             inner = command.get_command(context, name)
             if inner is None:
                 return f"no command {name!r}"
@@ -77,10 +79,10 @@ def unfit(program: str, words: list[str], whole: bool) -> str:
         return error.format_message()
     if rest and not isinstance(command, click.Group):
         return f"too many arguments: {rest}"
-    return _unfit_values(command, values, whole)
+    return _value_error(command, values, whole)
 
 
-def _unfit_values(command: click.Command, values: dict[str, object], whole: bool) -> str:
+def _value_error(command: click.Command, values: dict[str, object], whole: bool) -> str:
     for parameter in command.params:
         value = values.get(str(parameter.name))
         there = isinstance(value, (str, tuple)) and bool(value)
@@ -95,11 +97,11 @@ def _unfit_values(command: click.Command, values: dict[str, object], whole: bool
 CALLS = sorted(set(named()))
 TYPED = re.compile(r"\s*(?:sudo|curl|make|python|systemctl|arping|ping|eval|export|cd|ssh|scripts/|\.venv/|gale-)")
 REMARK = re.compile(r"\S {2,}[^#\s]|<[a-z][a-z -]*>|…")
-"""Words behind a gap, a place to fill in, something left out: a shell takes none of them as they are meant."""
+"""A shell would misread an unmarked remark after a gap, a placeholder in angle brackets, or an ellipsis."""
 
 
 def pasted() -> Iterator[tuple[str, str]]:
-    """File and text of each block of commands."""
+    """Yield the file name and the text of each block of commands."""
     for file in (file for file in FILES if file.suffix == ".md"):
         for kind, block in BLOCK.findall(file.read_text()):
             if not kind and TYPED.match(block):
@@ -107,7 +109,7 @@ def pasted() -> Iterator[tuple[str, str]]:
 
 
 def unpasteable(block: str) -> list[str]:
-    """What a shell would stumble over."""
+    """Return the lines of a block that a shell would misread, and its syntax errors."""
     lines = (re.sub(r"(^|\s)#.*", "", line) for line in block.splitlines())
     syntax = subprocess.run(["bash", "-n"], input=block, capture_output=True, text=True, check=False).stderr
     return [line for line in lines if REMARK.search(line)] + syntax.splitlines()
@@ -138,13 +140,13 @@ def test_there_are_calls_of_every_program() -> None:
 
 
 @pytest.mark.parametrize("file", sorted({file for file, _, _, _ in CALLS}))
-def test_what_is_called_can_be_typed(file: str) -> None:
+def test_every_command_in_the_manual_is_valid(file: str) -> None:
     wrong = [
         f"{program} {words}: {why}"
         for where, program, words, whole in CALLS
         if where == file
-        for each in meant(words)
-        if (why := unfit(program, each, whole))
+        for arguments in expansions(words)
+        if (why := usage_error(program, arguments, whole))
     ]
     assert not wrong
 
@@ -162,4 +164,6 @@ def test_what_is_called_can_be_typed(file: str) -> None:
     ],
 )
 def test_a_wrong_call_would_be_found(call: str) -> None:
-    assert any(unfit(program, each, True) for program, words in calls(call) for each in meant(words))
+    assert any(
+        usage_error(program, arguments, True) for program, words in calls(call) for arguments in expansions(words)
+    )

@@ -1,5 +1,6 @@
-"""gale-ctl import on the samples of docs/MIGRATING.md and on files as people save them. gale-lb --check accepts what it
-prints."""
+"""Tests gale-ctl import with the example of docs/MIGRATING.md, and with files in the forms in which people save them.
+`gale-lb --check` must accept everything that the import prints.
+"""
 
 import re
 import tomllib
@@ -37,7 +38,7 @@ MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
 
 @pytest.fixture(autouse=True)
 def machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This machine may have an address of the samples."""
+    """Replace this machine's addresses, because one of them could appear in a sample."""
     monkeypatch.setattr(import_config, "local_addresses", lambda: MACHINE.addresses)
 
 
@@ -54,8 +55,8 @@ def run(*arguments: str, stdin: bytes | None = None) -> Result:
 def require_accepted(toml: str, tmp_path: Path) -> None:
     file = tmp_path / "lb.toml"
     file.write_text(toml)
-    told = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"])
-    assert "valid; hash of" in told.stdout, told.output
+    outcome = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"])
+    assert "valid; hash of" in outcome.stdout, outcome.output
 
 
 def test_there_is_a_sample_of_each_kind() -> None:
@@ -76,11 +77,11 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
     sample = (SAMPLES[kind]["sample"] + "# Köln\n").replace("    ", "\t").replace("\n", end)
     file = tmp_path / "file"
     file.write_bytes(sample.encode(encoding))
-    told = run(str(file))
-    assert told.exit_code == 0, told.output
-    require_accepted(told.stdout, tmp_path)
+    outcome = run(str(file))
+    assert outcome.exit_code == 0, outcome.output
+    require_accepted(outcome.stdout, tmp_path)
     from_input = run("-", "--from", kind, stdin=sample.encode(encoding))
-    assert from_input.stdout.replace("standard input", str(file)) == told.stdout
+    assert from_input.stdout.replace("standard input", str(file)) == outcome.stdout
 
 
 def test_nodes_have_their_weights_backups_and_checks(tmp_path: Path) -> None:
@@ -99,42 +100,42 @@ listen b
  option ssl-hello-chk
  server three 10.0.0.3
 """)
-    told = run(str(file))
+    outcome = run(str(file))
     timing = {"interval": "2s", "rise": 2, "fall": 3}
     asked = {"http": "/well", "status": "200", **timing}
-    tables = tomllib.loads(told.stdout)
+    tables = tomllib.loads(outcome.stdout)
     assert tables["forwarding"]["nodes"] == [
         {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
         {"node": "two", "backup": True, "check": asked},
     ]
     assert tables["service"][0]["check"] == {"tls": True, **timing}
-    require_accepted(told.stdout, tmp_path)
+    require_accepted(outcome.stdout, tmp_path)
 
 
 def test_a_slow_start_is_written(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text("listen a\n bind :80\n server one 10.0.0.1 slowstart 30s\n")
-    told = run(str(file))
-    assert 'slow_start = "30s"' in told.stdout
-    require_accepted(told.stdout, tmp_path)
+    outcome = run(str(file))
+    assert 'slow_start = "30s"' in outcome.stdout
+    require_accepted(outcome.stdout, tmp_path)
 
 
 def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text(SAMPLES["haproxy"]["sample"] + "listen local\n bind 127.0.0.1:1\n server a 10.0.0.1\n")
-    told = run(str(file)).stderr
-    assert f"  {file}:3-4: timeout client 30m, timeout server 30m: gale does not close idle" in told
-    assert told.index("not taken over:") < told.index("different with gale:") < told.index("not needed:")
+    outcome = run(str(file)).stderr
+    assert f"  {file}:3-4: timeout client 30m, timeout server 30m: gale does not close idle" in outcome
+    assert outcome.index("not taken over:") < outcome.index("different with gale:") < outcome.index("not needed:")
 
 
 def test_several_files_become_one(tmp_path: Path) -> None:
     haproxy, keepalived = tmp_path / "haproxy.cfg", tmp_path / "keepalived.conf"
     haproxy.write_text("listen web\n bind 203.0.113.10:80\n server a 10.0.0.1:80\n")
     keepalived.write_text("vrrp_instance web {\n interface eth9\n virtual_ipaddress {\n  203.0.113.10\n }\n}\n")
-    told = run(str(haproxy), str(keepalived), "--source", "10.0.0.100")
-    assert '[[floating_address]]\npublic = ["203.0.113.10"]\nsource = ["10.0.0.100"]' in told.stdout
-    assert 'net_interface_public = "eth9"' in told.stdout
-    require_accepted(told.stdout, tmp_path)
+    outcome = run(str(haproxy), str(keepalived), "--source", "10.0.0.100")
+    assert '[[floating_address]]\npublic = ["203.0.113.10"]\nsource = ["10.0.0.100"]' in outcome.stdout
+    assert 'net_interface_public = "eth9"' in outcome.stdout
+    require_accepted(outcome.stdout, tmp_path)
     alone = run(str(keepalived))
     assert alone.exit_code == 1
     assert "import them with the haproxy.cfg whose addresses they move" in alone.stderr
@@ -152,9 +153,9 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
     file.write_text(
         "".join(f"listen a{port}\n bind :{port}\n server a 10.0.0.1\n" for port in (5555, 7070, 9090, 5556))
     )
-    told = run(str(file))
-    assert told.exit_code == 0, told.output
-    require_accepted(told.stdout, tmp_path)
+    outcome = run(str(file))
+    assert outcome.exit_code == 0, outcome.output
+    require_accepted(outcome.stdout, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -172,31 +173,31 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
 def test_refusals(content: bytes, cause: str, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(content)
-    told = run(str(file))
-    assert told.exit_code == 2
-    assert cause in told.stderr
-    assert len(told.output.splitlines()) == 1
+    outcome = run(str(file))
+    assert outcome.exit_code == 2
+    assert cause in outcome.stderr
+    assert len(outcome.output.splitlines()) == 1
 
 
 def test_a_source_is_an_address() -> None:
-    told = run("-", "--source", "eth0", stdin=b"listen a\n")
-    assert told.exit_code == 2
-    assert "write an unused IPv4 address" in told.stderr
+    outcome = run("-", "--source", "eth0", stdin=b"listen a\n")
+    assert outcome.exit_code == 2
+    assert "write an unused IPv4 address" in outcome.stderr
 
 
 def test_names_of_services_stay_text(tmp_path: Path) -> None:
     first = 'listen "a\\n[tls]\\nca=1"\n bind :80\n server "b\\"]" 10.0.0.1\n'
     file = tmp_path / "haproxy.cfg"
     file.write_text(f'{first}listen "\x7f\x1b[31m"\n bind :81\n server c 10.0.0.1\n')
-    told = run(str(file))
-    assert told.exit_code == 0, told.output
-    assert "\n[tls]" not in told.stdout
-    assert "\x1b" not in told.output
-    require_accepted(told.stdout, tmp_path)
+    outcome = run(str(file))
+    assert outcome.exit_code == 0, outcome.output
+    assert "\n[tls]" not in outcome.stdout
+    assert "\x1b" not in outcome.output
+    require_accepted(outcome.stdout, tmp_path)
 
 
 BITS = ("", "{", "}", '"', "'", "\\", "$", ":", "0", "65536", "::", "127.0.0.1", "224.0.0.1", ":80-90", "\0", "#", "-r")
-"""What replaces words."""
+"""These strings replace words in a sample to damage it."""
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -214,5 +215,5 @@ def test_a_damaged_file_gives_a_valid_result_or_none(kind: str, data: st.DataObj
             assert load_lb(Path(file.name)).shared.services
 
 
-def test_effects_are_all_told() -> None:
+def test_every_effect_has_a_heading() -> None:
     assert set(import_config._HEADINGS) == set(Effect)

@@ -1,4 +1,6 @@
-"""The alerts and the dashboard in monitoring/: every name that they use is told by gale, and Prometheus takes them."""
+"""Checks that the alerts and the dashboard use only metrics that gale exports, and that Prometheus and Grafana accept
+them.
+"""
 
 import json
 import re
@@ -25,7 +27,7 @@ DASHBOARD = MONITORING / "gale-dashboard.json"
 PAGE = MONITORING.parent / "docs" / "MONITORING.md"
 
 KNOWN = {**vars(metrics), **vars(node_metrics), **vars(kubernetes_site)}.values()
-TOLD = {family.name: family for family in KNOWN if isinstance(family, Family)}
+EXPORTED = {family.name: family for family in KNOWN if isinstance(family, Family)}
 ANY = {"job", "instance"}
 COLUMNS = 24
 USED = re.compile(r"\b(gale_\w+)(?:\{([^}]*)\})?")
@@ -53,12 +55,13 @@ def variables() -> list[str]:
 
 
 def given() -> list[str]:
+    """Return the input series of the alerts' tests."""
     tests = yaml.safe_load(ALERTS_TEST.read_text())["tests"]
-    return [each["series"] for test in tests for each in test["input_series"]]
+    return [series["series"] for test in tests for series in test["input_series"]]
 
 
 def promtool(*arguments: str) -> str:
-    """What it says; empty when all is well."""
+    """Run promtool, and return its output if it fails, or an empty string if it succeeds."""
     done = subprocess.run(
         ["promtool", *arguments], cwd=MONITORING, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
@@ -66,18 +69,18 @@ def promtool(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("expression", [*(rule["expr"] for rule in rules()), *queries(), *variables(), *given()])
-def test_only_what_is_told_is_asked_for(expression: str) -> None:
+def test_queries_use_only_exported_metrics_and_labels(expression: str) -> None:
     names = USED.findall(expression)
     assert names or re.search(r"\b(up|process_\w+)\{", expression)
     for name, selector in names:
-        assert name in TOLD
+        assert name in EXPORTED
         asked = set(re.findall(r"(\w+)\s*(?:=~|!~|!=|=)", selector))
-        assert asked <= {*TOLD[name].labels, *ANY}, name
+        assert asked <= {*EXPORTED[name].labels, *ANY}, name
     grouped = {label for labels in re.findall(r"\bby \(([^)]*)\)", expression) for label in labels.split(", ")}
-    assert grouped <= {label for name, _ in names for label in TOLD[name].labels} | ANY
+    assert grouped <= {label for name, _ in names for label in EXPORTED[name].labels} | ANY
 
 
-def test_every_alert_says_what_to_do_and_is_tried() -> None:
+def test_every_alert_has_annotations_and_a_test() -> None:
     tried = ALERTS_TEST.read_text()
     for rule in rules():
         assert rule["labels"]["severity"] in ("critical", "warning", "info")
@@ -92,7 +95,7 @@ def test_every_alert_is_on_the_page_with_its_severity_and_runbook() -> None:
 
 
 @needs_promtool
-def test_promtool_takes_the_alerts_and_they_fire_when_they_should() -> None:
+def test_promtool_accepts_the_alerts_and_they_fire_when_they_should() -> None:
     assert promtool("check", "rules", ALERTS.name) == ""
     assert promtool("test", "rules", ALERTS_TEST.name) == ""
 
@@ -106,7 +109,7 @@ def test_the_alerts_tests_can_fail(tmp_path: Path) -> None:
 
 
 @needs_promtool
-def test_prometheus_takes_every_query_of_the_dashboard(tmp_path: Path) -> None:
+def test_prometheus_accepts_every_query_of_the_dashboard(tmp_path: Path) -> None:
     asked = [query.replace("$__rate_interval", "5m") for query in queries()]
     recorded = [{"record": f"asked:{number}", "expr": query} for number, query in enumerate(asked)]
     file = tmp_path / "asked.yml"
@@ -114,50 +117,50 @@ def test_prometheus_takes_every_query_of_the_dashboard(tmp_path: Path) -> None:
     assert promtool("check", "rules", str(file)) == ""
 
 
-def unknown(told: Any, known: Any, at: str = "") -> list[str]:
-    """What is told and not known, by its keys."""
-    if isinstance(told, dict) and isinstance(known, dict):
-        return [each for key in told for each in unknown(told[key], known.get(key), f"{at}.{key}")]
-    if isinstance(told, list) and isinstance(known, list) and len(told) == len(known):
-        return [each for one, other in zip(told, known, strict=True) for each in unknown(one, other, f"{at}[]")]
-    return [] if told == known else [f"{at}: {told!r} is {known!r} to Grafana"]
+def unknown(written: Any, known: Any, at: str = "") -> list[str]:
+    """Describe each value in `written` that is missing or different in `known`, with the path of keys to it."""
+    if isinstance(written, dict) and isinstance(known, dict):
+        return [problem for key in written for problem in unknown(written[key], known.get(key), f"{at}.{key}")]
+    if isinstance(written, list) and isinstance(known, list) and len(written) == len(known):
+        return [problem for pair in zip(written, known, strict=True) for problem in unknown(*pair, f"{at}[]")]
+    return [] if written == known else [f"{at}: {written!r} is {known!r} to Grafana"]
 
 
-def by_grafana(told: dict[str, Any]) -> Any:
-    """What is left of a dashboard when Grafana's own library has read it."""
+def by_grafana(dashboard: dict[str, Any]) -> Any:
+    """Return what remains of a dashboard after Grafana's own library has read it and written it again."""
     register_default_plugins()
-    return json.loads(JSONEncoder().encode(Dashboard.from_json(told)))
+    return json.loads(JSONEncoder().encode(Dashboard.from_json(dashboard)))
 
 
-def test_grafana_knows_all_that_the_dashboard_says() -> None:
-    told = json.loads(DASHBOARD.read_text())
-    for variable in told["templating"]["list"]:
+def test_grafana_understands_every_key_of_the_dashboard() -> None:
+    dashboard = json.loads(DASHBOARD.read_text())
+    for variable in dashboard["templating"]["list"]:
         variable.pop("definition", None)  # Grafana writes it beside the query, and its library leaves it out
-    assert unknown(told, by_grafana(told)) == []
+    assert unknown(dashboard, by_grafana(dashboard)) == []
 
 
 @pytest.mark.parametrize("key", ["fieldConfig.defaults.unitt", "options.legend.kalcs", "targets.exprr", "grid"])
-def test_what_grafana_does_not_know_is_found(key: str) -> None:
-    *way, last = key.split(".")
-    told = json.loads(DASHBOARD.read_text())
-    place = next(panel for panel in told["panels"] if panel["type"] == "timeseries")
-    for word in way:
-        place = place[word][0] if isinstance(place[word], list) else place[word]
-    place[last] = "x"
-    assert [each for each in unknown(told, by_grafana(told)) if each.split(":")[0].endswith(last)]
+def test_a_key_that_grafana_does_not_know_would_be_found(key: str) -> None:
+    *path, last = key.split(".")
+    dashboard = json.loads(DASHBOARD.read_text())
+    parent = next(panel for panel in dashboard["panels"] if panel["type"] == "timeseries")
+    for word in path:
+        parent = parent[word][0] if isinstance(parent[word], list) else parent[word]
+    parent[last] = "x"
+    assert [problem for problem in unknown(dashboard, by_grafana(dashboard)) if problem.split(":")[0].endswith(last)]
 
 
-def test_the_dashboards_panels_have_places_of_their_own() -> None:
+def test_the_panels_of_the_dashboard_do_not_overlap() -> None:
     assert len({panel["id"] for panel in panels()}) == len(panels())
-    places = [panel["gridPos"] for panel in panels()]
-    assert all(place["x"] + place["w"] <= COLUMNS for place in places)
-    for one, other in combinations(places, 2):
-        beside = one["x"] + one["w"] <= other["x"] or other["x"] + other["w"] <= one["x"]
-        above = one["y"] + one["h"] <= other["y"] or other["y"] + other["h"] <= one["y"]
+    boxes = [panel["gridPos"] for panel in panels()]
+    assert all(box["x"] + box["w"] <= COLUMNS for box in boxes)
+    for first, second in combinations(boxes, 2):
+        beside = first["x"] + first["w"] <= second["x"] or second["x"] + second["w"] <= first["x"]
+        above = first["y"] + first["h"] <= second["y"] or second["y"] + second["h"] <= first["y"]
         assert beside or above
 
 
-def test_the_dashboard_asks_the_prometheus_that_is_chosen() -> None:
+def test_the_dashboard_uses_the_selected_data_source() -> None:
     for panel in panels():
         for asker in (panel, *panel.get("targets", ())) if panel["type"] != "row" else ():
             assert asker["datasource"] == {"type": "prometheus", "uid": "${datasource}"}
