@@ -31,7 +31,7 @@ from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
 SOURCES = OwnSources("10.0.0.1", "fd00::1")
-WELL, ILL = Result(), Result("ill")
+PASSING, FAILING = Result(), Result("ill")
 REFUSED, SILENT = Result("Connection refused"), Result("no answer within 1 s")
 WEB = 'service = [{ name = "web", port = 80 }]\n'
 MAIL_TOO = 'service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n'
@@ -69,7 +69,7 @@ class Rig:
         self.loop = asyncio.SelectorEventLoop(selector)
         self.loop.time = lambda: self.clock.now_ms / 1_000  # type: ignore[method-assign]
         self.consensus, self.dataplane = WatchedConsensus(ME), MemoryDataplane()
-        self.answer: Callable[[str, Check], Result] = lambda *_: WELL
+        self.answer: Callable[[str, Check], Result] = lambda *_: PASSING
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
 

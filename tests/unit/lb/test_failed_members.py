@@ -19,7 +19,7 @@ from gale.rpc.to_dict import to_dict
 from gale.types import Counters
 from gale.web.metrics import MetricsInput, measured
 from gale.web.page_data import NodeFilter, PageData, Snapshot
-from tests.unit.check_rig import BOTH, REFUSED, SILENT, WEB, WELL, A, B, Rig
+from tests.unit.check_rig import BOTH, PASSING, REFUSED, SILENT, WEB, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
@@ -73,7 +73,7 @@ def test_every_output_has_the_service_and_the_reason(
 ) -> None:
     if not from_the_start:
         rig.load(text)
-    rig.answer = lambda address, check: REFUSED if (address, check.tcp) == (B, port) else WELL
+    rig.answer = lambda address, check: REFUSED if (address, check.tcp) == (B, port) else PASSING
     rig.load(text, 1 if from_the_start else 6)
     reason = f"tcp {port}: Connection refused"
 
@@ -91,7 +91,7 @@ def test_every_output_has_the_service_and_the_reason(
     assert drawn["services"][0]["failures"] == [{"member": member, "reason": reason}]
     assert (drawn["nodes"][0]["name"], drawn["nodes"][0]["failed_in"]) == (B, ["web"])
 
-    rig.answer = lambda *_: WELL
+    rig.answer = lambda *_: PASSING
     rig.wait(6)
     assert (metrics(rig, "gale_member_failed"), metrics(rig, "gale_service_members_failed")) == ({}, {("web",): 0})
     assert "failed" not in service_show(rig)[1] + node_list(rig, B)
@@ -100,7 +100,7 @@ def test_every_output_has_the_service_and_the_reason(
 def test_the_reason_is_the_present_one(rig: Rig) -> None:
     rig.load(web('check = { http = "/ready?token=secret" }') + BOTH + "node_health.check = { ping = true }")
     for result, cause in ((Result("the answer is 503 Unavailable"), "status 503"), (SILENT, "no answer")):
-        rig.answer = lambda address, check, result=result: result if address == B and check.http else WELL  # type: ignore[misc]
+        rig.answer = lambda address, check, result=result: result if address == B and check.http else PASSING  # type: ignore[misc]
         rig.wait(7)
         assert metrics(rig, "gale_member_failed") == {("web", B, cause): 1}
     assert "secret" not in f"{page(rig)['services']} {rig.lb.state.transitions[-1]} {node_list(rig, B)}"

@@ -12,7 +12,7 @@ from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.node.prober import Prober
-from tests.unit.check_rig import BOTH, FAIL_OPEN, ME, REFUSED, SILENT, WEB, WELL, A, B, Rig
+from tests.unit.check_rig import BOTH, FAIL_OPEN, ME, PASSING, REFUSED, SILENT, WEB, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 UNAVAILABLE = Result("the answer is 503 Service Unavailable")
@@ -25,7 +25,7 @@ def web(keys: str) -> str:
 
 
 def only_a(answer: Answer) -> Callable[[str, Check], Result]:
-    return lambda address, check: answer(check) if address == A else WELL
+    return lambda address, check: answer(check) if address == A else PASSING
 
 
 def stopping(check: Check) -> Result:
@@ -38,7 +38,7 @@ def dead(check: Check) -> Result:
 
 
 def not_ready(check: Check) -> Result:
-    return UNAVAILABLE if check.http else WELL
+    return UNAVAILABLE if check.http else PASSING
 
 
 def throughout(rig: Rig, seconds: float, holds: Callable[[], bool], at_each_step: Callable[[], object] = int) -> None:
@@ -81,7 +81,7 @@ CHECK_VARIANTS = {
 )
 def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, variant: str) -> None:
     rig.load(CHECK_VARIANTS[variant], 2)
-    rig.answer = only_a(lambda check: WELL if check.tcp == 22 else REFUSED)
+    rig.answer = only_a(lambda check: PASSING if check.tcp == 22 else REFUSED)
     throughout(rig, 12, lambda: A in rig.open_flows())
     assert rig.serving() == {B}
     entries = len(rig.consensus.log)
@@ -101,7 +101,7 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, va
     rig.stop()
     rig.load(CHECK_VARIANTS[variant], 0.1)
     throughout(rig, 6, lambda: A in rig.open_flows())
-    rig.answer = only_a(lambda _: WELL)
+    rig.answer = only_a(lambda _: PASSING)
     throughout(rig, 8, lambda: A in rig.open_flows())
     assert (rig.serving(), rig.lb.state.nodes[A].refusing) == ({A, B}, ())
     rig.answer = only_a(lambda check: UNAVAILABLE if check.http else SILENT)
@@ -116,8 +116,11 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, va
         (stopping, {"keep", "usual"}),
         (not_ready, {"keep"}),
         (dead, {"keep"}),
-        (lambda check: REFUSED if check.http else WELL, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
-        (lambda check: WELL if check.tcp == 3 else REFUSED, {"keep"}),  # Only the ports of other services are closed.
+        (lambda check: REFUSED if check.http else PASSING, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
+        (
+            lambda check: PASSING if check.tcp == 3 else REFUSED,
+            {"keep"},
+        ),  # Only the ports of other services are closed.
     ],
 )
 def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Answer, kept: set[str]) -> None:
@@ -127,7 +130,7 @@ def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Ans
     for port, (name, key) in enumerate(choices.items(), 1):
         text += f'[[service]]\nname = "{name}"\nport = {port}\n{key}{"" if whole_node else check}\n'
     rig.load(text, 2)
-    rig.answer = only_a(lambda check: WELL if check.ping else answer(check))
+    rig.answer = only_a(lambda check: PASSING if check.ping else answer(check))
     rig.wait(8)
     assert rig.phases()[A] == ("failed" if whole_node else "routing")
     assert all(rig.serving(name) == {B} for name in choices)
@@ -140,7 +143,7 @@ def test_an_earlier_refusal_at_another_check_keeps_nothing(rig: Rig) -> None:
     """The primary of Patroni always fails the check for replicas."""
     services = ((5432, "web", "primary"), (5433, "read", "replica"))
     table = '[[service]]\nport = {}\ntarget_port = 5432\nname = "{}"\ncheck = {{ http = "/{}", port = 8008 }}\n'
-    rig.answer = only_a(lambda check: {"/primary": WELL, "/replica": UNAVAILABLE}.get(check.http, REFUSED))
+    rig.answer = only_a(lambda check: {"/primary": PASSING, "/replica": UNAVAILABLE}.get(check.http, REFUSED))
     rig.load(BOTH + "".join(table.format(*service) for service in services), 6)
     rig.answer = only_a(not_ready)
     rig.wait(6)
@@ -170,7 +173,13 @@ def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> 
 @pytest.mark.parametrize("quorum", [True, pytest.param(False, marks=LONG)])
 @pytest.mark.parametrize(
     ("keys", "port", "kept"),
-    [("", REFUSED, True), ("", WELL, False), ("", SILENT, False), ("keep", WELL, True), ("reset", REFUSED, False)],
+    [
+        ("", REFUSED, True),
+        ("", PASSING, False),
+        ("", SILENT, False),
+        ("keep", PASSING, True),
+        ("reset", REFUSED, False),
+    ],
 )
 def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, kept: bool) -> None:
     def check_in(*failing: str, silent: str = "") -> None:
@@ -238,7 +247,7 @@ def test_three_failures_at_three_seconds_survive_eight_slow_seconds(rig: Rig, te
     for _ in range(8):  # Each round starts at another moment between two checks.
         rig.answer = only_a(dead)
         rig.wait(8)
-        rig.answer = only_a(lambda _: WELL)
+        rig.answer = only_a(lambda _: PASSING)
         rig.wait(6.4)
     assert rig.failures() == []
     rig.answer = only_a(dead)
@@ -254,12 +263,12 @@ def test_a_check_falls_and_rises_by_its_own_counts(
 ) -> None:
     check = where.format(f'{{ http = "/", interval = "{int(1_000 * interval_s)}ms", fall = {fall}, rise = {rise} }}')
     rig.load(web(check) + BOTH if check.startswith("check") else WEB + BOTH + check, 1 + rise * interval_s)
-    for result, count, after in ((UNAVAILABLE, fall, {B}), (WELL, rise, {A, B})):
+    for result, count, after in ((UNAVAILABLE, fall, {B}), (PASSING, rise, {A, B})):
         asked: list[float] = []
 
         def answer(check: Check, result: Result = result, asked: list[float] = asked) -> Result:
             asked += [rig.loop.time()] * bool(check.http)
-            return result if check.http else WELL
+            return result if check.http else PASSING
 
         rig.answer = only_a(answer)
         while rig.serving() != after:

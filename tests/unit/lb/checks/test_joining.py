@@ -15,7 +15,7 @@ from gale.core.state import NodeInfo
 from gale.core.steps import at_once
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
-from tests.unit.check_rig import BOTH, ILL, WEB, WELL, A, B, Rig, named
+from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
@@ -28,7 +28,7 @@ def slowly(rig: Rig, cost_ms: int, dead: str = "") -> None:
 
     def answer(address: str, _: Check) -> Result:
         rig.clock.now_ms += cost_ms
-        return ILL if address == dead else WELL
+        return FAILING if address == dead else PASSING
 
     rig.answer = answer
 

@@ -8,12 +8,12 @@ from gale.core.conditions import problems_by_code
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
-from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, ILL, MAIL_TOO, WEB, WELL, A, B, Rig, named
+from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
 def test_a_node_that_was_never_well_is_shown_with_the_reason(rig: Rig) -> None:
-    rig.answer = lambda address, _: ILL if address == B else WELL
+    rig.answer = lambda address, _: FAILING if address == B else PASSING
     rig.load(WEB + BOTH + BY_HTTP)
     assert rig.phases() == {A: "routing", B: "joining"}
     assert rig.lb.local_status().not_serving == {B: f"http://{B}:81/: ill"}
@@ -24,7 +24,7 @@ def test_a_node_that_was_never_well_is_shown_with_the_reason(rig: Rig) -> None:
 
 
 def test_checks_count_in_a_row(rig: Rig) -> None:
-    answers = {A: cycle((WELL, WELL, ILL)), B: cycle((WELL, WELL, WELL, ILL))}
+    answers = {A: cycle((PASSING, PASSING, FAILING)), B: cycle((PASSING, PASSING, PASSING, FAILING))}
     rig.answer = lambda address, _: next(answers[address])
     rig.load(WEB + BOTH, 20)
     assert (rig.serving(), rig.failures()) == ({B}, [])
@@ -37,7 +37,7 @@ def test_a_check_may_take_longer_than_checks_timeout_also_over_a_restart(rig: Ri
             rig.stop()
         rig.load(WEB + BOTH + 'node_health = { checks_timeout = "1s", check = { tcp = 80, timeout = "4s" } }', 13)
         assert (rig.serving(), rig.failures()) == ({A, B}, [])
-    rig.answer = lambda *_: ILL
+    rig.answer = lambda *_: FAILING
     rig.wait(5)
     assert not rig.serving()
 
@@ -72,19 +72,19 @@ def test_the_only_node_serves_until_its_successor_does(rig: Rig, nodes: str, nam
 def test_a_closed_port_leaves_its_service_alone(rig: Rig, quorum: bool) -> None:
     rig.load(MAIL_TOO + BOTH)
     rig.consensus.quorum = quorum
-    rig.answer = lambda address, check: ILL if (address, check.tcp) == (A, 25) else WELL
+    rig.answer = lambda address, check: FAILING if (address, check.tcp) == (A, 25) else PASSING
     rig.wait(6)
     assert (rig.serving("web"), rig.serving("mail")) == ({A, B}, {B})
-    rig.answer = lambda *_: WELL
+    rig.answer = lambda *_: PASSING
     rig.wait(6)
     assert rig.serving("mail") == {A, B}
 
 
 def test_without_a_quorum_a_broken_cable_removes_nothing(rig: Rig) -> None:
     rig.load(MAIL_TOO + BOTH)
-    rig.consensus.quorum, rig.answer = False, lambda *_: ILL
+    rig.consensus.quorum, rig.answer = False, lambda *_: FAILING
     rig.wait(8)
-    rig.answer = lambda *_: WELL
+    rig.answer = lambda *_: PASSING
     for _ in range(8):
         assert rig.serving() == {A, B}
         rig.wait(1)
@@ -94,7 +94,7 @@ def test_equal_checks_run_once_and_may_say_drain(rig: Rig) -> None:
     check = 'check = { http = "/", port = 81, drain_status = 503 }'
     rig.load(f'service = [{{ name = "web", port = 80, {check} }}, {{ name = "mail", port = 25, {check} }}]\n{BOTH}')
     rig.asked.clear()
-    rig.answer = lambda address, _: Result("503", drain=True) if address == A else WELL
+    rig.answer = lambda address, _: Result("503", drain=True) if address == A else PASSING
     rig.wait(10)
     assert rig.asked == {A: 6, B: 6}
     assert (rig.serving("web"), rig.serving("mail"), rig.failures()) == ({B}, {B}, [])
@@ -103,16 +103,16 @@ def test_equal_checks_run_once_and_may_say_drain(rig: Rig) -> None:
 @pytest.mark.parametrize("text", [WEB + BY_HTTP, WEB.replace("80", '80, check = { http = "/" }')])
 def test_fail_open_keeps_nodes_that_accept_connections_while_all_fail(rig: Rig, text: str) -> None:
     rig.load(text + BOTH + FAIL_OPEN)
-    rig.answer = lambda _, check: ILL if check.http else WELL
+    rig.answer = lambda _, check: FAILING if check.http else PASSING
     rig.wait(15)
     assert "service web" in problems_by_code(rig.lb.conditions)["fail_open"]
-    rig.answer = lambda *_: WELL
+    rig.answer = lambda *_: PASSING
     rig.wait(12)
     assert (rig.serving(), rig.failures(), problems_by_code(rig.lb.conditions)) == ({A, B}, [], {})
-    rig.answer = lambda address, check: ILL if check.http or address == A else WELL
+    rig.answer = lambda address, check: FAILING if check.http or address == A else PASSING
     rig.wait(8)
     assert rig.serving() == {B}
-    rig.answer = lambda address, check: ILL if check.http and address == B else WELL
+    rig.answer = lambda address, check: FAILING if check.http and address == B else PASSING
     rig.wait(17)
     assert rig.serving() == {A}
 
@@ -137,11 +137,11 @@ def test_fail_open_with_gale_node(rig: Rig, policy: str, reason: str, ill: set[s
 
 @pytest.mark.parametrize(("addresses", "left"), [('"2001:db8::1"', set()), ('"2001:db8::1", "192.0.2.1"', {A})])
 def test_a_node_that_is_deaf_to_ipv6_is_named(rig: Rig, addresses: str, left: set[str]) -> None:
-    rig.answer = lambda address, _: ILL if ":" in address else WELL
+    rig.answer = lambda address, _: FAILING if ":" in address else PASSING
     rig.load(WEB.replace("80", f"80, addresses = [{addresses}]") + named(db=A) + 'address6 = "fd00::5"', 12)
     assert "fd00::5 port 80 from fd00::1" in problems_by_code(rig.lb.conditions)["ways to nodes"]
     assert rig.serving() == left
-    rig.answer = lambda *_: WELL
+    rig.answer = lambda *_: PASSING
     rig.wait(8)
     assert (rig.serving(), problems_by_code(rig.lb.conditions)) == ({A}, {})
 
