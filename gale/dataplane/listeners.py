@@ -174,7 +174,7 @@ class Directory:
                     digests[entry.previous] = entry.access
         return digests
 
-    def changing(self) -> dict[int, int]:
+    def previous_dsr_numbers(self) -> dict[int, int]:
         """Return the listeners that were in mode l2 or l3 before they changed, each with its number from then."""
         return {
             number: entry.previous
@@ -191,7 +191,7 @@ class Directory:
         """
         unneeded = {
             number: previous
-            for number, previous in self.changing().items()
+            for number, previous in self.previous_dsr_numbers().items()
             if previous not in needed and age(self.entries[number].changed, now) >= learning
         }
         return self.without(set(unneeded.values())) if unneeded else None

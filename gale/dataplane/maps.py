@@ -135,7 +135,7 @@ class Maps:
     @property
     def has_previous_listeners(self) -> bool:
         """Tell whether a service has changed recently, and may still have l2 or l3 connections from before that."""
-        return bool(self.directory.changing())
+        return bool(self.directory.previous_dsr_numbers())
 
     def settle_listeners(self, needed: Collection[int], since: int) -> None:
         """Remove the previous l2 and l3 listeners that no connection uses any more.

@@ -138,9 +138,12 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
         leaf = pinned.Leaf.from_buffer_copy(value)
         leaf.seen = leaf.seen - ticks & STAMP
         pinned.update(key, leaf)
-    if changing := maps.directory.changing():
+    if previous_dsr_numbers := maps.directory.previous_dsr_numbers():
         entries = maps.directory.entries
-        earlier = {index: replace(entries[index], changed=entries[index].changed - ticks & STAMP) for index in changing}
+        earlier = {
+            index: replace(entries[index], changed=entries[index].changed - ticks & STAMP)
+            for index in previous_dsr_numbers
+        }
         maps.write_directory(replace(maps.directory, entries={**entries, **earlier}))
 
 

@@ -87,7 +87,7 @@ def test_replies_follow_the_routes(balancer: Balancer, routes: CopiedRoutes, bui
         balancer.idle(2)
     routes.put(everybody(builder), entry(RouteKind.ROUTER, mac(THIRD), 0))
     assert answered_to(balancer, builder) == THIRD
-    routes.put(client(builder), entry(RouteKind.FRAMES))
+    routes.put(client(builder), entry(RouteKind.FROM_FRAMES))
     balancer.public(builder.from_client())
     assert answered_to(balancer, builder) == ROUTER_MAC
 

@@ -16,7 +16,7 @@ from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
-from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, slices
+from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -145,7 +145,7 @@ class FlowAdmin:
         wanted = flow_filter(choice, tables.maps.directory, tables.generation)
         listeners = wanted.listeners & tables.own_listeners(choice.held)
         wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
-        async for part in in_slices(slices(tables.program.maps["returns"]), PAUSE_S):
+        async for part in in_slices(table_slices(tables.program.maps["returns"]), PAUSE_S):
             yield part, matching_flows(part, wanted, now)
 
     def _current_node(self) -> Callable[[int, int], int | None]:

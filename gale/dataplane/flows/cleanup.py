@@ -13,7 +13,7 @@ from typing import Any
 from gale.core.steps import Steps
 from gale.core.view import NO_NODE
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
-from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, slices
+from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, table_slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import MovedSlots
@@ -145,7 +145,7 @@ class RetiredListeners:
         idle = due - removed  # These are previous listeners of services that still exist.
         if idle:
             wanted = replace(flow_filter(FlowChoice(), directory, self._maps.generation), listeners=idle)
-            for part in slices(self._returns):
+            for part in table_slices(self._returns):
                 flows = matching_flows(part, wanted, jiffies.now())
                 idle -= {part.entry(index).listener for index, state in flows if state != "ended"}
                 yield

@@ -30,7 +30,7 @@ from gale.dataplane.flows.client_resets import ClientResets, Destination
 from gale.dataplane.flows.entry_state import flags, flags_of, generation_of
 from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
 from gale.dataplane.flows.server_resets import Server, ServerResets
-from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, slices, state_of
+from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
 from gale.dataplane.packets import PROTOCOL_TCP
@@ -174,7 +174,7 @@ class FlowEnder:
         filters = [(kill, flow_filter(kill.choice, tables.maps.directory, tables.generation)) for kill in kills]
         scan = _Scan(filters, clients_until_s is not None)
         try:
-            for part in slices(tables.program.maps["returns"]) if tables.has_l4 else ():
+            for part in table_slices(tables.program.maps["returns"]) if tables.has_l4 else ():
                 # New programs have taken over, so the scan starts again with their tables.
                 if tables is not self._tables:
                     self._kills += kills

@@ -10,7 +10,7 @@ from functools import cache
 
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
-_QUIET = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
+_TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
 _GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
 WORD = 8  # bytes
@@ -27,7 +27,7 @@ def flags() -> dict[str, int]:
 def quiet_s() -> dict[str, int]:
     """Return the seconds without a packet after which a flow has ended, by state in lower case (bpf/flow_timeout.h)."""
     text = (BPF_DIRECTORY / "flow_timeout.h").read_text()
-    return {match["name"].lower(): int(match["seconds"]) for match in _QUIET.finditer(text)}
+    return {match["name"].lower(): int(match["seconds"]) for match in _TIMEOUT.finditer(text)}
 
 
 def flags_of(word: int) -> int:

@@ -105,7 +105,7 @@ class TableSlice:
         self._live_words[index] = emptied(self._live_words[index])
 
 
-def slices(table: BpfMap) -> Iterator[TableSlice]:
+def table_slices(table: BpfMap) -> Iterator[TableSlice]:
     """Yield the whole table slice by slice. Each slice is read only when it is asked for."""
     yield from (TableSlice(table, first) for first in range(0, table.max_entries, _SLICE_ENTRIES))
 
@@ -152,7 +152,7 @@ def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int
     flow.
     """
     for table in tables:
-        for part in slices(table):
+        for part in table_slices(table):
             indexes = part.of_listeners(listeners)
             for index in indexes:
                 part.empty(index)

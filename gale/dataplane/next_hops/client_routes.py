@@ -70,11 +70,11 @@ TOO_MANY_ROUTES = Condition(
 class RouteKind(IntEnum):
     """A RouteKind says how a route's next hop is found. It mirrors `enum route_kind` of bpf/abi.h."""
 
-    FRAMES = 0  # There is no gateway, so replies go to where the client's frames came from.
+    FROM_FRAMES = 0  # There is no gateway, so replies go to where the client's frames came from.
     ROUTER = 1  # There is exactly one gateway.
     ROUTERS = 2  # There are several gateways.
     NEIGHBOUR = 3  # A client on the link has a new MAC address.
-    UNREAD = 4  # The kernel has too many routes to copy.
+    NOT_COPIED = 4  # The kernel has too many routes to copy.
 
 
 def entry(kind: RouteKind, mac: bytes = b"", vlan: int = 0) -> bytes:
@@ -242,7 +242,7 @@ class ClientRoutes:
             on_link = {key(host): route for host, route in self._on_link_clients.items()}
             return {
                 "routers": {},
-                "client_routes": on_link | {key((bytes(16), 0)): entry(RouteKind.UNREAD)},
+                "client_routes": on_link | {key((bytes(16), 0)): entry(RouteKind.NOT_COPIED)},
                 "route_views": {},
             }
         routers = list({router for hops in self._routes.values() for router in hops})
@@ -266,7 +266,7 @@ class ClientRoutes:
                 return entry(
                     RouteKind.ROUTER if len(routers) == 1 else RouteKind.ROUTERS, macs[router], self._vlans[router[0]]
                 )
-        return entry(RouteKind.FRAMES)
+        return entry(RouteKind.FROM_FRAMES)
 
     def _write(self, name: str, wanted: dict[bytes, bytes]) -> bool:
         """Make a map hold these entries, and return whether it has changed. After a failure, the next call reads the
