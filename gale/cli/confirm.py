@@ -41,7 +41,7 @@ def is_interactive() -> bool:
         return (
             all(os.isatty(stream.fileno()) for stream in (sys.stdin, sys.stdout, sys.stderr)) and not _in_background()
         )
-    except (AttributeError, OSError, ValueError):  # a stream is closed, or is no file
+    except (AttributeError, OSError, ValueError):  # A stream is closed, or is not a file.
         return False
 
 

@@ -48,7 +48,7 @@ def one_line_errors(program: str) -> Callable[[Callable[P, None]], Callable[P, N
                 sys.exit(error.exit_code)
             except (click.ClickException, click.Abort, click.exceptions.Exit):
                 raise
-            except BrokenPipeError:  # e.g. `gale-ctl … | head`
+            except BrokenPipeError:  # The reader has stopped, as in `gale-ctl … | head`.
                 os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
                 sys.exit(BUG)
             except Exception as error:

@@ -41,8 +41,12 @@ def main(config: Path, check: bool, log_format: str, debug: bool) -> None:
     Run this controller on every load balancer, next to gale-lb. It watches the Kubernetes API and creates a gale
     service for each Service. Those services keep working when gale-kubernetes stops.
 
-    Exit code 2 means that the configuration or an option is wrong. Exit code 1 means that something is missing on this
-    machine, or that the API server refused.
+    \b
+    Exit codes:
+      0  gale-kubernetes finished, or was asked to stop.
+      1  Something is missing on this machine, or the API server refused.
+      2  The configuration or an option is wrong.
+      3  The API server did not answer during --check.
     """
     if not find_spec("lightkube"):
         how = (

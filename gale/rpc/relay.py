@@ -73,6 +73,6 @@ async def _relay(first: bytes, reader: asyncio.StreamReader, writer: asyncio.Str
     try:
         await copy_stream(reader, requests)
     finally:
-        del relayed_peers[seen_as]  # before the port is free for another connection
+        del relayed_peers[seen_as]  # Do this before another connection can get the port.
         answering.cancel()
         requests.transport.abort()

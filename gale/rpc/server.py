@@ -28,7 +28,7 @@ OPTIONS = (
     ("grpc.keepalive_timeout_ms", 2_000),
     ("grpc.server_handshake_timeout_ms", 2_000),
     ("grpc.max_connection_idle_ms", 30_000),
-    ("grpc.max_concurrent_streams", 32),  # on one connection
+    ("grpc.max_concurrent_streams", 32),  # This limit is for each connection.
     ("grpc.enable_channelz", 0),  # saves memory for each connection
     ("grpc.max_channel_trace_event_memory_per_node", 0),
     ("grpc.http2.bdp_probe", 0),  # keeps buffers small for fast senders

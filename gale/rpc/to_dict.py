@@ -9,7 +9,8 @@ from google.protobuf.message import Message
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    fields = (field for field in message.DESCRIPTOR.fields if field.name != "next_page_token")  # gale-ctl asks for all
+    """Convert a message. The page token is left out, because gale-ctl always asks for whole responses."""
+    fields = (field for field in message.DESCRIPTOR.fields if field.name != "next_page_token")
     return {field.name: _field(message, field) for field in fields}
 
 

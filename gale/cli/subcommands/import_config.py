@@ -144,7 +144,7 @@ def _routes() -> Iterator[tuple[IPv4Network, str]]:
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         interface, destination, _, _, _, _, _, mask = line.split()[:8]
         network, length = (int.from_bytes(bytes.fromhex(field), "little") for field in (destination, mask))
-        if interface not in ("*", "lo"):  # routes that lead nowhere
+        if interface not in ("*", "lo"):  # Skip blackhole and loopback routes.
             yield IPv4Network((network, length.bit_count())), interface
 
 

@@ -16,7 +16,7 @@ from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 Plain = Mapping[str, Any]
-ALL = 100  # percent
+ALL = 100  # This is the percentage of its weight that a member has after its slow start.
 CHANGES = {
     "set": LazyCommand("config_changes:service_set", "Add a service, or replace its whole definition."),
     "change": LazyCommand("member:service_change", "Change some keys of a service, and keep the others."),

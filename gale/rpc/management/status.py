@@ -20,7 +20,7 @@ REASONS_MAX, REASON_MAX = 1_000, 200
 
 
 def local_status(local: LocalStatus) -> pb.LocalStatus:
-    """Convert this load balancer's own status to a message."""
+    """Convert this load balancer's own status to a message. A lost quorum is not a problem here, but a field."""
     consensus = local.consensus
     return pb.LocalStatus(
         address=local.address,
@@ -32,7 +32,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         config_hash=local.config_hash,
         version=local.version,
         verdicts=local.verdicts,
-        problems={part: reason for part, reason in local.problems.items() if part != "consensus"},  # see `quorum`
+        problems={part: reason for part, reason in local.problems.items() if part != "consensus"},
         attachments=local.attachments,
         node_interfaces=local.node_interfaces,
         learner=consensus.learner,
