@@ -14,7 +14,7 @@ import pytest
 from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.admin import FlowAdmin
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, quiet_s
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, idle_timeouts_s
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.links import NO_HOP
@@ -157,8 +157,8 @@ def table_words(dataplane: BpfDataplane, name: str) -> list[bool]:
 
 def test_a_flow_that_has_been_idle_for_too_long_is_listed_as_ended(net: Network, dataplane: BpfDataplane) -> None:
     """The timeouts for each protocol and state are those of bpf/flow_timeout.h."""
-    assert (quiet_s()["opening"], quiet_s()["established"]) == (60, 7440)
-    assert (quiet_s()["unanswered"], quiet_s()["answered"]) == (30, 180)
+    assert (idle_timeouts_s()["opening"], idle_timeouts_s()["established"]) == (60, 7440)
+    assert (idle_timeouts_s()["unanswered"], idle_timeouts_s()["answered"]) == (30, 180)
     table = dataplane._program.maps["returns"]
     rows = [
         ("tcp", ("established",), 7_400, "established"),

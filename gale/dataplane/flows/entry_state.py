@@ -24,7 +24,7 @@ def flags() -> dict[str, int]:
 
 
 @cache
-def quiet_s() -> dict[str, int]:
+def idle_timeouts_s() -> dict[str, int]:
     """Return the seconds without a packet after which a flow has ended, by state in lower case (bpf/flow_timeout.h)."""
     text = (BPF_DIRECTORY / "flow_timeout.h").read_text()
     return {match["name"].lower(): int(match["seconds"]) for match in _TIMEOUT.finditer(text)}

@@ -23,7 +23,7 @@ from typing import NamedTuple
 import structlog
 
 from gale.dataplane.address import plain
-from gale.dataplane.flows.entry_state import quiet_s
+from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TCP, frame, segment
 from gale.log import LogRateLimiter
 from gale.runner import in_slices
@@ -146,7 +146,7 @@ class ServerResets:
             if backlog.silent == SILENT_ROUNDS:
                 self._warn("a server does not answer: its ended connections are reset when it does", server)
         age_s = time.monotonic() - backlog.added_s
-        if not backlog.tries or age_s > quiet_s()["established"]:
+        if not backlog.tries or age_s > idle_timeouts_s()["established"]:
             if backlog.tries and is_held:
                 self._warn("a server has not answered for two hours: its ended connections are not reset", server)
             self._count -= len(self._backlogs.pop(server).tries)

@@ -13,7 +13,15 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, emptied, flags, flags_of, generation_of, quiet_s, same_version
+from gale.dataplane.flows.entry_state import (
+    FLAGS_SHIFT,
+    emptied,
+    flags,
+    flags_of,
+    generation_of,
+    idle_timeouts_s,
+    same_version,
+)
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
@@ -204,7 +212,7 @@ def _states() -> Mapping[int, list[tuple[str, int]]]:
 
     This is the same rule as is_expired() in bpf/flow_timeout.h.
     """
-    flag, timeouts_s, ticks_per_s = flags(), quiet_s(), jiffies.per_second()
+    flag, timeouts_s, ticks_per_s = flags(), idle_timeouts_s(), jiffies.per_second()
 
     def state(protocol: str, bits: int) -> tuple[str, int]:
         if bits & flag["ended"]:
