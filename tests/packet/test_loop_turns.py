@@ -74,7 +74,7 @@ async def all_background_work(dataplane: BpfDataplane, flows: int) -> None:
     exchange = FlowExchange("me", lambda: dataplane.sharing, lambda: (), SystemClock())
 
     async def send_all_flows() -> None:
-        async with aclosing(exchange.tell("peer")) as messages:
+        async with aclosing(exchange.stream("peer")) as messages:
             async for message in messages:
                 if message.complete:
                     return
