@@ -319,10 +319,10 @@ class Reconciled(Protocol):
     def attach(self) -> None:
         """Attach the programs to their interfaces. They atomically replace the programs of a previous run."""
 
-    def missing_preparation(self, heard: Container[str]) -> str:
+    def missing_preparation(self, checked_in: Container[str]) -> str:
         """Return what to wait for before `attach` while the previous programs still forward, or an empty string.
 
-        `heard` contains the addresses of the nodes that have asked this load balancer for its services since it
+        `checked_in` has the addresses of the nodes that have asked this load balancer for its services since it
         started.
         """
 

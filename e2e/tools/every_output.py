@@ -17,7 +17,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from gale.rpc.v1 import api_pb2, node_pb2
-from gale.web.site import ORDER
+from gale.web.site import COMMAND_PATH
 from tests.patience import WAIT_S
 
 CERTIFICATES = {"operator": "operator", "lb": "lb-0", "reader": "reader", "node": "node-0"}
@@ -81,7 +81,7 @@ def pages(address: str, port: int, context: ssl.SSLContext | None) -> dict[str, 
         return connection.getresponse().read().decode()
 
     paths = fetch("/no-such-path").partition("there are ")[2].strip().split(", ")
-    return {path: fetch(path) + fetch(path, "POST") for path in (*paths, ORDER)}
+    return {path: fetch(path) + fetch(path, "POST") for path in (*paths, COMMAND_PATH)}
 
 
 async def main(folder: Path, address: str, node_address: str, names: Sequence[str]) -> None:

@@ -36,26 +36,26 @@ class Condition:
     """
 
     code: str
-    """The kind of finding. The code of a problem is public: it is a key in the status and a label of gale_trouble."""
+    """This names the kind of finding. The code of a problem is a public key in the status and the metrics."""
     message: str = ""
-    """What is wrong."""
+    """This says what is wrong."""
     detail: str = ""
-    """The cause or the remedy, if it is known apart from the message."""
+    """This is the cause or the remedy, if it is known apart from the message."""
     subject: str = ""
-    """What the finding is about, if several conditions with this code can hold at once."""
+    """This says what the finding is about, if several conditions with this code can hold at once."""
     severity: Severity = Severity.PROBLEM
     blocks_readiness: bool = False
     """While it holds, /readyz asks routers to send clients to other load balancers."""
     blocks_addresses: bool = False
     """While it holds, the leader gives floating addresses to other load balancers."""
     event: str = ""
-    """The event of the log line that announces it. The default is "problem" for a problem, and otherwise the text."""
+    """This log event announces it. The default is "problem" for a problem, and otherwise the text."""
     cleared_event: str = ""
-    """The event of the log line that announces its end. By default, only the end of a "problem" is logged."""
+    """This log event announces its end. By default, only the end of a "problem" is logged."""
     log_changes: bool = True
     """It is logged again when its text changes. Turn this off if the text varies while the fault stays the same."""
     log_fields: Mapping[str, object] = field(default_factory=dict, compare=False)
-    """Further fields for both log lines."""
+    """These fields are added to both log lines."""
 
     def __bool__(self) -> bool:
         """Return whether the condition holds."""

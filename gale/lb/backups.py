@@ -26,7 +26,7 @@ from gale.runner import run_steps
 
 
 class StateBackups:
-    """StateBackups implements gale.contracts.Backups.
+    """This class implements gale.contracts.Backups with the controller's log.
 
     Before a restore, the current state is saved in `directory`. `require_possible` raises ConfigError or HostError for
     a configuration with which this machine would not start.

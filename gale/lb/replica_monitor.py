@@ -30,6 +30,7 @@ class ReplicaMonitor(Feature):
         self._poll_at_ms = 0
 
     def step(self, state: ClusterState) -> None:
+        """Replan the maps after the state was replaced, and look for saved states every two seconds."""
         now_ms = self._controller.clock.monotonic_ms()
         replacements = self._consensus.status().replacements
         if replacements != self._replacements:

@@ -101,7 +101,7 @@ def test_addresses_routes_and_the_mtu_are_repaired(
     net: Network, interface: TunnelInterface, folder: Path, program: str
 ) -> None:
     wireguard = node(folder) if program == "gale-node" else load_balancer(folder)
-    repair = wireguard._repair if isinstance(wireguard, NodeWireGuard) else lambda: wireguard._follow({})
+    repair = wireguard._repair if isinstance(wireguard, NodeWireGuard) else lambda: wireguard._set_peers({})
     wireguard.open()
     net.ip(net.balancer, "route", "replace", "default", "via", NODE)
     for damage in ("address flush", "-6 address flush", "route flush", "-6 route flush", "link set down"):
@@ -133,7 +133,7 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
             other.remove()
 
     def endpoint() -> str:
-        wireguard._follow({})
+        wireguard._set_peers({})
         return interface.open().read().peers[key].peer.endpoint
 
     assert endpoint() == f"{NODE}:4000"

@@ -101,7 +101,7 @@ async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconn
             own.open(*range(5_000, 6_000))
             await eventually(lambda: received == own.own)
             await eventually(lambda: holder.controller.local_status().sharing.behind == {OTHER: 0})
-            assert other.controller.local_status().sharing.heard >= 6_000
+            assert other.controller.local_status().sharing.received >= 6_000
             listed = await ctl(holder, "address", "list")
             assert f"{ADDRESS} replicates its flows to {OTHER} (up to date)" in listed.stdout
             listed = await ctl(holder, "address", "list", "-o", "json")
@@ -235,7 +235,7 @@ async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box
         late = other.dataplane.sharing
         known, late.known = late.known, frozenset()
         async with api(holder, address):
-            await eventually(lambda: other.controller.local_status().sharing.heard >= 2)
+            await eventually(lambda: other.controller.local_status().sharing.received >= 2)
             assert not late.adopted
             late.known = known
             await eventually(lambda: late.adopted == {1, 2})

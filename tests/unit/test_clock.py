@@ -1,4 +1,4 @@
-"""The clock that commands carry."""
+"""Tests the clock that gives commands their time."""
 
 import time
 
@@ -7,7 +7,7 @@ import pytest
 from gale.clock import SystemClock
 
 
-def test_a_clock_that_is_set_later_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_the_system_clock_later_does_not_change_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SystemClock()
     assert abs(clock.wall_ms() - time.time_ns() // 1_000_000) < 1_000
     before = clock.wall_ms()

@@ -1,4 +1,4 @@
-"""Files are read within limits, and written whole."""
+"""Tests that files are read within limits and written atomically."""
 
 import os
 import tomllib
@@ -46,7 +46,7 @@ def test_a_write_that_fails_leaves_only_the_old_file(tmp_path: Path) -> None:
     write_durably(tmp_path / "key", b"old")
     with pytest.raises(FileExistsError):
         write_durably(tmp_path / "key", b"new", replace=False)
-    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"old"]
+    assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"old"]
 
 
 def test_written_toml_keeps_every_text() -> None:

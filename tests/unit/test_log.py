@@ -1,4 +1,4 @@
-"""What gale's programs log: in which form, and how much of what strangers can cause."""
+"""Tests the formats of log lines, and the rate limits on lines that outsiders can cause."""
 
 import json
 import os
@@ -33,13 +33,13 @@ except ZeroDivisionError:
 """
 
 
-def said(form: str) -> list[str]:
+def logged_lines(form: str) -> list[str]:
     program = [sys.executable, "-c", SAY.format(form=form)]
     return subprocess.run(program, capture_output=True, text=True, check=True, timeout=WAIT_S).stderr.splitlines()
 
 
-def test_json_is_one_object_a_line_also_of_libraries_and_faults() -> None:
-    lines = [json.loads(line) for line in said("json")]
+def test_json_has_one_object_per_line_also_for_libraries_and_exceptions() -> None:
+    lines = [json.loads(line) for line in logged_lines("json")]
     assert len(lines) == 1 + LINES_MAX + 1
     assert lines[0].pop("timestamp")
     assert lines[0] == {"event": "node phase changed", "cause": 'missed "twice"', "index": 7, "level": "info"}
@@ -48,8 +48,8 @@ def test_json_is_one_object_a_line_also_of_libraries_and_faults() -> None:
     assert "ZeroDivisionError" in lines[-1]["exception"]
 
 
-def test_text_is_key_and_value() -> None:
-    line = said("text")[0]
+def test_text_consists_of_key_value_pairs() -> None:
+    line = logged_lines("text")[0]
     assert 'level=info event="node phase changed"' in line
     assert line.endswith('cause="missed \\"twice\\"" index=7')
     assert "\x1b" not in line
@@ -58,33 +58,33 @@ def test_text_is_key_and_value() -> None:
 @pytest.mark.parametrize(("variables", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False)])
 def test_colours_are_for_terminals(variables: dict[str, str], coloured: bool) -> None:
     plain = {name: value for name, value in os.environ.items() if name != "NO_COLOR"}
-    ours, theirs = pty.openpty()
+    reading_end, terminal = pty.openpty()
     try:
         program = [sys.executable, "-c", SAY.format(form="text")]
-        subprocess.run(program, stderr=theirs, check=True, timeout=WAIT_S, env={**plain, **variables})
-        shown = os.read(ours, 1 << 16)
+        subprocess.run(program, stderr=terminal, check=True, timeout=WAIT_S, env={**plain, **variables})
+        shown = os.read(reading_end, 1 << 16)
     finally:
-        os.close(ours)
-        os.close(theirs)
+        os.close(reading_end)
+        os.close(terminal)
     assert b"node phase changed" in shown
     assert (b"\x1b[" in shown) == coloured
 
 
-def test_what_is_beyond_the_bound_is_told_as_a_number() -> None:
-    sparing = LogRateLimiter("more than this", most=2)
+def test_suppressed_lines_are_reported_as_a_count() -> None:
+    limiter = LogRateLimiter("more than this", most=2)
     with capture_logs() as lines:
-        assert [sparing.may(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
+        assert [limiter.may(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
             True,
             True,
             False,
             False,
             False,
         ]
-        sparing.settle(5_999)
+        limiter.settle(5_999)
         assert lines == []
-        sparing.settle(6_000)
-        sparing.settle(7_000)
-        assert sparing.may(7_001)
+        limiter.settle(6_000)
+        limiter.settle(7_000)
+        assert limiter.may(7_001)
     assert lines == [{"event": "more than this", "lines": 3, "log_level": "warning"}]
 
 
@@ -103,7 +103,7 @@ def test_refusals_with_ever_new_names_do_not_fill_the_disk(controller: Controlle
     assert len(lines) == LINES_MAX
 
 
-def test_a_thousand_changes_at_once_do_not_either() -> None:
+def test_a_thousand_changes_at_once_do_not_fill_the_disk() -> None:
     many = tuple(Transition(n, 0, f"node web-{n}", "routing", "failed", "missed") for n in range(1, 1_001))
     event_log = EventLog()
     with capture_logs() as lines:

@@ -1,4 +1,4 @@
-"""SIGHUP: what a running program takes from a configuration that was read again, and what it names instead."""
+"""Tests which changes a reload applies, and which it reports as needing a restart."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +26,7 @@ def with_nodes(nodes: tuple[ListedNode, ...]) -> LbConfig:
     return replace(LB, shared=replace(LB.shared, nodes=nodes))
 
 
-def test_the_health_policy_is_taken() -> None:
+def test_a_reload_applies_the_health_policy() -> None:
     new = replace(with_timeout(LB, 2_000), enforces=True)
     outcome = reload_lb(LB, new)
     assert (outcome.config, outcome.fixed) == (new, ())
@@ -44,7 +44,7 @@ def test_the_health_policy_is_taken() -> None:
         ({"public_interface": "eth7"}, "public_interface.net_interface_public"),
     ],
 )
-def test_of_what_needs_a_restart_nothing_is_taken_not_even_the_rest(change: dict[str, object], key: str) -> None:
+def test_a_key_that_needs_a_restart_blocks_the_whole_reload(change: dict[str, object], key: str) -> None:
     outcome = reload_lb(LB, replace(with_timeout(LB, 2_000), **{"shared": LB.shared, **change}))  # type: ignore[arg-type]
     assert (outcome.config, outcome.changed) == (LB, ())
     assert key in outcome.fixed
@@ -56,8 +56,8 @@ FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved", "exported", 
 """Fields that follow from others, or have a test below."""
 
 
-def test_every_key_of_the_files_is_either_taken_or_named() -> None:
-    """A field that is added to a configuration and forgotten here would be lost without a word."""
+def test_every_key_is_either_reloadable_or_reported_as_needing_a_restart() -> None:
+    """Otherwise a reload would silently ignore a field that was added to a configuration later."""
     both: tuple[tuple[Any, Any], ...] = ((LB, reload_lb), (NODE, reload_node))
     for config, record_result in both:
         for field in set(type(config).__dataclass_fields__) - FOLLOWING:
@@ -67,7 +67,7 @@ def test_every_key_of_the_files_is_either_taken_or_named() -> None:
     assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).changed
 
 
-def test_nodes_that_load_balancers_check_are_taken() -> None:
+def test_a_reload_applies_listed_nodes() -> None:
     db, web = ListedNode("db", "10.1.0.1"), ListedNode("web", "10.1.0.2", check=Check(tcp=80))
     before = with_nodes((db,))
     outcome = reload_lb(before, with_nodes((replace(db, weight=2), web)))
@@ -80,14 +80,14 @@ def test_nodes_that_load_balancers_check_are_taken() -> None:
     assert reload_lb(before, with_nodes((db, *many))).changed[-1].startswith("node.n99: absent -> ")
 
 
-def test_a_node_takes_weight_services_and_probe_and_no_other_name() -> None:
+def test_a_node_reloads_its_weight_services_and_probe_but_not_its_name() -> None:
     new = replace(NODE, weight=7, services=("web",), probe=Check(tcp=80), backup=True)
     assert reload_node(NODE, new).config == new
     assert reload_node(NODE, new).changed == ("node.weight", "node.services", "node.backup", "[health]")
     assert reload_node(NODE, replace(new, name="other")).fixed == ("node.name",)
 
 
-def test_whatever_comes_of_it_is_one_line() -> None:
+def test_every_outcome_of_a_reload_is_logged_as_one_line() -> None:
     def unreadable() -> NodeConfig:
         raise ConfigError("node.toml: not TOML")
 
@@ -96,5 +96,10 @@ def test_whatever_comes_of_it_is_one_line() -> None:
         assert reread(NODE, lambda: replace(NODE, name="other"), reload_node, ServiceManager()) is NODE
         assert reread(NODE, lambda: replace(NODE), reload_node, ServiceManager()) is NODE
         assert reread(NODE, lambda: replace(NODE, weight=9), reload_node, ServiceManager()).weight == 9
-    said = [(line["log_level"], line.get("reason") or line.get("keys") or line.get("changed")) for line in lines]
-    assert said == [("error", "node.toml: not TOML"), ("error", "node.name"), ("info", None), ("info", "node.weight")]
+    outcomes = [(line["log_level"], line.get("reason") or line.get("keys") or line.get("changed")) for line in lines]
+    assert outcomes == [
+        ("error", "node.toml: not TOML"),
+        ("error", "node.name"),
+        ("info", None),
+        ("info", "node.weight"),
+    ]

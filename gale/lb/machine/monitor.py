@@ -87,6 +87,7 @@ class MachineMonitor(Feature):
         self._report_cautions(dataplane.settings)
 
     def step(self, state: ClusterState) -> None:
+        """Update the hairpin at every step, and examine the machine once a second."""
         now_ms = self._controller.clock.monotonic_ms()
         self._update_hairpin(state)
         if now_ms - self._polled_ms >= POLL_MS:

@@ -1,4 +1,4 @@
-"""When a service counts as unanswered, second by second."""
+"""Tests, second by second, when a service counts as unanswered."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from gale.core.unanswered import KEPT_S, HandshakeCounts, HandshakeHistory, desc
 
 WEB = Service("web", 80, 80)
 DIRECT = replace(WEB, mode="l2")
-WELL = {"begun": 5, "answered": 5, "confirmed": 5, "later": 50, "watched": 5}
+HEALTHY = {"begun": 5, "answered": 5, "confirmed": 5, "later": 50, "watched": 5}
 REPEATING = {"begun": 4, "watched": 2, "repeated": 2, "later": 50}
 
 
@@ -33,15 +33,15 @@ def causes(service: Service, seconds: list[HandshakeCounts], udp: bool = False) 
         (DIRECT, {"dropped": 1, "not_on_link": 1}, "not_on_link"),
     ],
 )
-def test_a_fault_is_told_after_some_seconds_and_until_it_ends(
+def test_a_fault_is_reported_after_some_seconds_and_until_it_ends(
     service: Service, second: HandshakeCounts, cause: str
 ) -> None:
-    fault = [WELL] * 20 + [second] * 30
+    fault = [HEALTHY] * 20 + [second] * 30
     found = causes(service, fault)
     assert not any(found[:24])
     assert set(found[27:]) == {cause}
     assert describe_cause(cause, service)
-    assert not causes(service, [*fault, WELL, WELL])[-1]
+    assert not causes(service, [*fault, HEALTHY, HEALTHY])[-1]
     assert not causes(service, fault + [{}] * KEPT_S)[-1]
 
 
@@ -53,17 +53,17 @@ def test_a_fault_is_told_after_some_seconds_and_until_it_ends(
         (DIRECT, [{"begun": 40, "watched": 20, "repeated": 7, "later": 90}]),  # one node of three is dead
         (DIRECT, [{"begun": 1, "watched": 1}, {}, {}]),  # scanners
         (WEB, [{"begun": 50}, *[{}] * KEPT_S]),  # the address has moved away
-        (WEB, [{"begun": 50}] * 3 + [WELL]),
+        (WEB, [{"begun": 50}] * 3 + [HEALTHY]),
         (replace(WEB, ports=("2000-3000",)), [{"begun": 9, "refused": 9}]),
     ],
 )
-def test_what_is_no_such_fault(service: Service, seconds: list[HandshakeCounts]) -> None:
+def test_harmless_patterns_are_not_reported(service: Service, seconds: list[HandshakeCounts]) -> None:
     assert not any(causes(service, seconds * 20))
 
 
-def test_udp_counts_where_answers_are_usual() -> None:
+def test_udp_is_reported_only_where_replies_are_expected() -> None:
     one_way: list[HandshakeCounts] = [{"begun": 5}] * 10
-    assert not any(causes(WEB, [*one_way, WELL, *one_way], udp=True))
+    assert not any(causes(WEB, [*one_way, HEALTHY, *one_way], udp=True))
     assert not any(causes(replace(DIRECT, port=53), one_way, udp=True))
-    assert causes(WEB, [WELL, *one_way], udp=True)[-1] == "silent_udp"
+    assert causes(WEB, [HEALTHY, *one_way], udp=True)[-1] == "silent_udp"
     assert causes(replace(WEB, port=53), one_way, udp=True)[-1] == "silent_udp"

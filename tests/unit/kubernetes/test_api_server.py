@@ -1,4 +1,4 @@
-"""How gale-kubernetes treats credentials, and an API server that misbehaves. The server here is a mock on loopback."""
+"""Tests how gale-kubernetes handles credentials and a misbehaving API server, which is a mock on loopback."""
 
 import asyncio
 import json
@@ -132,7 +132,7 @@ async def test_retry_after_is_read(tmp_path: Path, kind: str, call: str) -> None
     assert 100 < raised.value.retry_after_s <= 200
 
 
-def test_failed_servers_are_asked_ever_more_slowly_and_not_before_they_ask_for() -> None:
+def test_failed_servers_are_retried_with_back_off_and_not_before_retry_after() -> None:
     rotation, now_s, asked = ServerRotation(["busy", "dead"]), 0.0, list[tuple[str, float]]()
     while now_s < 59:
         asked.append((rotation.server, now_s))
@@ -142,7 +142,7 @@ def test_failed_servers_are_asked_ever_more_slowly_and_not_before_they_ask_for()
     assert 7 <= len(dead) <= 10
 
 
-async def test_the_loop_goes_on_after_a_failed_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_loop_continues_after_a_failed_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.11.2 leaves a task marked as cancelled when a child of its TaskGroup fails. A timeout then ended it."""
     attempts = []
 

@@ -1,4 +1,4 @@
-"""From Kubernetes' objects to gale's tables, as values. e2e/kubernetes has the real API server."""
+"""Tests the translation of Kubernetes objects into gale's tables. e2e/kubernetes uses a real API server."""
 
 import subprocess
 import sys
@@ -62,7 +62,7 @@ def node(number: int, address: str = "", **metadata: Any) -> KubeNode:
 
 
 class Rounds:
-    """Each round's tables pass gale's rules, and are in the log for the next one."""
+    """Rounds translates repeatedly. It validates each round's tables, and puts them into the log for the next."""
 
     def __init__(self, config: KubernetesConfig = CONFIG) -> None:
         self.config, self.known, self.nodes, self.pods = config, ServiceLedger(), [node(1), node(2), node(3)], []
@@ -76,22 +76,24 @@ class Rounds:
         pods = msgspec.convert({"metadata": metadata, "endpoints": endpoints or None, "ports": [{}]}, EndpointSlice)
         objects = KubeObjects({e.path: e for e in services}, {e.path: e for e in self.nodes}, {"1": pods, "2": pods})
         found = translate(self.config, objects, self.known)
-        self.known.logged = {name: each.tables for name, each in found.items() if each.tables}
-        tables = {"service": [table for each in found.values() for table in each.tables]}
+        self.known.logged = {name: translation.tables for name, translation in found.items() if translation.tables}
+        tables = {"service": [table for translation in found.values() for table in translation.tables]}
         self.change = change_of(tables | {"floating_address": [e.floating_address for e in CONFIG.pools]}, "k8s", True)
         at_once(validate_config(self.change.shared, Reserved(), str))
-        return sorted(found.values(), key=lambda each: services.index(each.service))
+        return sorted(found.values(), key=lambda translation: services.index(translation.service))
 
     def addresses(self, *services: KubeService) -> list[str]:
-        return [",".join(each.addresses) for each in self(*services)]
+        return [",".join(translation.addresses) for translation in self(*services)]
 
 
 def test_only_the_configured_class_is_served_and_the_addresses_of_others_are_avoided() -> None:
     services = service("a", has=ONE), service("b", loadBalancerClass="gale"), service("c", type="NodePort")
-    assert [each.service for each in Rounds()(*services)] == [services[0]]
+    assert [translation.service for translation in Rounds()(*services)] == [services[0]]
     rounds = Rounds(replace(CONFIG, load_balancer_class="gale"))
     rounds.known.foreign = [TWO]
-    assert [(each.service, each.addresses) for each in rounds(*services)] == [(services[1], [THREE])]
+    assert [(translation.service, translation.addresses) for translation in rounds(*services)] == [
+        (services[1], [THREE])
+    ]
 
 
 def test_requested_and_present_addresses_come_before_new_ones() -> None:
@@ -99,7 +101,7 @@ def test_requested_and_present_addresses_come_before_new_ones() -> None:
     assert Rounds().addresses(*services) == [THREE, TWO, ONE, ""]
 
 
-def test_the_log_counts_more_than_a_status() -> None:
+def test_the_log_takes_precedence_over_a_status() -> None:
     rounds = Rounds()
     rounds(service("z/z"))
     assert rounds.addresses(service("a", has=ONE), service("z/z", has=THREE)) == [TWO, ONE]
@@ -153,7 +155,7 @@ def test_a_bad_service_is_refused_alone_and_keeps_what_is_safe(bad: KubeService,
     rounds(service("a"))
     rounds.nodes = [node(4)]
     (edited,) = rounds(bad)
-    assert (edited.addresses, [each["nodes"] for each in edited.tables]) == ([ONE], [["10.1.0.4"]] * stays)
+    assert (edited.addresses, [table["nodes"] for table in edited.tables]) == ([ONE], [["10.1.0.4"]] * stays)
 
 
 PATHS = st.sampled_from(["a/a", "a/b", "b/a", f"b/{'x' * 62}1", f"b/{'x' * 62}2"])
@@ -179,22 +181,27 @@ def test_no_address_changes_or_doubles_when_the_log_or_the_status_is_lost(histor
 def test_services_exchange_requested_addresses(paths: tuple[str, ...]) -> None:
     rounds, first = Rounds(), [ONE, TWO, THREE][: len(paths)]
     for wanted in (first, [*first[1:], ONE]):
-        found = rounds(*(service(path, loadBalancerIP=each) for path, each in zip(paths, wanted, strict=True)))
-        assert [(each.reason, *each.addresses) for each in found] == [("Served", each) for each in wanted]
+        found = rounds(*(service(path, loadBalancerIP=address) for path, address in zip(paths, wanted, strict=True)))
+        assert [(result.reason, *result.addresses) for result in found] == [("Served", address) for address in wanted]
 
 
 def test_services_at_one_address_exchange_ports() -> None:
     rounds = Rounds()
     for a, b in ((80, 81), (81, 80)):
         found = rounds(service("a", port=a, loadBalancerIP=ONE), service("b", port=b, loadBalancerIP=ONE))
-        assert [each.tables[0]["port"] for each in found] == [a, b]
+        assert [translation.tables[0]["port"] for translation in found] == [a, b]
 
 
 def test_nobody_takes_the_address_of_a_service_whose_move_is_refused() -> None:
     rounds = Rounds()
     rounds(*map(service, "abc"))
     found = rounds(service("a", loadBalancerIP=TWO), service("b", loadBalancerIP=THREE), service("c"), service("d"))
-    assert [(each.addresses, len(each.tables)) for each in found] == [([ONE], 1), ([TWO], 1), ([THREE], 1), ([], 0)]
+    assert [(translation.addresses, len(translation.tables)) for translation in found] == [
+        ([ONE], 1),
+        ([TWO], 1),
+        ([THREE], 1),
+        ([], 0),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -225,11 +232,12 @@ def test_local_is_weighted_by_pods_and_terminating_ones_are_backups() -> None:
         rounds.pods = pods
         (table,) = rounds(service("a", **LOCAL, **spec))[0].tables
         kinds = [
-            next((key for key in ("backup", "drain") if key in each), each.get("weight")) for each in table["nodes"]
+            next((key for key in ("backup", "drain") if key in member), member.get("weight"))
+            for member in table["nodes"]
         ]
         return [
-            (each["node"][-1], kind, each.get("check", table["check"])["port"])
-            for each, kind in zip(table["nodes"], kinds, strict=True)
+            (member["node"][-1], kind, member.get("check", table["check"])["port"])
+            for member, kind in zip(table["nodes"], kinds, strict=True)
         ]
 
     rounds, unready = Rounds(), {"ready": False, "serving": False}
@@ -243,7 +251,7 @@ def test_local_is_weighted_by_pods_and_terminating_ones_are_backups() -> None:
 
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_newer_keys_wait_for_all_load_balancers(upgraded: bool) -> None:
-    rounds, ports = Rounds(), [{"port": 53, "nodePort": 30_053, "protocol": each} for each in ("TCP", "UDP")]
+    rounds, ports = Rounds(), [{"port": 53, "nodePort": 30_053, "protocol": protocol} for protocol in ("TCP", "UDP")]
     rounds.known.failure_keys, rounds.pods = upgraded, [(1, {})]
     tcp, udp = rounds(service("a", ports=ports, **LOCAL))[0].tables
     assert (tcp.get("on_failure"), udp.get("on_failure")) == ("keep" if upgraded else None, None)
@@ -255,7 +263,7 @@ def test_without_kube_proxys_health_port_the_node_ports_are_checked() -> None:
     rounds.known.health_port_usable = False
     ports = [udp, {"port": 80, "nodePort": 30_080}, {"port": 81, "nodePort": 30_081}]
     mixed, alone = rounds(service("a", ports=ports), service("b", ports=[udp]))
-    assert [each["check"] for each in mixed.tables] == [{"tcp": 30_080}, {"tcp": 30_080}, {"tcp": 30_081}]
+    assert [table["check"] for table in mixed.tables] == [{"tcp": 30_080}, {"tcp": 30_080}, {"tcp": 30_081}]
     assert alone.tables[0]["check"] == {"ping": True}
 
 
@@ -278,7 +286,9 @@ def test_the_condition_follows_pods_checks_and_node_ports(
 ) -> None:
     rounds, one = Rounds(), service("a", has=ONE)
     rounds.pods, one.status["conditions"] = pods, [{"type": "gale/Served", "reason": was}]
-    seen = Observations(*({} if each is None else {"k8s.shop.a.tcp-80": each} for each in (routing, node_port)))
+    seen = Observations(
+        *({} if problem is None else {"k8s.shop.a.tcp-80": problem} for problem in (routing, node_port))
+    )
     (condition,) = new_status(CONFIG, apply_observations(CONFIG, rounds(one)[0], seen, overdue), "now")["conditions"]
     assert (condition["reason"], condition["status"]) == (reason, str(reason == "Served"))
     assert reason != "Unreachable" or (routing or node_port or "") in condition["message"]
@@ -298,14 +308,14 @@ def test_only_gales_own_part_is_removed_from_a_foreign_status(has: str, served: 
     assert released_status(CONFIG, one, ()) is None
     one.status["conditions"] = [{"type": "gale/Served", "status": "True", "message": f"served at {served}"}]
     status = released_status(CONFIG, one, {"198.51.100.7"})
-    assert (status and [each["ip"] for each in status["loadBalancer"]["ingress"] or ()]) == left
+    assert (status and [ingress["ip"] for ingress in status["loadBalancer"]["ingress"] or ()]) == left
 
 
-SAME_POOLS, OTHER_POOLS = [text for each in CONFIG.pools for text in each.ranges], ["198.51.100.0/24"]
+SAME_POOLS, OTHER_POOLS = [text for pool in CONFIG.pools for text in pool.ranges], ["198.51.100.0/24"]
 
 
 @pytest.mark.parametrize(
-    ("mark", "ranges", "web", "nodes", "ours"),
+    ("mark", "ranges", "web", "nodes", "belongs"),
     [
         ("cluster default/kubernetes", OTHER_POOLS, None, [], True),
         ("", OTHER_POOLS, service("web", has=ONE), [], True),  # upgraded, with new pools
@@ -324,36 +334,40 @@ SAME_POOLS, OTHER_POOLS = [text for each in CONFIG.pools for text in each.ranges
         ),
     ],
 )
-def test_whose_entries_the_log_has(
-    mark: str, ranges: list[str], web: KubeService | None, nodes: list[KubeNode], ours: bool
+def test_entries_in_the_log_are_attributed_to_the_right_cluster(
+    mark: str, ranges: list[str], web: KubeService | None, nodes: list[KubeNode], belongs: bool
 ) -> None:
     rounds = Rounds()
     rounds(service("web"))
     services = filter(None, [service("default/kubernetes", type="ClusterIP"), web])
-    objects = KubeObjects({each.path: each for each in services}, {each.path: each for each in nodes}, {})
+    objects = KubeObjects({item.path: item for item in services}, {item.path: item for item in nodes}, {})
     assert cluster_mark(CONFIG, objects) == "cluster default/kubernetes"
-    assert entries_belong_to_cluster(CONFIG, objects, rounds.known, mark, ranges) == ours
+    assert entries_belong_to_cluster(CONFIG, objects, rounds.known, mark, ranges) == belongs
     assert entries_belong_to_cluster(CONFIG, objects, ServiceLedger(), mark, [])
 
 
 def test_nodes_that_are_deleted_excluded_or_odd_are_left_out() -> None:
     rounds = Rounds()
     rounds.nodes = [node(1, deletionTimestamp="now"), node(2, labels={EXCLUDED: ""}), node(3, "127.0.0.1")]
-    assert [(each.reason, each.tables[0]["nodes"]) for each in rounds(service("a"))] == [("NoNodes", [])]
+    assert [(translation.reason, translation.tables[0]["nodes"]) for translation in rounds(service("a"))] == [
+        ("NoNodes", [])
+    ]
     rounds.nodes += [node(4), node(5, "10.1.0.4")]
     assert rounds(service("a"))[0].tables[0]["nodes"] == ["10.1.0.4"]
 
 
 def test_a_status_is_written_once_and_keeps_the_conditions_of_others() -> None:
-    theirs = {"type": "Theirs"}
-    new = msgspec.structs.replace(service("a", {"gale/proxy-protocol": "true"}), status={"conditions": [theirs]})
+    other_condition = {"type": "Theirs"}
+    new = msgspec.structs.replace(
+        service("a", {"gale/proxy-protocol": "true"}), status={"conditions": [other_condition]}
+    )
     (found,) = Rounds()(new)
     status = new_status(CONFIG, found, "now")
     assert status["loadBalancer"] == {"ingress": [{"ip": ONE, "ipMode": "Proxy"}]}
     written = msgspec.structs.replace(new, status=status)
     assert new_status(CONFIG, replace(found, service=written), "later") is None
     changed = msgspec.structs.replace(service("a", type="NodePort"), status=status)
-    assert released_status(CONFIG, changed, ()) == {"loadBalancer": {"ingress": None}, "conditions": [theirs]}
+    assert released_status(CONFIG, changed, ()) == {"loadBalancer": {"ingress": None}, "conditions": [other_condition]}
 
 
 def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_leases_are_renewed() -> None:
@@ -361,9 +375,9 @@ def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_l
     rounds(*(service(f"s{number}", {"gale/pool": "wide"}, 1 + number) for number in range(200)))
     begin = replace(announce(A, leads=True), version="0.4.0"), Configure(0, Change.to(FILE, SHARED), file="a")
     state = applied(ClusterState(), *begin, Configure(0, rounds.change))
-    infos = [info_of(each, 1) for each in state.shared.listed.values()]
+    infos = [info_of(listed_node, 1) for listed_node in state.shared.listed.values()]
     state = applied(state, seen(A, *(Passed(info, 3) for info in infos)))
-    checks = {(name, key): UP for name, duty in checks_to_run(state, SHARED).items() for key in duty.members}
+    checks = {(name, key): UP for name, planned in checks_to_run(state, SHARED).items() for key in planned.members}
     assert len(checks) == 3
     state = applied(state, next_report(state, A, checks, 0))
     assert sum(1 for _ in apply_in_steps(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
@@ -387,7 +401,7 @@ def test_the_sample_has_every_key_with_its_default(tmp_path: Path) -> None:
         ('ranges = ["everything"]', "not a range"),
     ],
 )
-def test_a_wrong_pool_is_refused(tmp_path: Path, pool: str, words: str) -> None:
+def test_an_invalid_pool_is_refused(tmp_path: Path, pool: str, words: str) -> None:
     (tmp_path / "k.toml").write_text(f'{SAMPLE.read_text()}[[pool]]\nname = "b"\n{pool}')
     with pytest.raises(ConfigError, match=words):
         load_kubernetes(tmp_path / "k.toml")
@@ -406,7 +420,7 @@ def test_a_wrong_kubeconfig_gets_one_line(tmp_path: Path, text: str | None) -> N
     assert "'secret" not in line
 
 
-def test_without_the_extra_one_line_says_how_to_get_it() -> None:
+def test_a_missing_optional_dependency_gets_one_line_that_says_how_to_install_it() -> None:
     code = "import sys; sys.modules['lightkube'] = None; from gale.cli.kubernetes import main; main()"
     done = subprocess.run([sys.executable, "-c", code, "--config", "none"], capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()

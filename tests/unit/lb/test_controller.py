@@ -1,4 +1,4 @@
-"""The loop of one load balancer over adapters in memory: from a check to the maps, and what happens when parts fail."""
+"""Tests the control loop with in-memory adapters: from a check to the maps, and what happens when parts fail."""
 
 import asyncio
 from dataclasses import replace
@@ -45,7 +45,7 @@ class Box:
             for info in check:
                 self.gate.check(info, serving=True)
             self.controller.step()
-            await asyncio.sleep(0)  # lets the proposal end
+            await asyncio.sleep(0)  # Let the proposal finish.
             await asyncio.sleep(0)
             self.clock.now_ms += 50
 
@@ -53,11 +53,11 @@ class Box:
         return self.consensus.state.nodes[name].phase
 
     def addresses(self) -> set[str]:
-        """Of the nodes in the maps."""
+        """Return the addresses of the nodes in the maps."""
         return {node.address for node in self.dataplane.view.nodes.values()}
 
     def level(self) -> bool:
-        """The maps hold what was committed."""
+        """Return whether the maps hold the committed state."""
         held, committed = self.dataplane.view, self.consensus.state.view()
         return (held.nodes, held.slots) == (committed.nodes, committed.slots)
 
@@ -76,7 +76,7 @@ async def test_checks_become_map_entries_and_programs_are_attached() -> None:
     assert box.controller.local_status().generation == box.consensus.state.generation
 
 
-async def test_a_quiet_cluster_has_a_silent_log() -> None:
+async def test_a_stable_cluster_appends_nothing_to_the_log() -> None:
     box = await Box().routing(WEB, DB)
     commands = len(box.consensus.log)
     await box.steps(40, (WEB, DB))
@@ -92,7 +92,7 @@ async def test_a_silent_node_leaves_the_maps_and_the_others_stay() -> None:
     assert box.phase() is Phase.ROUTING
 
 
-async def test_a_write_the_kernel_refuses_is_tried_again_and_nothing_unsafe_is_left() -> None:
+async def test_a_write_that_the_kernel_refuses_is_retried_and_leaves_the_maps_safe() -> None:
     box = await Box().routing(WEB)
     refusals = 3
 
@@ -108,7 +108,7 @@ async def test_a_write_the_kernel_refuses_is_tried_again_and_nothing_unsafe_is_l
     assert len(box.dataplane.view.owners("default")) == 2
 
 
-async def test_without_a_quorum_nothing_is_proposed_and_what_dies_leaves_the_maps_of_this_one() -> None:
+async def test_without_a_quorum_nothing_is_proposed_and_dead_nodes_leave_the_local_maps() -> None:
     box = await Box().routing(WEB, DB)
     box.consensus.quorum = False
     before, commands = box.dataplane.view, len(box.consensus.log)
@@ -131,7 +131,7 @@ async def test_when_the_quorum_is_back_the_log_decides_again() -> None:
     assert box.level()
 
 
-async def test_after_an_own_cable_was_broken_nodes_have_the_whole_timeout_to_be_heard_again() -> None:
+async def test_after_a_local_link_failure_nodes_get_the_full_timeout_to_report_again() -> None:
     box = await Box().routing(WEB, DB)
     box.consensus.quorum = False
     await box.steps(100)
@@ -143,7 +143,7 @@ async def test_after_an_own_cable_was_broken_nodes_have_the_whole_timeout_to_be_
     assert box.phase() is Phase.BANNED
 
 
-async def test_an_election_takes_nothing_away() -> None:
+async def test_an_election_removes_no_node() -> None:
     box = await Box().routing(WEB, DB)
     await box.steps(50, (DB,))
     box.consensus.quorum = False
@@ -178,7 +178,7 @@ async def test_an_operator_drains_and_undrains() -> None:
     assert await box.operator.order(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
 
 
-async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_whole() -> None:
+async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_consistent() -> None:
     box = Box()
     infos = [NodeInfo(f"n{i}", f"10.{i // 65536}.{i // 256 % 256}.{i % 256}") for i in range(2 * WRITES_MAX + 5)]
     await box.consensus.propose(Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, False, True))
@@ -192,7 +192,7 @@ async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_whole(
     assert box.dataplane.attachments
 
 
-async def test_before_the_log_is_level_the_maps_are_not_touched() -> None:
+async def test_the_maps_are_not_touched_until_the_replica_has_caught_up() -> None:
     box = Box()
     box.consensus.ready = False
     await box.steps(10, (WEB,))
@@ -201,7 +201,7 @@ async def test_before_the_log_is_level_the_maps_are_not_touched() -> None:
     assert not box.consensus.log
 
 
-async def test_a_refused_node_is_told_why_and_stays_out_of_the_log() -> None:
+async def test_a_refused_node_gets_the_reason_and_stays_out_of_the_log() -> None:
     box = await Box().routing(WEB)
     commands = len(box.consensus.log)
     identity_conflict = NodeInfo("web", "10.1.0.9")
@@ -241,16 +241,16 @@ async def test_goodbye_returns_when_it_is_committed() -> None:
     assert not box.dataplane.view.owners("default")
 
 
-async def test_a_strangers_goodbye_removes_nobody() -> None:
+async def test_a_goodbye_from_an_unknown_peer_removes_no_node() -> None:
     box = await Box().routing(WEB)
     assert (await box.gate.goodbye(NodeInfo("web", "10.1.0.9"))).phase == "unknown"
     await box.steps(4, (WEB,))
-    said = [o for p in box.consensus.log if isinstance(p.command, Report) for o in p.command.observations]
-    assert not [observation for observation in said if isinstance(observation, Goodbye)]
+    observations = [o for p in box.consensus.log if isinstance(p.command, Report) for o in p.command.observations]
+    assert not [observation for observation in observations if isinstance(observation, Goodbye)]
     assert box.consensus.state.nodes["web"].phase is Phase.ROUTING
 
 
-async def test_a_removed_nodes_flows_are_ended_after_the_maps_know_and_a_draining_ones_are_not() -> None:
+async def test_flows_of_a_removed_node_end_after_the_map_writes_but_those_of_a_draining_node_stay() -> None:
     box = await Box().routing(WEB, DB)
     number = box.consensus.state.nodes["web"].number
     await box.operator.order(Drain(0, "web", True))
@@ -291,7 +291,7 @@ async def test_flows_that_cannot_be_ended_are_a_problem_until_they_can() -> None
     assert box.dataplane.flows.departures == [(1, "node_banned")]
 
 
-async def test_what_the_kernel_holds_is_verified_at_the_start_and_every_minute_with_a_warning_for_each_difference(
+async def test_the_kernel_is_verified_at_the_start_and_every_minute_with_a_warning_for_each_difference(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     box = Box()
@@ -303,8 +303,8 @@ async def test_what_the_kernel_holds_is_verified_at_the_start_and_every_minute_w
     assert box.dataplane.differences
     await box.steps(5, (WEB,))
     assert not box.dataplane.differences
-    told = [line for line in capsys.readouterr().out.splitlines() if "data plane repaired" in line]
-    assert [line.partition("difference=")[2].strip("'") for line in told] == [
+    repair_lines = [line for line in capsys.readouterr().out.splitlines() if "data plane repaired" in line]
+    assert [line.partition("difference=")[2].strip("'") for line in repair_lines] == [
         "node 1: gone",
         "slots of default: 3 differ",
         "node 1: gone",
@@ -312,7 +312,7 @@ async def test_what_the_kernel_holds_is_verified_at_the_start_and_every_minute_w
 
 
 @pytest.mark.parametrize("failure", [DataplaneError("map nodes: not there"), OSError(24, "Too many open files")])
-async def test_a_verification_that_fails_is_said_once_and_keeps_nothing_else_waiting(
+async def test_a_failed_verification_is_logged_once_and_blocks_nothing_else(
     capsys: pytest.CaptureFixture[str], failure: Exception
 ) -> None:
     box = Box()
@@ -329,13 +329,13 @@ async def test_a_verification_that_fails_is_said_once_and_keeps_nothing_else_wai
     await box.steps(1_300, (WEB,))
     failing.clear()
     await box.steps(1_300, (WEB,))
-    told = [line for line in capsys.readouterr().out.splitlines() if "part=verification" in line]
-    assert len(told) == 2
-    assert str(failure) in told[0]
-    assert "problem solved" in told[1]
+    problem_lines = [line for line in capsys.readouterr().out.splitlines() if "part=verification" in line]
+    assert len(problem_lines) == 2
+    assert str(failure) in problem_lines[0]
+    assert "problem solved" in problem_lines[1]
 
 
-async def test_why_a_node_does_not_serve_is_kept_while_it_does_not() -> None:
+async def test_the_reason_for_not_serving_is_kept_until_the_node_serves_again() -> None:
     box = await Box().routing(WEB, DB)
     box.gate.check(WEB, serving=False, reason="port 80: refused")
     box.gate.check(NodeInfo("stranger", "10.1.0.9"), serving=False, reason="never seen")
@@ -347,7 +347,7 @@ async def test_why_a_node_does_not_serve_is_kept_while_it_does_not() -> None:
     assert box.controller.local_status().not_serving == {}
 
 
-async def test_without_a_quorum_the_cause_of_an_absence_holds_the_nodes_own_words(
+async def test_without_a_quorum_the_cause_of_a_removal_includes_the_nodes_own_reason(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     box = await Box().routing(WEB, DB)
@@ -359,7 +359,7 @@ async def test_without_a_quorum_the_cause_of_an_absence_holds_the_nodes_own_word
     assert "cause='says that it is not serving: port 80: refused'" in capsys.readouterr().out
 
 
-async def test_while_an_earlier_start_forwards_the_programs_wait_for_nodes_to_prepare() -> None:
+async def test_while_the_previous_programs_forward_the_new_ones_wait_for_nodes_to_prepare() -> None:
     box = await Box().routing(WEB)
     again = Box()
     again.consensus = box.consensus
@@ -374,7 +374,7 @@ async def test_while_an_earlier_start_forwards_the_programs_wait_for_nodes_to_pr
     assert again.operator.flows_left("nobody") == 0
 
 
-async def test_they_do_not_wait_for_ever() -> None:
+async def test_the_new_programs_do_not_wait_forever_for_nodes_to_prepare() -> None:
     box = await Box().routing(WEB)
     box.dataplane.awaited = {DB.address}
     box.controller = Controller(box.controller.me, box.consensus, box.dataplane, box.clock)
@@ -397,7 +397,7 @@ async def test_programs_for_other_services_are_awaited_and_a_refusal_is_shown() 
     assert box.controller.local_status().problems == {"services": "no IPv6 here"}
 
 
-async def test_flows_of_a_failed_member_end_and_its_traffic_is_its_machines() -> None:
+async def test_flows_of_a_failed_member_end_and_its_traffic_counts_for_its_node() -> None:
     box = await Box().routing(WEB)
     flow = Flow("192.0.2.1", 1, "tcp", "default", "192.0.2.80", 80, 7, 1, "established", 0)
     others = [replace(flow, service="mail"), replace(flow, node=1)]

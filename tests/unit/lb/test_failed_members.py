@@ -1,4 +1,4 @@
-"""A failed member is shown wherever operators look, with its service and the reason."""
+"""Tests that every output for operators shows a failed member, with its service and the reason."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ from gale.rpc.management.slot_shares import service_statuses
 from gale.rpc.management.status import node_status
 from gale.rpc.to_dict import to_dict
 from gale.types import Counters
-from gale.web.metrics import MetricsInput, measured
+from gale.web.metrics import MetricsInput, collect_metrics
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from tests.unit.check_rig import BOTH, PASSING, REFUSED, SILENT, WEB, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -50,7 +50,7 @@ def node_list(rig: Rig, name: str) -> str:
 
 def metrics(rig: Rig, name: str) -> dict[tuple[str, ...], float]:
     seen = MetricsInput(rig.lb.state, rig.lb.local_status(), Counters(), {}, {}, ready=True)
-    return next(dict(rows) for family, rows in measured(seen, nodes=False) if family.name == name)
+    return next(dict(rows) for family, rows in collect_metrics(seen, nodes=False) if family.name == name)
 
 
 def page(rig: Rig) -> dict[str, Any]:
@@ -97,7 +97,7 @@ def test_every_output_has_the_service_and_the_reason(
     assert "failed" not in service_show(rig)[1] + node_list(rig, B)
 
 
-def test_the_reason_is_the_present_one(rig: Rig) -> None:
+def test_the_most_recent_reason_is_shown(rig: Rig) -> None:
     rig.load(web('check = { http = "/ready?token=secret" }') + BOTH + "node_health.check = { ping = true }")
     for result, cause in ((Result("the answer is 503 Unavailable"), "status 503"), (SILENT, "no answer")):
         rig.answer = lambda address, check, result=result: result if address == B and check.http else PASSING  # type: ignore[misc]
@@ -106,7 +106,7 @@ def test_the_reason_is_the_present_one(rig: Rig) -> None:
     assert "secret" not in f"{page(rig)['services']} {rig.lb.state.transitions[-1]} {node_list(rig, B)}"
 
 
-def test_nodes_with_gale_node_and_names_that_nobody_has(rig: Rig) -> None:
+def test_nodes_with_an_agent_and_unknown_node_names_are_shown(rig: Rig) -> None:
     rig.load(web('nodes = ["ill", "silent", "typo", "drained", "banned"]'))
     names = "ill", "silent", "drained", "banned"
     for second in range(10):
@@ -132,7 +132,7 @@ def test_replaced_members_are_shown_while_they_serve(rig: Rig) -> None:
     rig.takes_s = 1
     rig.load(web(f'nodes = ["{B}"]'), 0.5)
     service, shown = service_show(rig)
-    assert [(each["member"], each["phase"]) for each in service["shares"]] == [
+    assert [(share["member"], share["phase"]) for share in service["shares"]] == [
         (B, "joining"),
         (A, "routing"),
         (f"{A}:81", "routing"),

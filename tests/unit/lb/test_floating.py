@@ -1,4 +1,4 @@
-"""What a load balancer does about its floating addresses, turn by turn."""
+"""Tests, step by step, how a load balancer serves and hands over its floating addresses."""
 
 import asyncio
 from dataclasses import replace
@@ -32,7 +32,7 @@ def announce(address: str, shared: SharedConfig = SHARED) -> Announce:
 
 
 class Box:
-    """A load balancer that holds the second address."""
+    """A Box is a load balancer that holds the second address."""
 
     def __init__(self) -> None:
         self.consensus, self.dataplane = MemoryConsensus(ME), MemoryDataplane()
@@ -51,8 +51,8 @@ class Box:
         await self.turn()
         return self
 
-    async def turn(self, unfit: str = "", forwards: bool = True) -> None:
-        self.controller.conditions.report(INTERFACE_FAULT.because(unfit, "a remedy that the leader is not sent"))
+    async def turn(self, reason: str = "", forwards: bool = True) -> None:
+        self.controller.conditions.report(INTERFACE_FAULT.because(reason, "a remedy that the leader is not sent"))
         self.controller.reconciler.attached = forwards
         self.floating.step(self.consensus.state)
         await asyncio.sleep(0)
@@ -65,23 +65,23 @@ class Box:
         return self.consensus.log[-1].command
 
 
-async def test_it_begins_with_a_proposal_of_its_own() -> None:
-    """So that a release of an earlier start, which may still be on its way, has no effect any more."""
+async def test_a_start_first_commits_a_barrier() -> None:
+    """The barrier cancels a release from a previous run that may still be on its way."""
     box = await Box().begin()
     assert box.last() == Barrier(box.last().time_ms)  # type: ignore[attr-defined]
     assert box.dataplane.served == {}
 
 
-async def test_it_answers_as_long_as_its_lease_says() -> None:
+async def test_an_address_is_served_until_its_lease_ends() -> None:
     box = await Box().begin()
     await box.turn()
-    assert box.dataplane.served == {0: 0}  # an earlier start may have answered
+    assert box.dataplane.served == {0: 0}  # A previous run may have served it.
     box.leases.ends_ms = {box.index(TWO): 1_234, box.index(ONE): 9_999}
     await box.turn()
     assert box.dataplane.served == {0: 0, 1: 1_234}
 
 
-async def test_it_stops_to_answer_before_it_releases_an_address() -> None:
+async def test_an_address_is_no_longer_served_when_it_is_released() -> None:
     box = await Box().begin()
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
     await box.turn()
@@ -104,23 +104,23 @@ async def test_it_stops_to_answer_before_it_releases_an_address() -> None:
     assert box.consensus.state.floating[TWO.name].holder == OTHER
 
 
-async def test_the_last_flows_are_told_before_it_releases_an_address() -> None:
+async def test_the_last_flows_are_sent_before_an_address_is_released() -> None:
     box = await Box().begin()
     box.dataplane.sharing = sharing = MemorySharing()
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
     await box.turn()
-    told = box.floating.exchange.stream(OTHER)
-    while not (await anext(told)).complete:
+    messages = box.floating.exchange.stream(OTHER)
+    while not (await anext(messages)).complete:
         pass
     sharing.open(7)
     await box.consensus.propose(MoveAddress(0, TWO.name, OTHER))
     await box.turn()
     assert isinstance(box.last(), MoveAddress)
     assert answers(box) == {1}
-    while not (message := await anext(told)).flows.entries:
+    while not (message := await anext(messages)).flows.entries:
         pass
     assert message.flows.entries[0] == 7
-    more = asyncio.create_task(anext(told))
+    more = asyncio.create_task(anext(messages))
     async with asyncio.timeout(WAIT_S):
         while not isinstance(box.last(), Release):
             await asyncio.sleep(0.01)
@@ -130,18 +130,18 @@ async def test_the_last_flows_are_told_before_it_releases_an_address() -> None:
     box.floating.exchange.close()
 
 
-async def test_it_tells_whether_it_is_fit() -> None:
+async def test_the_reason_for_being_ineligible_is_declared_to_the_leader() -> None:
     box = await Box().begin()
-    for unfit in ("it starts", "", "eth1 has no carrier"):
-        await box.turn(unfit)
-        assert box.leases.unfit == unfit
+    for reason in ("it starts", "", "eth1 has no carrier"):
+        await box.turn(reason)
+        assert box.leases.unfit == reason
     assert box.floating.to_hand_over
     box.floating.stopping = True
     await box.turn()
     assert box.leases.unfit == "it stops"
 
 
-async def test_the_leader_gives_addresses_away_also_while_it_starts() -> None:
+async def test_the_leader_assigns_addresses_even_while_it_is_starting() -> None:
     box = await Box().begin()
     box.leases.next = Assign(0, ONE.name, box.index(ONE), OTHER, 0, True, "silent for 610 ms")
     await box.turn("it starts", forwards=False)
@@ -157,7 +157,7 @@ async def test_without_floating_addresses_nothing_happens() -> None:
 
 
 async def alone_for(box: Box, ms: int) -> None:
-    """Turns without a quorum."""
+    """Take steps without a quorum."""
     box.consensus.quorum = False
     for _ in range(ms // 50):
         await box.turn()
@@ -168,7 +168,7 @@ def answers(box: Box) -> set[int]:
     return {number for number, until_ms in box.dataplane.served.items() if until_ms > box.clock.now_ms}
 
 
-async def test_without_a_quorum_it_takes_what_nobody_answers_for_and_yields_to_the_first_answer() -> None:
+async def test_without_a_quorum_an_unanswered_address_is_taken_over_until_another_holder_replies() -> None:
     box = await Box().begin()
     box.dataplane.others = {0}
     await alone_for(box, SILENT_MS)
@@ -191,7 +191,7 @@ async def test_with_a_quorum_only_leases_count() -> None:
     assert box.leases.lends
 
 
-async def test_it_may_be_told_to_take_nothing_without_a_quorum() -> None:
+async def test_taking_over_without_a_quorum_can_be_disabled() -> None:
     box = await Box().begin()
     box.start(takes_over_without_quorum=False)
     await alone_for(box, 10 * SILENT_MS)
@@ -245,7 +245,7 @@ async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> No
     assert "keeps serving" not in box.floating.after_stop()
 
 
-async def test_a_load_balancer_by_itself_leaves_its_addresses_to_the_kernel_whole() -> None:
+async def test_a_standalone_load_balancer_leaves_its_addresses_to_the_kernel_without_limits() -> None:
     box = Box()
     box.controller.me = me = replace(announce(ME), members=(ME,))
     await box.consensus.propose(me)

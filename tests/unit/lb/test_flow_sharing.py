@@ -1,4 +1,4 @@
-"""The flows that load balancers tell each other: when one has heard enough, and in which order a follower gets them."""
+"""Tests flow synchronisation: when a load balancer has received enough, and in which order flows are sent."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -25,7 +25,7 @@ IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE,
 
 
 @pytest.mark.parametrize(
-    ("holders", "heard", "missing"),
+    ("holders", "progress", "missing"),
     [
         ((A,), {A: COMPLETE, B: IN_PROGRESS}, ""),  # B holds nothing
         ((A,), {A: IN_PROGRESS, B: COMPLETE}, A),
@@ -38,14 +38,14 @@ IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE,
     ],
 )
 def test_a_load_balancer_waits_for_flows_only_while_every_address_has_a_holder_that_answers(
-    holders: tuple[str, ...], heard: dict[str, SyncProgress], missing: str
+    holders: tuple[str, ...], progress: dict[str, SyncProgress], missing: str
 ) -> None:
     expected = f"it has not received all flows from {missing} yet" if missing else ""
-    assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS - 1) == expected
-    assert why_flows_incomplete(holders, heard, INITIAL_SYNC_TIMEOUT_MS) == ""
+    assert why_flows_incomplete(holders, progress, INITIAL_SYNC_TIMEOUT_MS - 1) == expected
+    assert why_flows_incomplete(holders, progress, INITIAL_SYNC_TIMEOUT_MS) == ""
 
 
-def test_those_that_may_hold_an_address_are_followed() -> None:
+def test_flows_are_received_from_every_load_balancer_that_may_hold_an_address() -> None:
     floating = SharedConfig(floating=(FloatingAddress(("203.0.113.10",), ("192.168.1.110",)),))
 
     def known(address: str, shared: SharedConfig = floating, alive: bool = True) -> LoadBalancer:
@@ -55,7 +55,7 @@ def test_those_that_may_hold_an_address_are_followed() -> None:
     assert flow_sync_peers(ClusterState(load_balancers=load_balancers), ME) == {A: f"api of {A}"}
 
 
-def test_looks_for_news_take_three_percent_of_a_processor_at_most() -> None:
+def test_polling_for_changes_takes_at_most_three_percent_of_a_cpu() -> None:
     assert poll_pause_s(0.0) == 0.05
     assert 1.0 / (1.0 + poll_pause_s(1.0)) == pytest.approx(0.03)
 
@@ -65,8 +65,8 @@ def numbers(flows: SharedFlows) -> list[int]:
     return [int.from_bytes(entries[at : at + SHARED_FLOW_SIZE], "little") for at in range(0, len(entries), 32)]
 
 
-def told(queue: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
-    """What it gets until the pass over all flows is complete."""
+def sent_flows(queue: PeerQueue, sharing: MemorySharing) -> Iterator[int]:
+    """Yield the flows that a peer gets until the pass over all flows is complete."""
     while True:
         if flows := numbers(queue.take()):
             yield from flows
@@ -90,25 +90,25 @@ def changes(*flows: int) -> SharedFlows:
     return SharedFlows(MemorySharing.LISTENERS, b"".join(flow.to_bytes(SHARED_FLOW_SIZE, "little") for flow in flows))
 
 
-def test_news_of_a_flow_follow_what_the_pass_has_read_of_it_before(sharing: MemorySharing) -> None:
+def test_a_change_is_sent_after_what_the_pass_has_already_read(sharing: MemorySharing) -> None:
     queue = PeerQueue()
     queue.read_next_step(sharing)  # the first hundred
     assert queue.put(changes(5))
-    assert list(told(queue, sharing)) == [*range(100), 5, *range(100, 300)]
+    assert list(sent_flows(queue, sharing)) == [*range(100), 5, *range(100, 300)]
     assert queue.behind == 0
 
 
-def test_too_much_news_is_dropped_and_every_flow_told_again(
+def test_an_overflowing_queue_is_dropped_and_all_flows_are_sent_again(
     sharing: MemorySharing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(flow_sender, "WAITING_MAX", 150)
     queue = PeerQueue()
-    assert len(list(told(queue, sharing))) == 300
+    assert len(list(sent_flows(queue, sharing))) == 300
     assert queue.put(changes(*range(100)))
     assert queue.behind == 100
     assert not queue.put(changes(*range(100)))
     assert queue.behind == 300
-    assert list(told(queue, sharing)) == list(range(300))
+    assert list(sent_flows(queue, sharing)) == list(range(300))
 
 
 def test_later_passes_are_slow_and_end_in_time(sharing: MemorySharing) -> None:
@@ -131,16 +131,16 @@ def test_connections_of_all_modes_share_messages() -> None:
     assert queue.take() == renumbered
 
 
-def test_connections_in_moved_slots_are_entered_a_few_at_a_time() -> None:
-    """Each takes several system calls."""
-    told = replace(changes(1), strays=b"".join(number.to_bytes(SHARED_PINNED_SIZE) for number in range(300)))
-    first, *rest = split_batch(told)
+def test_pinned_connections_are_inserted_a_few_at_a_time() -> None:
+    """Each of them takes several system calls."""
+    batch = replace(changes(1), strays=b"".join(number.to_bytes(SHARED_PINNED_SIZE) for number in range(300)))
+    first, *rest = split_batch(batch)
     assert first == changes(1)
-    assert b"".join(part.strays for part in rest) == told.strays
+    assert b"".join(part.strays for part in rest) == batch.strays
     assert max(part.count for part in rest) == PINNED_PER_PART
 
 
-def test_flows_are_told_under_the_numbers_of_their_time(sharing: MemorySharing) -> None:
+def test_flows_are_sent_with_the_listener_numbers_that_they_were_read_with(sharing: MemorySharing) -> None:
     queue, renumbered = PeerQueue(), {1: ("203.0.113.11", 80, "tcp")}
     queue.put(changes(1))
     queue.put(SharedFlows(renumbered, changes(2).entries))

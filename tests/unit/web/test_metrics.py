@@ -1,4 +1,4 @@
-"""The metrics of a load balancer: what they say, how they are written, and what ten thousand nodes cost."""
+"""Tests a load balancer's metrics: their values, their format, and their cost with ten thousand nodes."""
 
 import asyncio
 import re
@@ -65,46 +65,46 @@ async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
         'gale_node_flows_total{node="web-1"} 2.0',
     ],
 )
-async def test_what_is_known_is_told(line: str) -> None:
+async def test_the_metrics_contain_this_line(line: str) -> None:
     assert line in await lines(seen())
 
 
-async def test_nodes_can_be_left_out_and_those_that_are_forgotten_are() -> None:
+async def test_node_metrics_can_be_left_out_and_forgotten_nodes_never_appear() -> None:
     assert not [line for line in await lines(seen(), nodes=False) if "gale_node_" in line]
     assert not [line for line in await lines(seen()) if "99" in line and "gale_node_" in line]
 
 
-async def test_without_a_certificate_none_ends() -> None:
-    told = await lines(replace(seen(), certificate_ends_s=None))
-    assert not [line for line in told if "certificate" in line]
+async def test_without_a_certificate_there_is_no_expiry_metric() -> None:
+    rendered = await lines(replace(seen(), certificate_ends_s=None))
+    assert not [line for line in rendered if "certificate" in line]
 
 
-async def test_a_long_family_has_one_head() -> None:
+async def test_a_long_family_is_declared_only_once() -> None:
     many = many_nodes(1_000)
-    told = await lines(many)
-    assert len([line for line in told if line.startswith("gale_node_phase{")]) == 1_000
-    assert len([line for line in told if line.startswith("# TYPE gale_node_phase ")]) == 1
-    heads = [line for line in told if line.startswith("# TYPE")]
+    rendered = await lines(many)
+    assert len([line for line in rendered if line.startswith("gale_node_phase{")]) == 1_000
+    assert len([line for line in rendered if line.startswith("# TYPE gale_node_phase ")]) == 1
+    heads = [line for line in rendered if line.startswith("# TYPE")]
     assert len(heads) == len(set(heads))
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
-def test_promtool_finds_nothing_to_say() -> None:
+def test_promtool_accepts_the_metrics() -> None:
     text = "\n".join([*asyncio.run(lines(seen())), ""])
     checked = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stderr, checked.stdout) == (0, "", "")
 
 
-async def test_ten_thousand_nodes_do_not_hold_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ten_thousand_nodes_do_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     end_slices_at_once(monkeypatch)
     written, taken = await turns(lines(many_nodes(10_000)))
     assert taken >= 70_000 // STEP
     assert len([line for line in written if line.startswith("gale_node_")]) == 70_000
 
 
-async def test_every_metric_is_in_the_documents_and_none_else() -> None:
-    told = (vars(metrics).values(), vars(node_metrics).values())
-    names = {family.name for each in told for family in each if isinstance(family, Family)}
+async def test_the_manual_lists_exactly_the_metrics_that_exist() -> None:
+    declarations = (vars(metrics).values(), vars(node_metrics).values())
+    names = {family.name for module_values in declarations for family in module_values if isinstance(family, Family)}
     documented = re.findall(r"^\| `(gale_\w+)`", (ROOT / "docs" / "REFERENCE.md").read_text(), re.MULTILINE)
     assert sorted(set(documented)) == sorted(names)
     assert {family.name for family, _ in collect_metrics(seen(), nodes=True)} <= names

@@ -1,4 +1,4 @@
-"""The metrics of a node: what they say, and what makes it ready."""
+"""Tests the metrics and the readiness of a node."""
 
 import asyncio
 import shutil
@@ -16,7 +16,7 @@ A, B, C = (f"192.168.1.{last}:7070" for last in (2, 3, 4))
 
 
 def seen() -> NodeMetricsInput:
-    """A routes to this node, B is away, and for what C listens for it is not prepared."""
+    """Return a node that gets traffic from A, cannot reach B, and is not prepared for the listeners of C."""
     ends = (
         LoadBalancerChecks(A, CheckCounters(9, 8, 1, 0), "routing"),
         LoadBalancerChecks(B, CheckCounters(3, 2, 0, 4)),
@@ -64,23 +64,23 @@ async def lines(what: NodeMetricsInput) -> list[str]:
         "gale_certificate_expiry_timestamp_seconds 1.8e+09",
     ],
 )
-async def test_what_is_known_is_told(line: str) -> None:
+async def test_the_metrics_contain_this_line(line: str) -> None:
     assert line in await lines(seen())
 
 
-async def test_what_is_not_known_is_not() -> None:
-    told = await lines(replace(seen(), certificate_ends_s=None))
-    assert not [line for line in told if "certificate" in line or f'gale_told_phase{{load_balancer="{B}"' in line]
+async def test_unknown_values_are_left_out() -> None:
+    rendered = await lines(replace(seen(), certificate_ends_s=None))
+    assert not [line for line in rendered if "certificate" in line or f'gale_told_phase{{load_balancer="{B}"' in line]
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
-def test_promtool_finds_nothing_to_say() -> None:
+def test_promtool_accepts_the_metrics() -> None:
     text = "\n".join([*asyncio.run(lines(seen())), ""])
     checked = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stderr, checked.stdout) == (0, "", "")
 
 
-def test_it_is_ready_when_all_that_answer_route_to_it() -> None:
+def test_a_node_is_ready_when_all_responding_load_balancers_send_it_traffic() -> None:
     a, b, c = seen().load_balancers
     assert node_not_ready_reasons(seen()) == (f"{C}: this node is failed: no route to C",)
     assert node_not_ready_reasons(replace(seen(), load_balancers=(a, b))) == ()
