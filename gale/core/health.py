@@ -1,4 +1,4 @@
-"""The health decision: whether a node may receive traffic, from the checks that several load balancers have counted.
+"""Decides whether a node may receive traffic, from the checks that several load balancers have counted.
 
 Each load balancer reports how many checks in a row it got from a node, up to `checks_before_routing` ("passed"), and 0
 once it has heard nothing for `checks_timeout` ("missed"). Among the load balancers that vote:
@@ -12,7 +12,7 @@ once it has heard nothing for `checks_timeout` ("missed"). Among the load balanc
     stays        otherwise
 
 A load balancer that has just started and counts 1, 2, 3 has no opinion yet, so it cannot remove a node. One with a
-broken cable is one `missed` against two `passed`.
+broken link is one `missed` against two `passed`. How a load balancer arrives at its own count is in checks/tracker.py.
 """
 
 from collections.abc import Mapping, Set
@@ -20,15 +20,17 @@ from enum import Enum
 
 
 class HealthChange(Enum):
+    """A HealthChange is what the votes mean for a node: it becomes healthy, it fails, or it stays as it is."""
+
     RISES = "rises"
     FALLS = "falls"
     STAYS = "stays"
 
 
 def health_change(checks: Mapping[str, int], reports_to: int, voters: Set[str], needed: int) -> HealthChange:
-    """Judge one node.
+    """Count the votes on one node.
 
-    checks      load balancer -> checks passed in a row; no entry when it never heard from the node
+    checks      the consecutive checks that each load balancer has counted; one that never saw the node has no entry
     reports_to  how many load balancers the node says it reports to
     voters      the load balancers that are alive and accepted
     needed      `checks_before_routing`
@@ -36,8 +38,8 @@ def health_change(checks: Mapping[str, int], reports_to: int, voters: Set[str], 
     # The node says how many load balancers it reports to. Otherwise the first one to count three checks would be a
     # majority of one.
     opinions = [passed for load_balancer, passed in checks.items() if load_balancer in voters]
-    unheard = max(0, reports_to - len(checks))
-    expected = len(opinions) + min(unheard, len(voters - checks.keys()))
+    without_vote = max(0, reports_to - len(checks))
+    expected = len(opinions) + min(without_vote, len(voters - checks.keys()))
     passed, missed = sum(count >= needed for count in opinions), opinions.count(0)
     if 2 * passed > expected:
         return HealthChange.RISES

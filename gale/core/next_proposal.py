@@ -19,13 +19,11 @@ from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 def next_proposal(
     state: ClusterState, me: Announce, *, leads: bool, connected: Set[str], time_ms: int, secret: bytes = b""
 ) -> Command | None:
-    """The next command, or None.
+    """Return the next command to propose, or None.
 
-    me         how this load balancer announces itself
-    leads      it is the leader, and has a quorum
-    connected  the load balancers that answer the leader, itself included
-    time_ms    this machine's wall clock
-    secret     new random bytes, for the case that the load balancers need a secret
+    `me` is how this load balancer announces itself. `leads` says that it is the leader and has a quorum, and
+    `connected` has the load balancers that reply to the leader, itself included. `time_ms` is this machine's wall
+    clock. `secret` has new random bytes, in case the load balancers still need a shared secret.
     """
     me = replace(me, members=next_list(state.members, me.members, state.load_balancers))
     oldest = min(
@@ -35,24 +33,20 @@ def next_proposal(
     if not state.config_in_log:
         me = replace(me, shared=config_to_announce(state, me.shared, me.version, oldest))
     committed = state.load_balancers.get(me.load_balancer)
-    announced = committed is not None and (
-        committed.api,
-        committed.version,
-        committed.shared,
-        committed.members,
-    ) == (
-        me.api,
-        me.version,
-        me.shared,
-        me.members,
+    announced = (
+        committed is not None
+        and committed.api == me.api
+        and committed.version == me.version
+        and committed.shared == me.shared
+        and committed.members == me.members
     )
     reference = state.reference
-    refers = (
+    is_reference = (
         reference is not None
         and reference.enforced == me.enforces
         and (state.config_in_log or reference.shared == me.shared)
     )
-    if not announced or (leads and not (refers and state.leader == me.load_balancer)):
+    if not announced or (leads and not (is_reference and state.leader == me.load_balancer)):
         return replace(me, time_ms=time_ms, leads=leads)
     if not leads:
         return None

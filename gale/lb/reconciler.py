@@ -89,7 +89,7 @@ class Reconciler:
     def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
         """Do the work of one step of the controller. `own` is the configuration in this load balancer's own file."""
         self._next_hop_lines.settle(now_ms)
-        self._draining.heed(state)
+        self._draining.forget_ended_drains(state)
         self._degrade(state, quorum, now_ms)
         self._reconcile(state, state.in_force(own), now_ms)
         self._verify_when_due(now_ms)

@@ -1,10 +1,15 @@
-"""The replicated log, on top of PySyncObj 0.3.17. No other package imports the library.
+"""Implements the replicated log on top of PySyncObj 0.3.17. No other package imports that library.
 
-consensus.py    the interface for the controller        replica.py         the library's object and the cluster's state
-voting.py       elections                               prevote.py         the vote before an election
-transport.py    messages between load balancers         append_entries.py  corrections to the library's protocol
-journal.py      the log on the disk                     journal_format.py  its file format
-comparison.py   digests of the state, and peers' ones   recovery.py        a failing disk, and a diverged state
+The library provides the core of Raft: terms, elections and the replication of entries. gale does not fork it. It
+replaces the parts around it, because the originals can lose acknowledged commands and unpickle what a peer sends: the
+transport, the journal and the snapshots. It also adds what the library lacks, such as pre-vote, learners, and safe
+changes to the list of load balancers. Everything runs on gale-lb's event loop. The network and the disk are behind
+small interfaces, so the simulator in tests/sim runs this very code.
+
+Start with consensus.py, the interface for the controller. replica.py connects the library with the cluster's state, and
+voting.py adds to its elections. transport.py carries messages over tcp.py and udp.py, and corrects them by the rules in
+append_entries.py. journal.py and snapshots.py keep the log on the disk. comparison.py and recovery.py detect and repair
+a state that has diverged. leases.py exchanges the leases of floating addresses over the same connections.
 """
 
 # The library replaces socket.inet_ntop by a function for Windows, on every system. The original is restored here.

@@ -1,12 +1,13 @@
-"""Corrections to PySyncObj's AppendEntries protocol. Without these rules it loses acknowledged commands.
+"""Corrects PySyncObj's AppendEntries protocol, which would lose acknowledged commands without these rules.
 
-1. Appends are numbered, and an answer names the append and its term. Answers to an earlier leadership are dropped.
+1. Appends are numbered, and a reply names the append and its term. Replies to a previous leadership are dropped.
 2. After a back-off, older back-offs are dropped. A success never moves a peer's next index backwards.
 3. A follower skips entries that it already has (Raft 5.3, step 3: delete on conflict only).
 4. An append that was not compared with the log does not raise the commit index.
-5. A follower takes nothing from a leader whose log contradicts a committed entry. One of them has an outdated disk.
+5. A follower accepts nothing from a leader whose log contradicts a committed entry. One of them has an outdated disk.
 
-The rules are pure functions that change messages between the transport and the library.
+The rules are functions that rewrite messages between the transport and the library. A back-off is a follower's reply
+that asks the leader to continue from an earlier index.
 """
 
 from dataclasses import dataclass
@@ -18,14 +19,14 @@ Message = dict[str, Any]
 
 
 class Entries(Protocol):
-    """The log's entries by position. There is always at least one."""
+    """Entries gives access to the log's entries by position. There is always at least one."""
 
     def __getitem__(self, position: int, /) -> Entry: ...
     def __len__(self) -> int: ...
 
 
 class Log(Protocol):
-    """The part of the replica that the rules need to know."""
+    """A Log is the part of the replica that the rules need to know."""
 
     @property
     def entries(self) -> Entries: ...
@@ -39,11 +40,11 @@ class Log(Protocol):
 
 @dataclass(slots=True)
 class PeerProgress:
-    """The state of one connection to a peer."""
+    """PeerProgress tracks the appends that were exchanged on one connection to a peer."""
 
-    sent: int = 0  # sequence of the last append to the peer
-    ignored: int = 0  # back-offs that answer appends up to this one are outdated
-    replying_to: tuple[int, int] = (0, 0)  # sequence and term of the peer's last append
+    sent: int = 0  # the sequence number of the last append sent to the peer
+    ignored: int = 0  # Back-offs that reply to appends up to this number are outdated.
+    replying_to: tuple[int, int] = (0, 0)  # the sequence number and the term of the peer's last append
 
 
 def outgoing(message: Message, progress: PeerProgress, log: Log) -> Message:
@@ -54,20 +55,20 @@ def outgoing(message: Message, progress: PeerProgress, log: Log) -> Message:
     if message["type"] == "next_node_idx":
         stamped = {**message, "answers": progress.replying_to}
         if message["reset"] and not message["success"]:
-            # Ask for the entry after the commit index: one round trip, and not one for each differing entry.
+            # Asking for the entry after the commit index takes one round trip, not one for each differing entry.
             stamped["next_node_idx"] = max(2, min(message["next_node_idx"], log.commit_index + 1))
         return stamped
     return message
 
 
 def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple[Message, Message | None]:
-    """Process an append from a peer. Returns the message for the library, and an answer if the rules give it here."""
+    """Apply the rules to a peer's append. Return the message for the library, and a reply if the rules send one."""
     progress.replying_to = (message["sequence"], message["term"])
     previous = message.get("prevLogIdx")
     if previous is None:  # rule 4
         return {**message, "commit_index": min(message["commit_index"], log.commit_index)}, None
     if message["term"] < log.term or term_at(log, previous) != message["prevLogTerm"]:
-        return message, None  # stale, or the library backs off
+        return message, None  # The append is stale, or the library will back off.
     # Rule 3: count the entries that the log already has.
     entries, present = message["entries"], 0
     while present < len(entries) and term_at(log, entries[present][1]) == entries[present][2]:
@@ -79,8 +80,8 @@ def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple
             "term": message["term"],
             "commit_index": min(message["commit_index"], max(matched, log.commit_index)),
         }
-        answer = {"type": "next_node_idx", "next_node_idx": matched + 1, "reset": False, "success": True}
-        return heartbeat, answer
+        reply = {"type": "next_node_idx", "next_node_idx": matched + 1, "reset": False, "success": True}
+        return heartbeat, reply
     if present:
         rest = {"prevLogIdx": matched, "prevLogTerm": entries[present - 1][2], "entries": entries[present:]}
         message = {**message, **rest}
@@ -88,12 +89,12 @@ def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple
 
 
 def contradiction(message: Message, log: Log) -> str:
-    """Say how a leader's append contradicts an entry that is committed here, if it does (rule 5)."""
+    """Return how a leader's append contradicts an entry that is committed here, or an empty string (rule 5)."""
     if message["term"] < log.term or (previous := message.get("prevLogIdx")) is None:
         return ""
     first = log.entries[0][1]
     for command, index, term in ((None, previous, message["prevLogTerm"]), *message["entries"]):
-        if max(first, 2) <= index <= min(log.commit_index, log.entries[-1][1]):  # each replica makes entry 1 itself
+        if max(first, 2) <= index <= min(log.commit_index, log.entries[-1][1]):  # Each replica creates entry 1 itself.
             own = log.entries[index - first]
             if own[2] != term or command not in (None, own[0]):
                 return f"their logs have different entries at index {index}, which was committed"
@@ -101,7 +102,7 @@ def contradiction(message: Message, log: Log) -> str:
 
 
 def accepts_reply(message: Message, progress: PeerProgress, log: Log) -> bool:
-    """Whether to pass an answer to an append on to the library (rules 1 and 2)."""
+    """Return whether a reply to an append is passed on to the library (rules 1 and 2)."""
     sequence, term = message["answers"]
     if not log.leads or term != log.term or sequence > progress.sent:
         return False
@@ -113,6 +114,6 @@ def accepts_reply(message: Message, progress: PeerProgress, log: Log) -> bool:
 
 
 def term_at(log: Log, index: int) -> int | None:
-    """The term of the entry at `index`; None if the log does not have it."""
+    """Return the term of the entry at `index`, or None if the log does not have that entry."""
     first = log.entries[0][1]
     return log.entries[index - first][2] if first <= index <= log.entries[-1][1] else None

@@ -1,9 +1,10 @@
-"""May load balancers without a log begin one? Not while one runs that has a log and will fill them.
+"""Decides whether load balancers that have no log may start a new one.
 
-Of three new ones two are a majority and begin without the third, which may be down. But where one load balancer becomes
-three, that third one has the log. Until it is restarted with the new list it turns the two away, and they would begin a
-second cluster. So whoever has no log looks whether the peers that it is not in contact with listen: one that does, and
-turns it away, has another list. It is waited for from then on, also while it restarts.
+Of three new load balancers, two are a majority and start without the third, which may be down. But when a single load
+balancer grows to three, that third one already has a log. Until it is restarted with the new list, it rejects the other
+two, and they would start a second cluster. A load balancer without a log therefore dials each peer that it is not
+connected to. A peer that listens but rejects the connection must have another list. From then on it is waited for, even
+while it restarts.
 """
 
 import asyncio
@@ -20,12 +21,12 @@ log = structlog.get_logger()
 POLL_S = 0.2
 REPLY_S = 1.0
 PEER_WAIT_S = 3.0
-"""For a peer that has a log, or is silent: by then it leads, or it cannot."""
+"""A peer that has a log, or is silent, is waited for so long. By then it has become the leader, or it cannot."""
 REJECTION_ERRORS = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, asyncio.IncompleteReadError)
 
 
 class Bootstrap:
-    """`is_connected`: whether a connection to this peer stands."""
+    """Bootstrap remembers how each peer has reacted. `is_connected` says whether a connection to a peer is open."""
 
     def __init__(self, streams: Streams, is_connected: Callable[[str], bool], now_s: Callable[[], float]) -> None:
         self._streams = streams
@@ -33,18 +34,18 @@ class Bootstrap:
         self._now_s = now_s
         self._started_s: float | None = None
         self._not_listening: set[str] = set()
-        self._rejected_once: set[str] = set()  # once: it may just be stopping
+        self._rejected_once: set[str] = set()  # One rejection proves nothing, because the peer may just be stopping.
         self._with_other_list: set[str] = set()
 
     async def watch_peer(self, address: str, has_no_log: Callable[[], bool]) -> None:
-        """Until there is a log."""
+        """Keep dialling a peer that is not connected, until this replica has a log."""
         while has_no_log():
             if not self._is_connected(address):
                 self._record(address, await self._is_rejected_by(address))
             await asyncio.sleep(POLL_S)
 
     def allows(self, peers: Collection[str], fresh: Collection[str]) -> bool:
-        """Whether to begin with the `fresh` ones, which are a majority of the peers and this one."""
+        """Return whether to start a log now with the `fresh` peers, which form a majority with this replica."""
         if self._started_s is None:
             self._started_s = self._now_s()
         self._with_other_list -= set(fresh)
@@ -53,15 +54,19 @@ class Bootstrap:
         return set(peers) <= {*fresh, *self._not_listening} or self._now_s() - self._started_s > PEER_WAIT_S
 
     def _record(self, address: str, rejected: bool | None) -> None:
-        again = rejected and address in self._rejected_once
-        for some, belongs in ((self._not_listening, rejected is None), (self._rejected_once, rejected)):
-            (some.add if belongs else some.discard)(address)
-        if again and address not in self._with_other_list:
+        rejected_again = rejected and address in self._rejected_once
+        self._not_listening.discard(address)
+        self._rejected_once.discard(address)
+        if rejected is None:
+            self._not_listening.add(address)
+        elif rejected:
+            self._rejected_once.add(address)
+        if rejected_again and address not in self._with_other_list:
             self._with_other_list.add(address)
             log.info("a load balancer runs with a list without this one: its log is waited for", load_balancer=address)
 
     async def _is_rejected_by(self, address: str) -> bool | None:
-        """None: nobody listens there."""
+        """Dial a peer and return whether it rejects the connection, or None if nothing listens there."""
         try:
             stream = await self._streams.dial(address)
         except REJECTION_ERRORS:

@@ -1,6 +1,6 @@
-"""Makes digests of one replica's state in the background, and compares them with its peers' reports.
+"""Computes digests of one replica's state in the background, and compares them with its peers' reports.
 
-The decisions are in gale/core/divergence.py. A finding about a peer ends with the connection to that peer.
+The decisions are in gale/core/divergence.py. A finding about a peer is forgotten when the connection to it ends.
 """
 
 from collections import deque
@@ -13,14 +13,14 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.runner import run_slice
 
-WORK_S = 0.002  # for digests in one tick
-QUIET_S = 1.0  # without a new entry, after which the present state gets a digest
-CONFIRM_S = 1.5  # a difference counts when reports have shown it for so long
+WORK_S = 0.002  # the time spent on digests in one tick
+QUIET_S = 1.0  # After so long without a new entry, the current state gets a digest.
+CONFIRM_S = 1.5  # A difference counts when reports have shown it for so long.
 DIGESTS_KEPT = 4
 
 
 class Compared(Protocol):
-    """The replica whose state is compared."""
+    """Compared is the replica whose state is compared."""
 
     @property
     def state(self) -> ClusterState: ...
@@ -38,10 +38,11 @@ class Compared(Protocol):
 
 
 class Comparison:
-    """`me`: the replica's quorum address."""
+    """A Comparison finds out which peers have a different state than the replica with the quorum address `me`."""
 
     def __init__(self, owner: Compared, me: str) -> None:
-        self._owner, self._me = owner, me
+        self._owner = owner
+        self._me = me
         self._digester = Digester()
         self._digests: deque[StateDigest] = deque(maxlen=DIGESTS_KEPT)
         self._due: tuple[int, ClusterState] | None = None  # the newest checkpoint that waits for its digest
@@ -49,10 +50,11 @@ class Comparison:
         self._applied = (0, 0.0)  # the applied index at the last tick, and since when
         self._suspected_s: dict[str, float] = {}
         self._confirmed: dict[str, str] = {}
-        self.conflicts: dict[str, str] = {}  # leader -> why this replica takes none of its entries
+        self.conflicts: dict[str, str] = {}  # for each leader whose entries this replica refuses, the reason
         self.reports: dict[str, StateReport] = {}
 
     def applied(self, before: ClusterState, after: ClusterState, index: int) -> None:
+        """Note that an entry was applied. If it is a checkpoint, the state after it gets a digest."""
         if is_checkpoint(before, after, index):
             self._due = index, after
 
@@ -66,7 +68,8 @@ class Comparison:
             if now_s - self._applied[1] >= QUIET_S and not (self._digests and self._digests[-1].index == index):
                 self._due = index, owner.state
             if self._due:
-                self._work, self._due = self._digesting(*self._due), None
+                self._work = self._digesting(*self._due)
+                self._due = None
         if self._work and run_slice(self._work, WORK_S, lambda: owner.now_s).finished:
             self._work = None
 
@@ -74,21 +77,24 @@ class Comparison:
         self._digests.append(StateDigest(index, (yield from self._digester.digest_in_steps(state))))
 
     def report(self) -> StateReport:
+        """Return the report on this replica's state that is sent to its peers."""
         owner = self._owner
         event = last_event(owner.state, owner.applied_index)
-        digests, found = tuple(self._digests), self._confirmed | self.conflicts
-        return StateReport(owner.applied_index, owner.logged_index, owner.leads, owner.learner, *event, digests, found)
+        digests = tuple(self._digests)
+        differs = self._confirmed | self.conflicts
+        return StateReport(
+            owner.applied_index, owner.logged_index, owner.leads, owner.learner, *event, digests, differs
+        )
 
     def take(self, peer: str, report: StateReport) -> None:
         """Compare a peer's report with this replica's state."""
         owner, mine = self._owner, self.report()
         self.reports[peer] = report
+        comparable = {digest.index for digest in mine.digests} & {digest.index for digest in report.digests}
         if reason := difference(owner.state, mine, report, other_leader=owner.leader() not in (None, peer)):
             if owner.now_s - self._suspected_s.setdefault(peer, owner.now_s) >= CONFIRM_S:
                 self._confirmed.setdefault(peer, reason)
-        elif peer not in self._confirmed or {each.index for each in mine.digests} & {
-            each.index for each in report.digests
-        }:
+        elif peer not in self._confirmed or comparable:  # Only equal digests withdraw a confirmed difference.
             self._suspected_s.pop(peer, None)
             self._confirmed.pop(peer, None)
 
@@ -98,6 +104,8 @@ class Comparison:
 
     @property
     def differing(self) -> Mapping[str, str]:
-        """Peer -> how its state differs from this one, whichever of the two has found it out."""
-        told = {peer: report.differs[self._me] for peer, report in self.reports.items() if self._me in report.differs}
-        return told | self._confirmed | self.conflicts
+        """Return how each diverged peer's state differs from this one, whichever of the two has noticed it."""
+        reported = {
+            peer: report.differs[self._me] for peer, report in self.reports.items() if self._me in report.differs
+        }
+        return reported | self._confirmed | self.conflicts

@@ -1,25 +1,25 @@
-"""The network interface of the Raft transport. TCP and UDP implement it, and so does the simulator."""
+"""Defines the network interface of the Raft transport. tcp.py implements it, and so does the simulator."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 
 class Stream(Protocol):
-    """One connection, as TCP provides it."""
+    """A Stream is one reliable, ordered connection, such as TCP provides."""
 
     @property
     def source(self) -> str:
-        """The peer's IP address."""
+        """Return the peer's IP address."""
         ...
 
     @property
     def identity(self) -> str | None:
-        """The IP address in the peer's certificate; None without TLS."""
+        """Return the IP address in the peer's certificate, or None without TLS."""
         ...
 
     @property
     def unsent(self) -> int:
-        """Bytes that wait to be sent."""
+        """Return the number of bytes that wait to be sent."""
         ...
 
     async def read(self, size: int) -> bytes:
@@ -36,14 +36,16 @@ class Stream(Protocol):
 
 
 class Streams(Protocol):
-    """Makes connections and sends datagrams. It refuses peers with a wrong address or certificate."""
+    """Streams makes connections and sends datagrams. It refuses peers with a wrong address or certificate."""
 
     async def serve(
         self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
     ) -> None:
-        """Listen. `accepted` runs in a task for each connection. `on_datagram` is called with each datagram and its
-        source,
-        "IP:PORT", which may be forged."""
+        """Start listening, and run `accepted` in a task for each connection.
+
+        `on_datagram` is called with the source of each datagram, as "IP:PORT", and its content. The source may be
+        forged.
+        """
         ...
 
     async def dial(self, address: str) -> Stream:
@@ -60,13 +62,13 @@ class Streams(Protocol):
 
 
 class Alone:
-    """The Streams of a load balancer by itself: it listens nowhere."""
+    """Alone is the Streams of a load balancer without peers. It listens nowhere."""
 
     async def serve(self, accepted: object, on_datagram: object) -> None:
         pass
 
     async def dial(self, address: str) -> Stream:
-        raise ConnectionRefusedError("this load balancer is by itself")
+        raise ConnectionRefusedError("this load balancer has no peers")
 
     def send(self, address: str, datagram: bytes) -> None:
         pass

@@ -1,7 +1,7 @@
-"""Consensus for the controller (gale.contracts.Consensus): drives the Raft replica and submits proposals.
+"""Drives the Raft replica and submits proposals for the controller (gale.contracts.Consensus).
 
-The Raft library runs without a thread of its own. It works only inside `tick`, which the event loop calls every 10 ms,
-and after every message and proposal.
+The Raft library has no thread of its own. It works only inside `tick`, which the event loop calls every 10 ms, and
+after every message and proposal.
 """
 
 import asyncio
@@ -31,17 +31,17 @@ from gale.types import ConsensusStatus
 log = structlog.get_logger()
 
 TICK_S = 0.01
-PROPOSAL_S = 2.0  # for a proposal, with all its attempts; the time that this replica spends applying entries is added
-APPLYING_S = 120.0  # the most that is added
+PROPOSAL_S = 2.0  # the limit for a proposal with all its attempts; time spent applying entries is added
+APPLYING_S = 120.0  # the most time that is added in this way
 ATTEMPT_S = 0.5
 RETRY_S = 0.02
-REPLY_S = 1.0  # a peer that has answered the leader within this time counts as connected
+REPLY_S = 1.0  # A peer that has replied to the leader within this time counts as connected.
 HAND_OVER_S = 2.0
-STOPPING_S = 0.5  # to hand leadership over when gale-lb stops
-CLOSING_S = 0.05  # to close connections that were accepted at the last moment
+STOPPING_S = 0.5  # the time for handing leadership over when gale-lb stops
+CLOSING_S = 0.05  # the time for closing connections that were accepted at the last moment
 
 REASONS = {
-    FAIL_REASON.QUEUE_FULL: "too many proposals wait already",
+    FAIL_REASON.QUEUE_FULL: "too many proposals are already waiting",
     FAIL_REASON.MISSING_LEADER: "there is no leader",
     FAIL_REASON.DISCARDED: "a new leader discarded it",
     FAIL_REASON.NOT_LEADER: "the leader changed",
@@ -52,25 +52,26 @@ REASONS = {
 
 
 class PendingProposal:
-    """A proposal that is submitted again after each failed attempt, until it has an outcome.
+    """A PendingProposal is submitted again after each failed attempt, until it has an outcome.
 
-    A late success of an earlier attempt counts: the state takes a proposal once, whichever attempt committed it. A late
-    failure of an earlier attempt says nothing about the current one."""
+    A late success of a previous attempt counts, because the state applies a proposal only once, whichever attempt
+    committed it. A late failure of a previous attempt says nothing about the current one.
+    """
 
     def __init__(self) -> None:
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self.failure = "no answer"  # of the last attempt that failed
+        self.failure = "no answer"  # why the last failed attempt failed
         self._attempt = 0
         self._attempt_failed = asyncio.Event()
 
     def start_attempt(self) -> int:
-        """The number of the new attempt."""
+        """Start a new attempt, and return its number."""
         self._attempt += 1
         self._attempt_failed.clear()
         return self._attempt
 
     def end_attempt(self, attempt: int, outcome: Outcome | None, reason: int) -> None:
-        """The Raft library has finished an attempt. `reason`: one of its FAIL_REASON codes."""
+        """Record that the Raft library has finished an attempt. `reason` is one of its FAIL_REASON codes."""
         if outcome is not None and reason == FAIL_REASON.SUCCESS:
             self.succeeded(outcome)
         else:
@@ -95,7 +96,11 @@ class PendingProposal:
 
 
 class RaftConsensus:
-    """`hello`: how this load balancer introduces itself. Create, start and stop it inside a running event loop."""
+    """RaftConsensus is one load balancer's access to the replicated log.
+
+    `hello` is how this load balancer introduces itself to its peers. Create, start and stop the object inside a running
+    event loop.
+    """
 
     def __init__(
         self, hello: Hello, disk: Disk, codec: ReplicaCodec, streams: Streams, clock: Clock, refusals: Refusals
@@ -106,17 +111,17 @@ class RaftConsensus:
         self._clock = clock
         self._changed: Callable[[], None] = lambda: None
         self._tick_is_due = False
-        self._failing = False  # the last tick failed
+        self._failing = False  # The last tick failed.
         self._ticking: asyncio.Task[None] | None = None
         self._stopped = False
-        self._proposal_lock = asyncio.Lock()  # one proposal at a time, see gale/core/sessions.py
-        self._epoch = 0  # with the sequence number this identifies a proposal
+        self._proposal_lock = asyncio.Lock()  # Proposals are made one at a time (gale/core/sessions.py).
+        self._epoch = 0  # Together with the sequence number, it identifies a proposal.
         self._sequence = 0
-        self._last_failure = ""  # of an attempt to commit a proposal
+        self._last_failure = ""  # why the last attempt to commit a proposal failed
         self._replica = Replica(hello, disk, codec, streams, refusals, woken=self._tick_soon)
         self._last_state: ClusterState = self._replica.state
         self._recovery = Recovery(self._replica, disk, codec, clock)
-        self._deadlines: dict[asyncio.Timeout, float] = {}  # of proposals that wait, and the latest time of each
+        self._deadlines: dict[asyncio.Timeout, float] = {}  # those of waiting proposals, each with its latest time
         self._applying_since_s: float | None = None  # the end of the last tick, if that left entries to apply
         self.leases = RaftLeases(self._replica, self._me, clock, self._replica.transport.send_lease)
         self._replica.on_lease_message = self.leases.take
@@ -130,13 +135,15 @@ class RaftConsensus:
         return self._replica.caught_up
 
     async def start(self, changed: Callable[[], None]) -> None:
-        """Connect to the peers. `changed` is called after each tick that changed the state. Raises ConfigError when the
-        configured list of load balancers cannot follow the list in force."""
+        """Connect to the peers. From now on, `changed` is called after each tick that changed the state.
+
+        Raises ConfigError if the configured list of load balancers cannot follow the list that is in force.
+        """
         self._changed = self.leases.renewed = changed
-        self._tick()  # applies the committed entries on the disk
+        self._tick()  # This applies the committed entries that are on the disk.
         while self._replica.behind and not self._failing:
             self._tick()
-        # One by itself goes on when its address has changed.
+        # A load balancer without peers may start even though its address has changed.
         members = self.state.members
         if not (self._alone and len(members) == 1) and (reason := check_start(members, self._hello.members)):
             raise ConfigError(f"load_balancer_quorum.addresses: {reason}")
@@ -144,7 +151,7 @@ class RaftConsensus:
         self._ticking = asyncio.get_running_loop().create_task(self._tick_forever())
 
     def introduce(self, hello: Hello) -> None:
-        """Tell the peers a new configuration; they check it again. Address and list of members must be the same."""
+        """Send the peers a new configuration, which they check again. The address and the members must not change."""
         self._hello = hello
         self._replica.transport.introduce(hello)
 
@@ -161,25 +168,31 @@ class RaftConsensus:
         await asyncio.sleep(CLOSING_S)
 
     async def hand_over(self, to: str = "", within_s: float = HAND_OVER_S) -> None:
-        """Transfer leadership to `to`, or to the peer with the longest log. Does nothing on a follower. Raises
-        ConsensusError if no peer takes over."""
+        """Transfer leadership to `to`, or else to the peer with the longest log.
+
+        This does nothing on a follower. It raises ConsensusError if no peer takes over.
+        """
         replica = self._replica
         if replica.leads and to and to not in replica.connected():
             raise ConsensusError(f"{to} is not in contact with the leader")
         try:
             async with asyncio.timeout(within_s):
-                # A peer can take over only while it has the whole log, which may be so only between two commits: retry.
+                # A peer can take over only while it has the whole log. That may be so only between two commits, so the
+                # transfer is retried.
                 while replica.leads and replica.connected():
                     replica.transferLeadership(to or None)
                     await asyncio.sleep(TICK_S)
         except TimeoutError:
-            raise ConsensusError(f"nobody took over within {within_s:g} s: {self._me} leads on") from None
+            raise ConsensusError(
+                f"no peer took over within {within_s:g} s, so {self._me} is still the leader"
+            ) from None
         if replica.leads:
-            raise ConsensusError(f"there is nobody to hand over to: {self._me} leads on")
+            raise ConsensusError(f"there is nobody to hand over to, so {self._me} is still the leader")
 
     def status(self) -> ConsensusStatus:
+        """Return this replica's current view of the cluster."""
         replica, transport = self._replica, self._replica.transport
-        leader = replica.leader() if replica.hasQuorum else None  # without a quorum the last leader does not count
+        leader = replica.leader() if replica.hasQuorum else None  # Without a quorum, the last leader does not count.
         connected = replica.replied_within(REPLY_S) if replica.leads else replica.connected()
         return ConsensusStatus(
             leader=leader,
@@ -198,6 +211,7 @@ class RaftConsensus:
         )
 
     async def propose(self, command: Command) -> Outcome:
+        """Commit a command and return its outcome. After a ConsensusError, the command may still be committed later."""
         try:
             async with asyncio.timeout(PROPOSAL_S) as deadline:
                 self._deadlines[deadline] = asyncio.get_running_loop().time() + PROPOSAL_S + APPLYING_S
@@ -218,15 +232,15 @@ class RaftConsensus:
             proposal = Proposal(ProposalId(self._me, self._epoch, self._sequence), command)
             outcome = await self._submit_until_decided(proposal)
             if isinstance(outcome, Repeated):
-                return Applied()  # an earlier attempt was committed
+                return Applied()  # A previous attempt was committed.
             if not isinstance(outcome, Superseded):
                 return outcome
-            # The state here was behind when this epoch began: begin a greater one.
+            # The local state was out of date when this epoch was chosen, so a greater one is needed.
             self._epoch = outcome.epoch
             self._start_epoch()
 
     def _start_epoch(self) -> None:
-        """Choose an epoch greater than any that this load balancer has used, by the state and by the disk."""
+        """Choose an epoch greater than any that this load balancer has used, according to the state and to the disk."""
         least = max(self._epoch + 1, next_epoch(self.state, self._me, self._clock.wall_ms()))
         try:
             self._epoch = self._replica.start_epoch(least)
@@ -247,7 +261,7 @@ class RaftConsensus:
             self._tick_soon()
             await pending.wait_for_attempt()
             while self._applying_since_s is not None and not pending.outcome.done():
-                await asyncio.wait((pending.outcome,), timeout=RETRY_S)  # it may be among the entries being applied
+                await asyncio.wait((pending.outcome,), timeout=RETRY_S)  # It may be among the entries being applied.
             self._last_failure = pending.failure
             if pending.outcome.done():
                 return pending.outcome.result()
@@ -255,7 +269,7 @@ class RaftConsensus:
 
     async def _tick_forever(self) -> None:
         while True:
-            if not self._tick_is_due:  # during a long entry, each further tick would keep asking for its own next one
+            if not self._tick_is_due:  # During a long entry, each extra tick would keep scheduling another one.
                 self._tick()
             await asyncio.sleep(TICK_S)
 
@@ -266,10 +280,13 @@ class RaftConsensus:
             asyncio.get_running_loop().call_soon(self._tick)
 
     def _tick(self) -> None:
+        """Let the replica, its recovery and the leases work once, and announce a changed state."""
         self._tick_is_due = False
         if self._stopped:
             return
-        started_s, failed_before, self._failing = self._replica.now_s, self._failing, True
+        started_s = self._replica.now_s
+        failed_before = self._failing
+        self._failing = True
         try:
             self._replica.tick()
             self._recovery.recover()
@@ -283,17 +300,20 @@ class RaftConsensus:
         self._recovery.update_status()
         self.leases.outdated = bool(self._recovery.outdated)
         self.leases.tick()
-        if self.state is not self._last_state:  # states are immutable: a new one means a commit
+        if self.state is not self._last_state:  # States are immutable, so a new object means a commit.
             self._last_state = self.state
             self._changed()
 
     def _extend_deadlines(self, tick_started_s: float) -> None:
-        """Give waiting proposals the time that applying has taken. A large change is committed at once, and its outcome
-        is known only seconds later."""
-        now_s, apply_in_steps = self._replica.now_s, self._replica.behind and not self._failing
-        if self._applying_since_s is not None or apply_in_steps or self.state is not self._last_state:
+        """Extend the deadlines of waiting proposals by the time that applying entries has taken.
+
+        A large change is committed at once, but its outcome is known only seconds later.
+        """
+        now_s = self._replica.now_s
+        still_applying = self._replica.behind and not self._failing
+        if self._applying_since_s is not None or still_applying or self.state is not self._last_state:
             spent_s = now_s - (tick_started_s if self._applying_since_s is None else self._applying_since_s)
             for deadline, latest_s in self._deadlines.items():
                 if spent_s and not deadline.expired():
                     deadline.reschedule(min((deadline.when() or 0.0) + spent_s, latest_s))
-        self._applying_since_s = now_s if apply_in_steps else None
+        self._applying_since_s = now_s if still_applying else None

@@ -1,7 +1,7 @@
-"""File access for one replica: a few small files in a directory that one process holds exclusively.
+"""Gives one replica access to its files, which lie in a directory that one process locks.
 
-Written data is on the disk only after a sync. A whole file is replaced by writing NAME.new, syncing and renaming it, so
-after a crash either the old or the new one is there.
+Written data is on the disk only after a sync. A whole file is replaced by writing NAME.new, syncing it and renaming it,
+so that after a crash either the old or the new file is there.
 """
 
 import fcntl
@@ -18,14 +18,17 @@ DIRECTORY = "."
 
 
 class DiskError(HostError):
-    """A write or a sync failed. Nothing that depends on it may be acknowledged."""
+    """A DiskError says that a write or a sync failed. Nothing that depends on it may be acknowledged."""
 
 
 class Disk:
-    """Offsets and sizes are in bytes. Methods raise DiskError. The constructor raises HostError if the directory cannot
-    be used, or another process holds it."""
+    """A Disk is the locked state directory of one replica.
 
-    failure = ""  # the last error that made it unhealthy
+    Offsets and sizes are in bytes, and methods raise DiskError. The constructor raises HostError if the directory
+    cannot be used, or if another process has locked it.
+    """
+
+    failure = ""  # the last error that made the disk unhealthy
 
     def __init__(self, directory: Path) -> None:
         self.path = directory
@@ -51,11 +54,11 @@ class Disk:
 
     @property
     def healthy(self) -> bool:
-        """False after a failed write until the same file can be written again, and for good after a failed sync."""
+        """Return False after a failed write until that file is written again, and forever after a failed sync."""
         return not self._failing and not self._sync_failed
 
     def read(self, name: str) -> bytes | None:
-        """The content of a file, or None if there is none. The file stays open. Removes an unfinished replacement."""
+        """Return a file's content, or None if it is missing. Keep it open, and remove an unfinished replacement."""
         with self._translating_errors(name):
             self._temporary_path(name).unlink(missing_ok=True)
             try:
@@ -66,7 +69,7 @@ class Disk:
                 return file.read()
 
     def exists(self, name: str) -> bool:
-        """Whether the file exists. Call `read` first."""
+        """Return whether the file exists. Call `read` first."""
         return name in self._files
 
     def write(self, name: str, offset: int, content: bytes) -> None:
@@ -86,29 +89,29 @@ class Disk:
         """Replace a file as a whole. It is on the disk when this returns."""
         with self._translating_errors(name):
             try:
-                self.begin(name)
-                self.extend(name, content)
+                self.start_replacement(name)
+                self.append_to_replacement(name, content)
             except DiskError:
                 self.abort_replacement(name)
                 raise
             self._failing.discard(name)
-        self.finish(name)
+        self.commit_replacement(name)
 
-    def begin(self, name: str) -> None:
-        """Begin a replacement that is written in pieces, so that no single call blocks the event loop for long."""
+    def start_replacement(self, name: str) -> None:
+        """Start a replacement that is written in pieces, so that no single call blocks the event loop for long."""
         self.abort_replacement(name)
         with self._translating_errors(name, marks_unhealthy=False):
             flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
             self._files[f"{name}.new"] = os.open(self._temporary_path(name), flags, 0o600)
 
-    def extend(self, name: str, content: bytes) -> None:
+    def append_to_replacement(self, name: str, content: bytes) -> None:
         """Append to the replacement, and sync it."""
         descriptor = self._files[f"{name}.new"]
         with self._translating_errors(name, marks_unhealthy=False):
             _write(descriptor, os.lseek(descriptor, 0, os.SEEK_END), content)
             os.fdatasync(descriptor)
 
-    def finish(self, name: str) -> None:
+    def commit_replacement(self, name: str) -> None:
         """Put the replacement in the place of the file. It is on the disk when this returns."""
         with self._translating_errors(name):
             os.rename(self._temporary_path(name), self.path / name)
@@ -154,9 +157,11 @@ class Disk:
 
     @contextmanager
     def _translating_errors(self, name: str, *, fatal: bool = False, marks_unhealthy: bool = True) -> Iterator[None]:
-        """Turn system errors into DiskError. `fatal`: after this error no file can be trusted. `marks_unhealthy`: the
-        error makes
-        the disk unhealthy."""
+        """Turn system errors into DiskError.
+
+        After a `fatal` error, no file can be trusted any more. `marks_unhealthy` says whether an error shows in
+        `healthy`.
+        """
         self.raise_if_sync_failed()
         try:
             yield
@@ -178,4 +183,5 @@ def _write(descriptor: int, offset: int, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         written = os.pwrite(descriptor, rest, offset)
-        rest, offset = rest[written:], offset + written
+        rest = rest[written:]
+        offset += written

@@ -1,13 +1,13 @@
-"""UDP heartbeats between load balancers, beside their TCP connections.
+"""Encodes the UDP heartbeats that load balancers exchange beside their TCP connections.
 
-Where packets are lost, TCP can stand still for longer than an election timeout. A lost datagram delays no other, so the
-leader and its followers still hear each other. Heartbeats only prove that a load balancer is alive and whom it follows.
+Where packets are lost, TCP can stall for longer than an election timeout. A lost datagram delays no other one, so the
+leader and its followers stay in contact. A heartbeat proves only that a load balancer is alive, and whom it follows.
 
-    code (16 bytes) | kind | term | stamp                        big-endian, 33 bytes
-    kind: 1: question of a leader, 2: answer of a follower; + 4: the sender receives nothing through TCP
+    MAC (16 bytes) | kind | term | timestamp                     big-endian, 33 bytes
+    kind: 1 for a leader's request, 2 for a follower's reply; plus 4 if the sender receives nothing over TCP
 
-The code authenticates a heartbeat (BLAKE2). Its key consists of both sides' random keys, which they exchange in the TCP
-handshake.
+The message authentication code (MAC) is a keyed BLAKE2 hash. Its key consists of both sides' random keys, which they
+exchange in the handshake of their TCP connection.
 """
 
 import struct
@@ -24,35 +24,33 @@ REQUEST, REPLY, TCP_SILENT = 1, 2, 4
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A question of the leader, or a follower's answer."""
+    """A Heartbeat is a request of the leader, or a follower's reply to one."""
 
     is_request: bool
     term: int
-    stamp_us: int  # the leader's time when it asked; an answer repeats it, so late answers and copies are recognised
-    tcp_silent: bool = False  # the sender receives nothing through the TCP connection
+    stamp_us: int  # The leader's time of the request. A reply echoes it, which exposes late replies and duplicates.
+    tcp_silent: bool = False  # The sender receives nothing over the TCP connection.
 
 
 def encode_datagram(key: bytes, heartbeat: Heartbeat) -> bytes:
-    """`key`: the receiver's, then the sender's."""
+    """Return the authenticated datagram. `key` is the receiver's key followed by the sender's."""
     kind = (REQUEST if heartbeat.is_request else REPLY) | (TCP_SILENT if heartbeat.tcp_silent else 0)
     content = FORMAT.pack(kind, heartbeat.term, heartbeat.stamp_us)
     return compute_mac(key, content) + content
 
 
 def decode_datagram(key: bytes, datagram: bytes) -> Heartbeat | None:
-    """The heartbeat; None if it was not made with this key. It may be from before a restart, or forged."""
+    """Return the heartbeat, or None if it was made with another key. It may be forged, or predate a restart."""
     mac, content = datagram[:MAC_BYTES], datagram[MAC_BYTES:]
     if len(datagram) != SIZE or not compare_digest(mac, compute_mac(key, content)):
         return None
     kind, term, stamp_us = FORMAT.unpack(content)
-    is_request = kind & ~TCP_SILENT
-    return (
-        Heartbeat(is_request == REQUEST, term, stamp_us, bool(kind & TCP_SILENT))
-        if is_request in (REQUEST, REPLY)
-        else None
-    )
+    direction = kind & ~TCP_SILENT
+    if direction not in (REQUEST, REPLY):
+        return None
+    return Heartbeat(direction == REQUEST, term, stamp_us, bool(kind & TCP_SILENT))
 
 
 def compute_mac(key: bytes, content: bytes) -> bytes:
-    """Proves that the content comes from somebody who has the key."""
+    """Return the code that proves that the sender of this content has the key."""
     return blake2s(content, digest_size=MAC_BYTES, key=key).digest()

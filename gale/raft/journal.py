@@ -1,7 +1,8 @@
-"""The journal of the Raft log on the disk: entries in the file `journal`; term, vote and commit index in `meta`.
+"""Stores the Raft log on the disk: the entries in the file `journal`, and term, vote and commit index in `meta`.
 
-No message may leave that a power cut could make untrue, and no entry may be applied that it could undo. `barrier` syncs
-all written entries before either happens. A failed write raises DiskError and leaves the journal as it was.
+No message may be sent that a power cut could make untrue, and no entry may be applied that a power cut could undo. So
+`barrier` syncs all written entries before either happens. A failed write raises DiskError and leaves the journal as it
+was.
 """
 
 import os
@@ -33,9 +34,9 @@ META = "meta"
 
 
 class Journal(pysyncobj.journal.Journal):
-    """The library's journal (its method names are the library's) on a disk that it owns and closes.
+    """A Journal replaces the library's journal, whose method names it keeps. It owns its disk, and closes it.
 
-    Raises HostError if what is there is damaged, or cannot be read.
+    The constructor raises HostError if the files are damaged or cannot be read.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -46,7 +47,7 @@ class Journal(pysyncobj.journal.Journal):
         self._synced = 0  # the offset up to which the file is on the disk
         self._dirty = False
         self._closed = False
-        self._meta = self._stored = Meta()  # in memory, and on the disk
+        self._meta = self._stored = Meta()  # the values in memory, and those on the disk
         self._disk = disk
         try:
             self._recover()
@@ -56,7 +57,7 @@ class Journal(pysyncobj.journal.Journal):
 
     @property
     def healthy(self) -> bool:
-        """False after a failed write until one succeeds, and for good after a failed sync."""
+        """Return False after a failed write until one succeeds, and forever after a failed sync."""
         return self._disk.healthy
 
     def add(self, command: bytes, idx: int, term: int) -> None:
@@ -118,7 +119,9 @@ class Journal(pysyncobj.journal.Journal):
         self._meta = replace(self._meta, commit=raftCommitIndex)
 
     def getRaftCommitIndex(self) -> int:
-        """The commit index, limited to the entries that exist: the stored one may be older, or newer after `clear`."""
+        """Return the commit index, limited to the existing entries. The stored one can be older, or newer after
+        `clear`.
+        """
         if not self._entries:
             return 1
         return max(self._entries[0][1], min(self._meta.commit, self._entries[-1][1]))
@@ -136,23 +139,22 @@ class Journal(pysyncobj.journal.Journal):
 
     @property
     def learner(self) -> bool:
-        """Whether this replica receives the log without voting: when it is new, or has lost its log."""
+        """Return whether this replica receives the log without voting, because it is new or has lost its log."""
         return self._meta.learner
 
     def start_epoch(self, least: int) -> int:
-        """A new epoch for proposals: at least `least`, and greater than any before. It is on the disk when this
-        returns."""
+        """Store and return a new epoch for proposals, which is at least `least` and greater than all previous ones."""
         self._meta = replace(self._meta, epoch=max(self._meta.epoch + 1, least))
         self._store_meta()
         return self._meta.epoch
 
     def set_learner(self, learner: bool) -> None:
-        """On the disk when this returns."""
+        """Set whether this replica is a learner. The flag is on the disk when this returns."""
         self._meta = replace(self._meta, learner=learner)
         self._store_meta()
 
     def store_commit_index(self) -> None:
-        """On the disk when this returns."""
+        """Write the commit index now. It is on the disk when this returns."""
         if self._meta != self._stored:
             self._store_meta()
 
@@ -176,6 +178,7 @@ class Journal(pysyncobj.journal.Journal):
             self._disk.close()
 
     def _recover(self) -> None:
+        """Read both files, or create an empty journal if there are none. Raises HostError if they conflict."""
         directory = self._disk.path
         content, meta = self._disk.read(JOURNAL), self._disk.read(META)
         if meta is not None:
@@ -185,23 +188,26 @@ class Journal(pysyncobj.journal.Journal):
         elif meta is None:
             self._rewrite([])
         else:
-            raise damaged(directory / JOURNAL, "missing or empty, though this load balancer has voted")
+            raise damaged(directory / JOURNAL, "missing or empty, although this load balancer has voted")
         if self._entries and self._entries[-1][2] > self._meta.term:
             raise damaged(directory / META, "missing, or older than the journal: this load balancer might vote twice")
         self._meta = replace(self._meta, commit=self.getRaftCommitIndex())
 
     def _load(self, content: bytes) -> None:
+        """Take over the valid entries of a journal file, and cut off a torn end."""
         file = self._disk.path / JOURNAL
         recovered = recover(content, file)
         if recovered.end < len(content):
             log.warning(
-                "the end of the journal was torn and is cut off: it had not been acknowledged",
+                "removed an incomplete write at the end of the journal; it had not been acknowledged",
                 file=str(file),
                 bytes=len(content) - recovered.end,
             )
-        self._salt, self._end = recovered.salt, recovered.end
-        self._entries, self._offsets = recovered.entries, recovered.offsets
-        # Write it again: after a failed sync, parts may have been in the page cache only.
+        self._salt = recovered.salt
+        self._end = recovered.end
+        self._entries = recovered.entries
+        self._offsets = recovered.offsets
+        # Write everything again, because after a failed sync parts of it may be in the page cache only.
         self._disk.write(JOURNAL, 0, content[: recovered.end])
         self._disk.truncate(JOURNAL, recovered.end)
         self._disk.sync(JOURNAL)
@@ -223,10 +229,14 @@ class Journal(pysyncobj.journal.Journal):
             self._append(sync_mark(self._salt, self._synced))
 
     def _rewrite(self, entries: list[Entry]) -> None:
+        """Replace the journal file by a new one with these entries and a new salt."""
         salt = os.urandom(SALT_BYTES)
         content, offsets = journal(salt, entries)
         self._disk.replace(JOURNAL, content)
-        self._salt, self._entries, self._offsets, self._end = salt, entries, offsets, len(content)
+        self._salt = salt
+        self._entries = entries
+        self._offsets = offsets
+        self._end = len(content)
         self._record_sync()
 
     def _record_sync(self) -> None:

@@ -1,4 +1,4 @@
-"""The format of the files `journal` and `meta`, and their recovery after a crash.
+"""Encodes the files `journal` and `meta`, and recovers their content after a crash.
 
     journal  header, record, record, ...
     header   magic and version (8 bytes), salt (4 bytes), CRC of the two
@@ -21,11 +21,12 @@ from zlib import crc32
 
 from gale.errors import HostError
 
-Entry = tuple[bytes, int, int]  # command, index and term, as the library has them
+Entry = tuple[bytes, int, int]  # command, index and term, in the library's order
 
 JOURNAL_MAGIC = b"galejnl\x01"
 META_MAGIC = b"galemet\x02"
-SALT_BYTES = 4  # random for each file, so that no other data on the disk or in a command looks like a record
+# The salt is random for each file, so that no other data on the disk or in a command looks like a record.
+SALT_BYTES = 4
 HEADER = struct.Struct(f"<8s{SALT_BYTES}sI")
 RECORD = struct.Struct(f"<{SALT_BYTES}sIIQQQ")
 COVERED = struct.Struct("<IQQQ")
@@ -35,29 +36,31 @@ META_COVERED = struct.Struct("<QQQ??")
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The valid part of a journal."""
+    """Recovered is the valid part of a journal."""
 
     salt: bytes
     entries: list[Entry]
     offsets: list[int]  # where each entry's record begins
-    end: int  # where the valid part ends: the file's size if nothing is torn
+    end: int  # where the valid part ends, which is the file's size if nothing is torn
 
 
 @dataclass(frozen=True, slots=True)
 class Meta:
-    """The content of `meta`."""
+    """Meta is the content of the file `meta`."""
 
     term: int = 0
     vote: str | None = None
     commit: int = 1
-    learner: bool = True  # it receives the log and does not vote, as every new replica
-    epoch: int = 0  # of its last proposals
+    learner: bool = True  # It receives the log but does not vote. Every new replica starts as a learner.
+    epoch: int = 0  # the epoch of its last proposals
 
 
 def damaged(file: Path, why: str) -> HostError:
+    """Return the error for a damaged file, with instructions for the operator."""
     return HostError(
-        f"{file}: {why}; stop this load balancer, move {file.parent} aside and start it: it is filled from the others,"
-        " and votes again once it is. Keep the old directory. Without others, restore a backup (docs/OPERATING.md)"
+        f"{file}: {why}; stop this load balancer, move {file.parent} aside and start it again. It then copies the log"
+        " from the others, and votes again afterwards. Keep the old directory. If there is no other load balancer,"
+        " restore a backup (docs/OPERATING.md)"
     )
 
 
@@ -72,12 +75,15 @@ def record(salt: bytes, entry: Entry, synced: int) -> bytes:
 
 
 def sync_mark(salt: bytes, synced: int) -> bytes:
-    """A record without an entry (index 0). It follows each sync, so that `synced` covers the last records too."""
+    """Return a record without an entry (index 0). One follows each sync, so that `synced` covers the last records."""
     return record(salt, (b"", 0, 0), synced)
 
 
 def journal(salt: bytes, entries: list[Entry]) -> tuple[bytes, list[int]]:
-    """A whole file, and where each record begins. Sync it before it gets its name: its mark says that it is synced."""
+    """Return a whole journal file, and the offset of each record.
+
+    The file's last mark says that it is synced, so sync it before it gets its final name.
+    """
     content, offsets = bytearray(header(salt)), []
     for entry in entries:
         offsets.append(len(content))
@@ -109,7 +115,7 @@ def recover(content: bytes, file: Path) -> Recovered:
 
 
 def _read(content: bytes, offset: int, salt: bytes) -> tuple[Entry, int, int] | None:
-    """The entry at `offset`, its `synced`, and where its record ends; None if the record is not whole."""
+    """Return the entry at `offset`, its `synced` and the end of its record, or None if the record is not intact."""
     start = offset + RECORD.size
     if start > len(content):
         return None
@@ -121,7 +127,7 @@ def _read(content: bytes, offset: int, salt: bytes) -> tuple[Entry, int, int] | 
 
 
 def _was_synced(content: bytes, bad: int, salt: bytes) -> bool:
-    """Whether a whole record after the offset `bad` proves that the bytes there had been synced."""
+    """Return whether an intact record after the offset `bad` proves that the bytes there had been synced."""
     offset = content.find(salt, bad)
     while offset >= 0:
         whole = _read(content, offset, salt)

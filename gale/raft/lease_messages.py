@@ -1,10 +1,11 @@
-"""The datagrams by which the leader lends floating addresses (gale/core/floating/lease.py).
+"""Encodes the datagrams with which floating addresses are leased (gale/core/floating/lease.py).
 
-    code (16 bytes) | kind | term | the sender's time | the other's last time | ...       big-endian
-    request: ... | why it is not fit, as text          grant: ... | age of the majority | assignments, 8 bytes each
+    MAC (16 bytes) | kind | term | the sender's time | the other side's last time | ...       big-endian
+    request: ... | why the sender is ineligible, as text
+    grant:   ... | how long ago a majority confirmed the leader | assignments, 8 bytes each
 
-The code is that of heartbeats (heartbeat.py), which have another length. Versions without floating addresses drop these
-datagrams.
+The MAC is computed as for heartbeats (heartbeat.py), which have another length. Versions without floating addresses
+drop these datagrams.
 """
 
 import struct
@@ -23,10 +24,10 @@ LeaseMessage = LeaseRequest | LeaseGrant
 
 
 def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
-    """`key`: the receiver's, then the sender's."""
+    """Return the authenticated datagram. `key` is the receiver's key followed by the sender's."""
     match message:
-        case LeaseRequest(term, sent_ms, leader_ms, unfit):
-            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms) + unfit.encode()[:TEXT_MAX]
+        case LeaseRequest(term, sent_ms, leader_ms, ineligible):
+            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms) + ineligible.encode()[:TEXT_MAX]
         case LeaseGrant(term, sent_ms, request_ms, age_ms, assignments):
             content = GRANT_FORMAT.pack(GRANT, term, sent_ms, request_ms, age_ms)
             content += struct.pack(f">{len(assignments)}Q", *assignments)
@@ -34,14 +35,15 @@ def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
 
 
 def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
-    """The message; None if it is something else, or was not made with this key."""
+    """Return the message, or None if the datagram is something else or was not made with this key."""
     mac, content = datagram[:MAC_BYTES], datagram[MAC_BYTES:]
     if not content or content[0] not in (REQUEST, GRANT) or not compare_digest(mac, compute_mac(key, content)):
         return None
-    form = REQUEST_FORMAT if content[0] == REQUEST else GRANT_FORMAT
-    if len(content) < form.size:
+    layout = REQUEST_FORMAT if content[0] == REQUEST else GRANT_FORMAT
+    if len(content) < layout.size:
         return None
-    (_, *times), rest = form.unpack_from(content), content[form.size :]
+    _, *times = layout.unpack_from(content)
+    rest = content[layout.size :]
     if content[0] == REQUEST:
         term, sent_ms, leader_ms = times
         return LeaseRequest(term, sent_ms, leader_ms, rest.decode(errors="replace"))

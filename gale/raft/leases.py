@@ -1,6 +1,6 @@
-"""Leases of floating addresses between the leader and the holders (gale/core/floating/lease.py has the rules).
+"""Exchanges the leases of floating addresses between the leader and the holders.
 
-Nothing is sent while the committed state has no floating address.
+gale/core/floating/lease.py has the rules. Nothing is sent while the committed state has no floating address.
 """
 
 from collections.abc import Callable, Set
@@ -19,7 +19,7 @@ STARTING = "it starts"
 
 
 class LeaseOwner(Protocol):
-    """The replica, as its leases know it."""
+    """A LeaseOwner is the part of the replica that the leases need to know."""
 
     @property
     def state(self) -> ClusterState: ...
@@ -32,19 +32,25 @@ class LeaseOwner(Protocol):
 
     @property
     def settled(self) -> bool:
-        """Whether it has applied an entry of its present term. Before, the state may lack assignments of the last
-        leader."""
+        """Return whether it has applied an entry of its current term.
+
+        Until then, its state may lack assignments that the previous leader made.
+        """
         ...
 
     def leader(self) -> str | None: ...
 
     def has_majority(self, yes: Set[str]) -> bool:
-        """Whether these and this one are a majority."""
+        """Return whether these peers and this replica form a majority."""
         ...
 
 
 class RaftLeases:
-    """`send(load balancer, message)`. `renewed` is called when this load balancer may begin to answer for one."""
+    """RaftLeases requests this load balancer's leases, and grants those of all load balancers while it leads.
+
+    `send` sends a message to the load balancer with the given address. `renewed` is called when this load balancer may
+    begin to answer for an address.
+    """
 
     def __init__(self, owner: LeaseOwner, me: str, clock: Clock, send: Callable[[str, LeaseMessage], None]) -> None:
         self.renewed: Callable[[], None] = lambda: None
@@ -55,23 +61,26 @@ class RaftLeases:
         self._held = HeldLeases()
         self._lender: LeaseGranter | None = None
         self._ineligible = STARTING
-        self.outdated = False  # the replica cannot follow the others, so their addresses should go elsewhere
+        self.outdated = False  # The replica cannot follow the others, so its addresses should move elsewhere.
         self._lends = True
         self._requested_ms = 0
         self._request_now = False
         self._leader_ms = (0, 0)  # a term, and the leader's time in its last grant
-        self._floating = owner.state.floating  # when a request was sent last
+        self._floating = owner.state.floating  # the assignments at the time of the last request
 
     # For the controller (gale.contracts.Leases).
 
-    def declare(self, unfit: str, lends: bool) -> None:
-        self._request_now |= (unfit, lends) != (self._ineligible, self._lends)
-        self._ineligible, self._lends = unfit, lends
+    def declare(self, ineligible: str, lends: bool) -> None:
+        """Set why this load balancer must not get addresses, if at all, and whether it helps to grant leases."""
+        self._request_now |= (ineligible, lends) != (self._ineligible, self._lends)
+        self._ineligible = ineligible
+        self._lends = lends
 
     def until_ms(self, assignment: int) -> int:
         return self._held.until_ms(assignment)
 
     def next_assignment(self, time_ms: int) -> Assign | None:
+        """Return the next assignment that the leader should propose, or None."""
         owner, lender = self._owner, self._lender
         if lender is None or not owner.leads or lender.term != owner.term or not owner.settled:
             return None
@@ -85,7 +94,7 @@ class RaftLeases:
     # For the replica.
 
     def tick(self) -> None:
-        """At every tick of the replica."""
+        """Renew the leases when that is due. Call it at every tick of the replica."""
         owner, now_ms = self._owner, self._clock.monotonic_ms()
         if not owner.leads:
             self._lender = None
@@ -102,7 +111,7 @@ class RaftLeases:
             self._request(now_ms)
 
     def take(self, peer: str, message: LeaseMessage) -> None:
-        """Take a message from a peer. Those of each kind come in order."""
+        """Handle a message from a peer. The messages of each kind arrive in order."""
         now_ms = self._clock.monotonic_ms()
         if isinstance(message, LeaseRequest):
             if self._lender and self._owner.leads and message.term == self._lender.term == self._owner.term:
@@ -110,7 +119,7 @@ class RaftLeases:
             return
         if message.term == self._owner.term:
             if self._leader_ms[0] != message.term:
-                self._request_now = True  # the leader grants nothing before it knows that this one hears it
+                self._request_now = True  # The leader grants nothing until it knows that its messages arrive here.
             self._leader_ms = (message.term, message.sent_ms)
         self._borrow(message, now_ms)
 
@@ -119,15 +128,12 @@ class RaftLeases:
         if leader := owner.leader():
             term, leader_ms = self._leader_ms
             echoed_ms = leader_ms if term == owner.term and self._lends and not owner.learner else 0
-            # Times of requests differ, so that the leader recognises copies.
+            # No two requests have the same time, so that the leader can recognise duplicates.
             self._requested_ms = max(now_ms, self._requested_ms + 1)
-            self._request_now, self._floating = False, owner.state.floating
-            self._send(
-                leader,
-                LeaseRequest(
-                    owner.term, self._requested_ms, echoed_ms, OUTDATED if self.outdated else self._ineligible
-                ),
-            )
+            self._request_now = False
+            self._floating = owner.state.floating
+            ineligible = OUTDATED if self.outdated else self._ineligible
+            self._send(leader, LeaseRequest(owner.term, self._requested_ms, echoed_ms, ineligible))
 
     def _lend(self, peer: str, request: LeaseRequest, now_ms: int) -> None:
         assert self._lender

@@ -20,9 +20,9 @@ from gale.runner import run_slice
 
 log = structlog.get_logger()
 
-DISK_QUIET_S = 3.0  # without an error, after which the disk counts as working; a small write may succeed in between
+DISK_QUIET_S = 3.0  # The disk counts as working after so long without an error. One small write may succeed in between.
 RETRY_S = 2.0
-REPLACEMENTS_MAX = 3  # since the start; a replica that diverges again and again has a fault that this does not repair
+REPLACEMENTS_MAX = 3  # since the start; a replica that keeps diverging has a fault that this does not repair
 
 DIVERGED = Condition("diverged", event="this load balancer's state has diverged", log_changes=False)
 PEER_DIVERGED = Condition("peer diverged", severity=Severity.NOTICE)
@@ -35,10 +35,13 @@ LOG_FAILS = Condition(
 
 
 class Recovery:
-    """Watches one replica. Its texts are empty while nothing is wrong."""
+    """Recovery watches one replica. Its texts `disk`, `diverged` and `outdated` are empty while nothing is wrong."""
 
     def __init__(self, replica: Replica, disk: Disk, codec: ReplicaCodec, clock: Clock) -> None:
-        self._replica, self._disk, self._codec, self._clock = replica, disk, codec, clock
+        self._replica = replica
+        self._disk = disk
+        self._codec = codec
+        self._clock = clock
         self._me = str(replica.selfNode.id)
         self._work: Steps[None] | None = None
         self._retry_s = 0.0
@@ -54,31 +57,34 @@ class Recovery:
         """Take the next steps of a replacement, if one is due. Raises DiskError."""
         replica = self._replica
         if self.former and replica.caught_up:
-            log.info("this load balancer has the state of the others again", index=replica.applied_index)
+            log.info("this load balancer has the same state as the others again", index=replica.applied_index)
             self.former = None
             self.replacements += 1
         may_start = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
         if self._work is None and may_start and self._outvoted_by():
-            self._work, self._retry_s = self._replacing(), replica.now_s + RETRY_S
+            self._work = self._replacing()
+            self._retry_s = replica.now_s + RETRY_S
         work, self._work = self._work, None  # An error abandons the replacement.
         if work and not run_slice(work, APPLY_S, lambda: replica.now_s).finished:
             self._work = work
 
     def _outvoted_by(self) -> frozenset[str]:
+        """Return the peers that form a majority against this replica's state, or an empty set."""
         comparison = self._replica.comparison
         differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
         return contradicting_majority(differing, self._replica.decide_without_me)
 
     def _replacing(self) -> Steps[None]:
+        """Save the state as a backup, and then drop it, unless the majority has come to agree in the meantime."""
         state, origin = self._replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)
         name = dated_name("replaced", origin.time_ms)
         content = yield from self._codec.pack_backup(state, origin)
         if not (majority := self._outvoted_by()):
             return
         try:
-            self._disk.begin(name)
-            self._disk.extend(name, content)
-            self._disk.finish(name)
+            self._disk.start_replacement(name)
+            self._disk.append_to_replacement(name, content)
+            self._disk.commit_replacement(name)
         except DiskError:
             self._disk.abort_replacement(name)
             raise
@@ -110,7 +116,7 @@ class Recovery:
         self._conditions.report_all(
             PEER_DIVERGED, [PEER_DIVERGED.because(of_peers, subject=peers, load_balancer=peers)]
         )
-        # Where no other load balancer does better, clients would find none.
+        # It counts as outdated only if another load balancer does better. Otherwise clients would find none at all.
         self.outdated = ""
         if self._log_fails and leader not in (None, self._me):
             self.outdated = self.disk
@@ -125,4 +131,5 @@ class Recovery:
         error = error or ("" if self._disk.healthy else self._disk.failure)
         self._conditions.report(LOG_FAILS.because(error))
         self._log_fails = bool(error)
-        self.disk = f"its disk cannot be written: {why}" if (why := error or replica.snapshot_failure) else ""
+        reason = error or replica.snapshot_failure
+        self.disk = f"its disk cannot be written: {reason}" if reason else ""

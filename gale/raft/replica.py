@@ -1,7 +1,7 @@
-"""One replica: PySyncObj's SyncObj object, with the cluster's state behind it.
+"""Connects PySyncObj's SyncObj with the cluster's state, which makes one Raft replica.
 
-The class uses private names of the library. Its version is therefore pinned, and
-`test_the_names_we_rely_on_exist` checks the names. It replaces the library's pickle formats by protobuf.
+The class replaces the library's pickle formats by protobuf. It uses private names of the library, whose version is
+therefore pinned. `test_the_names_we_rely_on_exist` checks those names.
 """
 
 import functools
@@ -39,13 +39,13 @@ from gale.runner import run_slice
 
 log = structlog.get_logger()
 
-APPLY_S = 0.01  # time to apply entries in one tick, so that the event loop runs in between
-COMMAND = 0  # first byte of an entry that carries a command, as the library has it
-FIRST_ENTRY = (b"\1", 1, 0)  # every log begins with this empty entry
+APPLY_S = 0.01  # the time for applying entries in one tick, so that the event loop runs in between
+COMMAND = 0  # the library's first byte of an entry that carries a command
+FIRST_ENTRY = (b"\1", 1, 0)  # Every log begins with this empty entry.
 
 
 class ReplicaCodec(transport.MessageCodec, snapshots.SnapshotCodec, Protocol):
-    """All encoders and decoders of a replica. Decoders raise ValueError."""
+    """A ReplicaCodec has all encoders and decoders that a replica needs. Decoders raise ValueError."""
 
     def encode_command(self, proposal: Proposal) -> bytes: ...
     def decode_command(self, payload: bytes) -> Proposal: ...
@@ -61,11 +61,15 @@ pysyncobj.pickle.loads = pysyncobj.pickle.load = pysyncobj.journal.loads = _refu
 
 
 class Replica(Voter):
-    """`woken` is called when a message has arrived and a tick should follow. Raises HostError for a damaged journal.
+    """A Replica holds one copy of the log, and applies its committed entries to `state`.
+
+    `woken` is called when a message has arrived and a tick should follow. The constructor raises HostError if the
+    journal is damaged.
 
     A replica without its log is a learner: it receives the log but does not vote. It may have acknowledged entries that
     it no longer knows, so its vote could elect a leader that lacks them. It votes again once it has everything that was
-    committed (`_has_all_committed`)."""
+    committed (`_has_all_committed`).
+    """
 
     def __init__(
         self,
@@ -84,7 +88,7 @@ class Replica(Voter):
         self._applying: tuple[int, Steps[tuple[ClusterState, Outcome | None]]] | None = None  # an index, and its work
         self._next: tuple[ClusterState, Outcome | None] = (self.state, None)
         self._stored_members: tuple[str, ...] = ()
-        self._committed_at_start = 0  # commit index of the first leader that was heard
+        self._committed_at_start = 0  # the commit index of the first leader that contacted this replica
         self._snapshots = snapshots.Snapshots(disk, codec, self)
         self.comparison = Comparison(self, hello.address)
         self.disk_error: tuple[str, float] | None = None  # the last error of the log's disk, and when
@@ -92,7 +96,7 @@ class Replica(Voter):
         pysyncobj.syncobj.createJournal = lambda _: self.journal
         try:
             self._recover(disk)
-            if not len(self.journal):  # the library would give it the present term, which no leader's first entry has
+            if not len(self.journal):  # The library would give it the current term, which no leader's first entry has.
                 self.journal.add(*FIRST_ENTRY)
             SyncObj.__init__(
                 self,
@@ -109,7 +113,7 @@ class Replica(Voter):
                     raftMinTimeout=ELECTION_MIN_S,
                     raftMaxTimeout=ELECTION_MAX_S,
                     leaderFallbackTimeout=ELECTION_MAX_S,
-                    connectionTimeout=3600.0,  # of the library's own transport, which is not used
+                    connectionTimeout=3600.0,  # for the library's own transport, which is not used
                 ),
                 nodeClass=Node,
                 transportClass=functools.partial(
@@ -134,26 +138,29 @@ class Replica(Voter):
         except ValueError as error:
             lost = f"{disk.path / snapshots.SNAPSHOT}: damaged: {error}"
         if not lost and not self._snapshots.loaded and len(self.journal) and self.journal[0][1] > 1:
-            lost = f"{disk.path / snapshots.SNAPSHOT}: missing, and the log begins behind it"
+            lost = f"{disk.path / snapshots.SNAPSHOT}: missing, and the journal lacks the entries that it contained"
         if not lost:
             return
         if len(self._members) == 1:
-            raise HostError(f"{lost}; there is no other load balancer to fill this one: bring back a copy of the file")
+            raise HostError(f"{lost}; there is no other load balancer to copy it from, so restore a copy of the file")
         log.error("this load balancer has lost its log: it does not vote until the others have filled it", reason=lost)
         self.journal.set_learner(True)
         self._snapshots.put_aside()
         self.journal.clear()
 
     def _remove_oversized_entries(self) -> None:
-        """Remove entries that other load balancers would refuse. Older versions logged such entries, and so does a load
-        balancer that is alone. A committed one goes into a snapshot. An uncommitted one would block the log."""
-        long = [entry[1] for entry in self.journal[:] if too_long(len(entry[0]))]
-        if not long or len(self._members) == 1:
+        """Remove entries that other load balancers would refuse because of their size.
+
+        Older versions logged such entries, and so does a load balancer without peers. A committed one goes into a
+        snapshot. An uncommitted one is deleted, because it would block the log.
+        """
+        oversized = [entry[1] for entry in self.journal[:] if too_long(len(entry[0]))]
+        if not oversized or len(self._members) == 1:
             return
         self.forceLogCompaction()
-        if lost := [index for index in long if index > self.raftCommitIndex]:
-            log.warning("entries that are too long were cut off the log", index=lost[0])
-            self.journal.deleteEntriesFrom(lost[0] - self.journal[0][1])
+        if uncommitted := [index for index in oversized if index > self.raftCommitIndex]:
+            log.warning("removed uncommitted entries that are too long from the log", index=uncommitted[0])
+            self.journal.deleteEntriesFrom(uncommitted[0] - self.journal[0][1])
 
     # For RaftConsensus.
 
@@ -164,7 +171,7 @@ class Replica(Voter):
         self._classify_peers()
         with self._campaigning_only_after_prevote(), self._committing_by_both_lists():
             self.doTick(0)
-        if self.state.members != self._stored_members:  # the next start must know the list in force
+        if self.state.members != self._stored_members:  # The next start must know the list in force.
             self.journal.store_commit_index()
             self._stored_members = self.state.members
         self._step_down_without_majority()
@@ -183,7 +190,9 @@ class Replica(Voter):
         self.journal.set_learner(True)
         self._snapshots.put_aside(snapshots.REPLACED)
         self.journal.start_over(FIRST_ENTRY)
-        self.state, self._applying, self._committed_at_start = ClusterState(), None, 0
+        self.state = ClusterState()
+        self._applying = None
+        self._committed_at_start = 0
         self.comparison = Comparison(self, str(self.selfNode.id))
         self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = 1
         self._SyncObj__leaderCommitIndex = self._SyncObj__lastSerializedEntry = None
@@ -197,30 +206,34 @@ class Replica(Voter):
 
     @property
     def caught_up(self) -> bool:
-        """Whether everything is applied that had been committed before the start. The library alone takes a leader's
-        lowered commit index for the whole log."""
+        """Return whether everything is applied that had been committed before the start.
+
+        The library's own test is not enough, because it takes a commit index that rule 4 has lowered for the whole log.
+        """
         return self.isReady() and self.raftLastApplied >= self._committed_at_start
 
     @property
     def behind(self) -> bool:
-        """Whether committed entries are not applied yet."""
+        """Return whether there are committed entries that are not applied yet."""
         return self.raftLastApplied < self.raftCommitIndex
 
     @property
     def settled(self) -> bool:
-        """Whether it has applied an entry of its present term, and so everything that earlier leaders committed."""
+        """Return whether it has applied an entry of its current term, and so all that previous leaders committed."""
         return term_at(self, self.applied_index) == self.term
 
     def submit(self, proposal: Proposal, ended: Callable[[Outcome | None, int], None]) -> None:
-        """Append a command. `ended` is called with its outcome or None, and the library's FAIL_REASON. Raises
-        ValueError for a command that other load balancers would refuse."""
+        """Append a command to the log. `ended` is called with its outcome or None, and the library's FAIL_REASON.
+
+        Raises ValueError for a command that other load balancers would refuse.
+        """
         command = self._codec.encode_command(proposal)
         if len(self._members) > 1:
             check_entry(bytes([COMMAND]) + command, f"the command {type(proposal.command).__name__}")
         self._applyCommand(command, _guarded(ended), COMMAND)
 
     def start_epoch(self, least: int) -> int:
-        """Raises DiskError."""
+        """Store and return a new epoch for proposals. Raises DiskError."""
         return self.journal.start_epoch(least)
 
     # For the transport and the snapshots (TransportOwner, SnapshotOwner).
@@ -277,25 +290,26 @@ class Replica(Voter):
             self._committed_at_start = self._committed_at_start or committed
         deliver(node, message)
         if self.learner and message["term"] == self.term and self._has_all_committed(message):
-            self.journal.barrier()  # a power cut must not leave a voter without the whole log
+            self.journal.barrier()  # A power cut must not leave a voter without the whole log.
             self.journal.set_learner(False)
-            log.info("this load balancer has the whole log now: it votes", index=self.journal[-1][1])
+            log.info("this load balancer has received the whole log and votes from now on", index=self.journal[-1][1])
 
     def _has_all_committed(self, message: Message) -> bool:
-        """Whether the log has a committed entry of the leader's own term, and so everything committed before it."""
+        """Return whether the log has a committed entry of the leader's own term, and so all previous ones."""
         return term_at(self, min(message["commit_index"], self.commit_index)) == self.term
 
     def on_append_reply(
         self, node: Node, message: Message, sent_s: float, deliver: Callable[[Node, Message], None]
     ) -> None:
         indexes: dict[Node, int] = self._SyncObj__raftNextIndex  # type: ignore[attr-defined]
-        followed: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
-        index, at_s = indexes.get(node, 0), followed.get(node, 0.0)
+        replied_s: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
+        index, at_s = indexes.get(node, 0), replied_s.get(node, 0.0)
         deliver(node, message)
-        followed[node] = max(at_s, sent_s)
+        replied_s[node] = max(at_s, sent_s)
         if message["success"]:
             indexes[node] = max(index, indexes.get(node, 0))
-        if indexes.get(node, 0) > self.logged_index + 1:  # a diverged peer is ahead, and would never be asked again
+        # A diverged peer is ahead, and would never be sent anything again.
+        if indexes.get(node, 0) > self.logged_index + 1:
             indexes[node] = self.logged_index + 1
 
     def wake(self) -> None:
@@ -307,7 +321,7 @@ class Replica(Voter):
         """Apply committed entries one by one, for a limited time. The next tick continues."""
         if not self.behind:
             return False
-        self.journal.barrier()  # a cluster of one commits without sending, and so without a sync before this one
+        self.journal.barrier()  # A cluster of one commits without sending, so nothing has synced the entries yet.
         applied, committed = self.raftLastApplied, self.raftCommitIndex
         try:
             run_slice(self._apply_up_to(committed), APPLY_S, library_s)
@@ -324,25 +338,27 @@ class Replica(Voter):
         """
         while self.raftLastApplied < committed:
             index = self.raftLastApplied + 1
-            if self._applying is None or self._applying[0] != index:  # a snapshot may have come meanwhile
+            if self._applying is None or self._applying[0] != index:  # A snapshot may have arrived in the meantime.
                 self._applying = index, self._steps(*self.journal[index - self.journal[0][1]])
             try:
                 next(self._applying[1])
             except StopIteration as end:
-                self._next, self._applying = end.value, None
+                self._next = end.value
+                self._applying = None
             if self._applying is None:
                 self._SyncObj__raftCommitIndex = index
                 super()._SyncObj__applyLogEntries()  # type: ignore[misc]
             yield
 
     def _steps(self, entry: bytes, index: int, term: int) -> Steps[tuple[ClusterState, Outcome | None]]:
+        """Compute the state after one entry, and the entry's outcome. An entry that raises an error is skipped."""
         if entry[0] != COMMAND:
             return self.state, None
         try:
             proposal = self._codec.decode_command(entry[1:])
             return (yield from apply_in_steps(self.state, proposal, index, term, self._codec.unpack_backup))
         except Exception as error:
-            log.error("a command could not be applied and is skipped, on every load balancer alike", reason=repr(error))
+            log.error("a command could not be applied, so every load balancer skips it", reason=repr(error))
             return self.state, Rejected(f"not applicable: {error!r}")
 
     def _SyncObj__doApplyCommand(self, entry: bytes) -> Outcome | None:
@@ -351,11 +367,13 @@ class Replica(Voter):
         return outcome
 
     def _SyncObj__parseChangeClusterRequest(self, entry: bytes) -> None:
-        """Does nothing: members come from the configuration, never from entries."""
+        """Do nothing. The members come from the configuration, never from the library's entries."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
-        """Continue from a snapshot: at the start, or when the leader has sent one. Entries after the snapshot were
-        acknowledged, so they stay (Raft, section 7). The library would delete them."""
+        """Continue from a snapshot, either at the start or when the leader has sent one.
+
+        The entries after the snapshot were acknowledged, so they stay (Raft, section 7). The library would delete them.
+        """
         if self._snapshots.loaded is None:
             return
         state, before_last, last = self._snapshots.loaded
@@ -374,7 +392,7 @@ class Replica(Voter):
 
 
 def _guarded(ended: Callable[[Outcome | None, int], None]) -> Callable[[Outcome | None, int], None]:
-    """A callback that never raises. An error there would make the library apply the entry twice."""
+    """Wrap a callback so that it never raises. An error in it would make the library apply the entry twice."""
 
     def guard(outcome: Outcome | None, reason: int) -> None:
         try:

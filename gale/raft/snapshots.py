@@ -1,7 +1,7 @@
-"""Snapshots of the state: written, sent and received in pieces, so that none of it blocks the event loop.
+"""Writes, sends and receives snapshots of the state in pieces, so that none of it blocks the event loop.
 
-This class replaces the library's serializer; the camel-case methods are those that the library calls. A received
-snapshot replaces the present one only after it has been read and checked as a whole.
+Snapshots replaces the library's serializer, and its camel-case methods are those that the library calls. A received
+snapshot replaces the current one only after it has been read and checked as a whole.
 """
 
 from collections.abc import Iterator
@@ -23,39 +23,39 @@ DAMAGED = "snapshot.damaged"
 REPLACED = "snapshot.replaced"
 PART_BYTES = 32 * 1024
 
-Part = tuple[bytes, bool, bool]  # content, whether it is the first, whether it is the last (which is empty)
+Part = tuple[bytes, bool, bool]  # the content, whether it is the first part, and whether it is the (empty) last one
 NOT_WRITTEN = Condition(
     "disk", event="no snapshot was written to the disk; the log grows until one is", log_changes=False
 )
 
 
 class Reader(Protocol):
-    """Reads one incoming snapshot. Both methods raise ValueError."""
+    """A Reader decodes one snapshot piece by piece. Both methods raise ValueError."""
 
     def feed(self, piece: bytes) -> None: ...
     def finish(self) -> tuple[ClusterState, Entry, Entry]: ...
 
 
 class SnapshotCodec(Protocol):
-    """`before_last` and `last`: the two newest entries that the state has applied."""
+    """A SnapshotCodec encodes a state with the two newest entries that it has applied, `before_last` and `last`."""
 
     def encode_snapshot(self, state: ClusterState, before_last: Entry, last: Entry) -> Iterator[bytes]: ...
     def snapshot_reader(self) -> Reader: ...
 
 
 class SnapshotOwner(Protocol):
-    """The replica whose state is saved."""
+    """A SnapshotOwner is the replica whose state is saved."""
 
     @property
     def state(self) -> ClusterState: ...
     @property
     def applied_index(self) -> int: ...
     def accepts_snapshot(self, state: ClusterState) -> bool:
-        """Whether the leader's state, which is ahead of this replica's, may replace it."""
+        """Return whether the leader's state, which is ahead of this replica's, may replace it."""
 
 
 class Snapshots:
-    """The snapshot on the disk, and one that is being written or received."""
+    """Snapshots manages the snapshot on the disk, and the one that is being written or received."""
 
     def __init__(self, disk: Disk, codec: SnapshotCodec, owner: SnapshotOwner) -> None:
         self._disk = disk
@@ -66,8 +66,8 @@ class Snapshots:
         self._outgoing: Iterator[bytes] | None = None
         self._incoming: Reader | None = None
         self._pieces: list[bytes] = []  # of the snapshot that is being written or received
-        self._sent: dict[object, int] = {}  # transmission to a peer -> bytes sent
-        self.loaded: tuple[ClusterState, Entry, Entry] | None = None  # state, before_last and last of the last one read
+        self._sent: dict[object, int] = {}  # the bytes sent so far in each transmission to a peer
+        self.loaded: tuple[ClusterState, Entry, Entry] | None = None  # the content of the last snapshot that was read
         self.failure = ""  # why the last attempt to write a snapshot failed
         self._conditions = ConditionTracker()
 
@@ -92,11 +92,12 @@ class Snapshots:
     # Called by the library to write a snapshot.
 
     def serialize(self, data: tuple[object, Entry, Entry, object], id: int) -> None:
-        """`data`: nothing, the last applied entry, the one before it, and the members, which are not kept here."""
+        """Start to write a snapshot. Of `data`, only the last applied entry and the one before it are used."""
         if self._outgoing is None:
             _, last, before_last, _ = data
-            self._incoming = None  # an interrupted transmission; a live one is sent again
-            self._id, self._pieces = id, []
+            self._incoming = None  # This drops an interrupted transmission. A live one is sent again.
+            self._id = id
+            self._pieces = []
             self._outgoing = self._codec.encode_snapshot(self._owner.state, before_last, last)
 
     def checkSerializing(self) -> tuple[int, int | None]:
@@ -108,7 +109,7 @@ class Snapshots:
             if piece is not None:
                 self._write(piece)
                 return SERIALIZER_STATE.SERIALIZING, self._id
-            self._disk.finish(SNAPSHOT)
+            self._disk.commit_replacement(SNAPSHOT)
         except DiskError as error:
             self._conditions.report(NOT_WRITTEN.because(str(error)))  # The library tries again at every tick.
             self.failure = error.summary
@@ -122,7 +123,7 @@ class Snapshots:
     # Called by the library to send it.
 
     def getTransmissionData(self, transmissionID: object) -> Part | None:
-        """The next part for a peer; None if there is no snapshot."""
+        """Return the next part for a peer, or None if there is no snapshot."""
         if not self._content:
             return None
         offset = self._sent.get(transmissionID, 0)
@@ -139,12 +140,14 @@ class Snapshots:
     # Called by the library when parts arrive.
 
     def setTransmissionData(self, data: Part | None) -> bool:
-        """Take a part. True when the snapshot is complete, on the disk and in `loaded`. Raises DiskError."""
+        """Take one part. Return True when the snapshot is complete, on the disk and in `loaded`. Raises DiskError."""
         if data is None:
             return False
         content, first, last = data
         if first:
-            self._incoming, self._outgoing, self._pieces = self._codec.snapshot_reader(), None, []
+            self._incoming = self._codec.snapshot_reader()
+            self._outgoing = None
+            self._pieces = []
         if self._incoming is None:
             return False
         reader, self._incoming = self._incoming, None
@@ -157,23 +160,25 @@ class Snapshots:
                 return False
             loaded = reader.finish()
         except ValueError as error:
-            log.error("a snapshot that arrived is damaged and not taken: another is asked for", reason=str(error))
+            log.error("discarded a damaged snapshot from the leader; another one will be requested", reason=str(error))
             return False
         if loaded[2][1] <= self._owner.applied_index or not self._owner.accepts_snapshot(loaded[0]):
             return False
-        self._disk.finish(SNAPSHOT)
+        self._disk.commit_replacement(SNAPSHOT)
         self.loaded = loaded
         self._adopt()
         return True
 
     def _write(self, piece: bytes) -> None:
         if not self._pieces:
-            self._disk.begin(SNAPSHOT)
-        self._disk.extend(SNAPSHOT, piece)
+            self._disk.start_replacement(SNAPSHOT)
+        self._disk.append_to_replacement(SNAPSHOT, piece)
         self._pieces.append(piece)
 
     def _adopt(self) -> None:
-        """Use the new snapshot. Transmissions of the earlier one start again."""
-        self._content, self._pieces = b"".join(self._pieces), []
-        self._sent, self.failure = {}, ""
+        """Use the new snapshot from now on. Transmissions of the previous one start again."""
+        self._content = b"".join(self._pieces)
+        self._pieces = []
+        self._sent = {}
+        self.failure = ""
         self._conditions.clear(NOT_WRITTEN)

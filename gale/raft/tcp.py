@@ -1,4 +1,4 @@
-"""TCP connections between load balancers, with TLS if there are certificates, and their UDP heartbeats."""
+"""Connects load balancers over TCP, with TLS if there are certificates, and carries their UDP datagrams."""
 
 import asyncio
 import socket
@@ -21,8 +21,10 @@ BOUNDS = Bounds(connections=64, per_source=4, read_ahead=FRAME_MAX)
 
 
 class TcpStream:
+    """A TcpStream is one connection to another load balancer."""
+
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Raises ValueError if the peer's certificate is not that of a load balancer."""
+        """Wrap a connection. Raises ValueError if the peer's certificate is not that of a load balancer."""
         self._reader = reader
         self._writer = writer
         self.source = str((writer.get_extra_info("peername") or ("gone", 0))[0])
@@ -31,7 +33,7 @@ class TcpStream:
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def require_identity(self, ip: str) -> None:
-        """Raises ValueError if the peer's certificate is for another address."""
+        """Raise ValueError if the peer's certificate is for another address."""
         if self.identity not in (None, ip):
             raise ValueError(f"its certificate is that of {self.identity}")
 
@@ -51,7 +53,10 @@ class TcpStream:
 
 
 class TcpStreams:
-    """Listens as soon as it is created. Raises HostError if the port is in use. Addresses are "IP:PORT"."""
+    """TcpStreams is the real network of the Raft transport. Its addresses have the form "IP:PORT".
+
+    The constructor binds the port, and raises HostError if it is in use.
+    """
 
     def __init__(
         self, me: str, members: tuple[str, ...], refusals: Refusals, credentials: Credentials | None = None
@@ -87,7 +92,7 @@ class TcpStreams:
         self._listener.open(admitted)
 
     async def dial(self, address: str) -> TcpStream:
-        """While TLS is optional, a peer that does not take TLS is called again without."""
+        """Connect to a peer. While TLS is optional, a peer that does not accept TLS is dialled again without it."""
         if self._tls_optional:
             with suppress(ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
                 return await self._dial(address, self._credentials)
@@ -95,6 +100,7 @@ class TcpStreams:
         return await self._dial(address, self._credentials)
 
     async def _dial(self, address: str, credentials: Credentials | None) -> TcpStream:
+        """Open one connection, and check that the peer's certificate, if it has one, is for this address."""
         ip, _, port = address.rpartition(":")
         tls: dict[str, Any] = {}
         if credentials:
@@ -140,7 +146,7 @@ class TcpStreams:
 
 
 def _load_balancer(writer: asyncio.StreamWriter) -> str | None:
-    """The load balancer that the peer's certificate names; None without TLS."""
+    """Return the load balancer that the peer's certificate names, or None without TLS."""
     tls = writer.get_extra_info("ssl_object")
     if tls is None:
         return None

@@ -1,7 +1,8 @@
-"""The Raft transport: one connection to each peer, with a handshake first and then length-prefixed protobuf frames.
+"""Carries Raft messages over one connection to each peer, as length-prefixed protobuf frames after a handshake.
 
-The load balancer with the greater address connects. Both sides compare configurations (gale/core/handshake.py) before
-they exchange Raft messages. Messages pass through append_entries.py and prevote.py on their way to the library.
+The load balancer with the greater address connects. Both sides compare their configurations (gale/core/handshake.py)
+before they exchange Raft messages. On their way to the library, appends pass through the rules in append_entries.py.
+Pre-votes, leases and reports on the state go to the replica instead.
 """
 
 import asyncio
@@ -31,18 +32,18 @@ from gale.raft.transport_owner import TransportOwner
 
 FRAME_MAX = 4 << 20
 HELLO_MAX = 64 << 10
-LARGE = 16 << 10  # after a frame of this size other tasks get a turn
-UNSENT_MAX = 32 << 20  # a connection with more unsent bytes is closed
+LARGE = 16 << 10  # After a frame of this size, other tasks get a turn.
+UNSENT_MAX = 32 << 20  # A connection with more unsent bytes is closed.
 RETRY_S = 0.1
 IGNORED_RETRY_S = 1.0
-LINGER_S = 0.1  # before a connection to an ignored peer is closed, so that the peer can read why
-HELLO_S = 1.0  # for the first frame
-SILENCE_S = 1.0  # without a frame or a heartbeat: the peer is considered gone
-STUCK_S = 5.0  # without a frame, while heartbeats arrive: packets are lost, and TCP may still recover
+LINGER_S = 0.1  # A connection to an ignored peer stays open for so long, so that the peer can read why.
+HELLO_S = 1.0  # the timeout for the first frame
+SILENCE_S = 1.0  # After so long without a frame or a heartbeat, the peer is considered gone.
+STUCK_S = 5.0  # the limit without a frame while heartbeats arrive; TCP may still recover from packet loss
 PING_S = 0.1
-REPORT_PINGS = 10  # one of so many pings is a report on the state
+REPORT_PINGS = 10  # One of so many pings is a report on the state.
 HEARTBEAT_S = 0.05  # between two heartbeats of the leader
-TERM_JUMP_MAX = 1 << 30  # A peer may come back after ten years: that many elections fit into them.
+TERM_JUMP_MAX = 1 << 30  # A peer may come back after ten years, and about so many elections fit into them.
 
 LENGTH = struct.Struct(">I")
 
@@ -61,7 +62,7 @@ PEER_DIFFERS = Condition(
 
 
 class MessageCodec(Protocol):
-    """gale/codec/raft_messages.py; every decoder raises ValueError for what is out of form."""
+    """A MessageCodec encodes frames (gale/codec/raft_messages.py). Its decoders raise ValueError for malformed ones."""
 
     def encode_hello(self, hello: Hello) -> bytes: ...
     def decode_hello(self, frame: bytes) -> Hello: ...
@@ -75,21 +76,25 @@ class _IgnoredError(Exception):
 
 @dataclass(slots=True)
 class Peer:
+    """A Peer is what the transport knows about one other load balancer."""
+
     node: Node
     stream: Stream | None = None  # None while there is no connection
     hello: Hello | None = None
     progress: PeerProgress = field(default_factory=PeerProgress)
-    sent_s: dict[int, float] = field(default_factory=dict)  # sequence of an unanswered append -> when it was sent
+    # when each unanswered append was sent, by its sequence number
+    sent_s: dict[int, float] = field(default_factory=dict)
     connected_s: float = 0.0  # when the connection was made
     frame_s: float = 0.0  # when its last frame arrived
     heartbeat_s: float = 0.0  # when the last heartbeat arrived
-    stamps_us: dict[bool, int] = field(default_factory=dict)  # of its last question (True) and answer (False)
+    # the timestamps of its last request (True) and reply (False)
+    stamps_us: dict[bool, int] = field(default_factory=dict)
     leases_ms: dict[type[LeaseMessage], int] = field(default_factory=dict)  # time of its last message of each kind
-    tcp_silent: bool = False  # its last heartbeat said that it receives nothing through the connection
+    tcp_silent: bool = False  # Its last heartbeat said that it receives nothing over the connection.
 
 
 class PeerTransport(Transport):
-    """Connects from `start` on. `peers`: the other load balancers."""
+    """A PeerTransport keeps a connection to each of the other load balancers, from the call of `start` on."""
 
     def __init__(
         self,
@@ -126,7 +131,7 @@ class PeerTransport(Transport):
                 self._spawn(self._dial(address))
 
     def destroy(self) -> None:
-        """The library's word for stopping."""
+        """Stop the transport. The library calls this method."""
         for task in self._tasks:
             task.cancel()
         self._streams.close()
@@ -138,7 +143,7 @@ class PeerTransport(Transport):
             self._resend_hello(peer)
 
     def _resend_hello(self, peer: Peer) -> None:
-        """On the open connection where possible: without it, quorum and leases are lost for a moment."""
+        """Send the new hello on the open connection if possible, because reconnecting interrupts quorum and leases."""
         if peer.stream is None or peer.hello is None:
             return
         own = self._owner.complete_hello(self._hello)
@@ -146,15 +151,17 @@ class PeerTransport(Transport):
             _write(peer.stream, self._codec.encode_hello(own))
             self._compare_hello(own, peer.hello)
         else:
-            peer.stream.abort()  # the next handshake compares them
+            peer.stream.abort()  # The next handshake compares the configurations.
 
     def same_version(self, address: str) -> bool:
-        """Whether a peer runs this version of gale. Only then are the states compared, since fields may differ."""
+        """Return whether a peer runs this version of gale. States are compared only then, since their fields may
+        differ.
+        """
         hello = self._peers[address].hello
         return hello is not None and hello.version == self._hello.version
 
     def reconnect(self) -> None:
-        """Close all connections, so that nothing that was said on them counts any longer."""
+        """Close all connections, so that no message that was sent on them counts any longer."""
         self._outbox = []
         for peer in self._peers.values():
             self._disconnect(peer)
@@ -167,16 +174,16 @@ class PeerTransport(Transport):
             self._onNodeDisconnected(peer.node)
 
     def may_start(self) -> bool:
-        """Whether to begin a new log, together with the connected peers that have none either."""
+        """Return whether to start a new log, together with the connected peers that have none either."""
         hellos = {address: peer.hello for address, peer in self._peers.items() if peer.stream and peer.hello}
         if any(hello.alone for hello in hellos.values()):
-            return False  # that one has a log, and fills this one
+            return False  # That peer has a log, and will replicate it to this one.
         fresh = {address for address, hello in hellos.items() if hello.fresh}
         others = self._peers.keys() - self.ignored.keys()
         return 2 * (1 + len(fresh)) > 1 + len(self._peers) and self._bootstrap.allows(others, fresh)
 
     def send(self, node: Node, message: Message) -> bool:
-        """Called by the library. The messages of one turn of the loop leave together, after one sync of the disk."""
+        """Queue a message of the library. The messages of one turn of the loop leave together, after one sync."""
         peer = self._peers.get(node.id)
         if peer is None or peer.stream is None:
             return False
@@ -191,7 +198,7 @@ class PeerTransport(Transport):
         return True
 
     def send_heartbeats(self) -> None:
-        """On the leader, at every tick: send heartbeats when they are due."""
+        """Send heartbeats if they are due. The leader calls this at every tick."""
         now_s = self._owner.now_s
         if now_s - self._heartbeats_sent_s >= HEARTBEAT_S:
             self._heartbeats_sent_s = now_s
@@ -204,7 +211,7 @@ class PeerTransport(Transport):
             self._streams.send(str(peer.node.id), encode_datagram(peer.hello.key + self._hello.key, heartbeat))
 
     def send_lease(self, address: str, message: LeaseMessage) -> None:
-        """By UDP and by TCP, because either may pass nothing. The first one counts."""
+        """Send a lease message over both UDP and TCP, because either may be blocked. The first to arrive counts."""
         peer = self._peers[address]
         if peer.hello and peer.hello.key:
             datagram = lease_messages.encode_datagram(peer.hello.key + self._hello.key, message)
@@ -212,7 +219,7 @@ class PeerTransport(Transport):
             self.send(peer.node, {"type": "lease", "datagram": datagram})
 
     def _on_datagram(self, address: str, datagram: bytes) -> None:
-        """Take a heartbeat or a message about leases. An invalid one is dropped: it may be for an earlier start."""
+        """Handle a heartbeat or a lease message. An invalid one is dropped silently, as it may predate a restart."""
         peer, now_s = self._peers.get(address), self._owner.now_s
         if peer is None or peer.hello is None or now_s - peer.frame_s > STUCK_S:
             return
@@ -225,11 +232,9 @@ class PeerTransport(Transport):
         heartbeat = decode_datagram(key, datagram)
         if heartbeat is None or heartbeat.stamp_us <= peer.stamps_us.get(heartbeat.is_request, -1):
             return
-        peer.heartbeat_s, peer.stamps_us[heartbeat.is_request], peer.tcp_silent = (
-            now_s,
-            heartbeat.stamp_us,
-            heartbeat.tcp_silent,
-        )
+        peer.heartbeat_s = now_s
+        peer.stamps_us[heartbeat.is_request] = heartbeat.stamp_us
+        peer.tcp_silent = heartbeat.tcp_silent
         if not heartbeat.is_request:
             self._owner.on_heartbeat_reply(peer.node, heartbeat.term, heartbeat.stamp_us / 1e6)
         elif self._owner.on_heartbeat_request(peer.node, heartbeat.term):
@@ -249,8 +254,8 @@ class PeerTransport(Transport):
         while True:
             if peer.stream is None or _is_stalled(peer, self._owner.now_s):
                 with suppress(OSError, TimeoutError):
-                    talk = self._spawn(self._serve_connection(await self._streams.dial(address), expected=address))
-                    await asyncio.wait({talk}, timeout=HELLO_S)
+                    serving = self._spawn(self._serve_connection(await self._streams.dial(address), expected=address))
+                    await asyncio.wait({serving}, timeout=HELLO_S)
             await asyncio.sleep(IGNORED_RETRY_S if address in self.ignored else RETRY_S)
 
     async def _serve_connection(self, stream: Stream, expected: str | None = None) -> None:
@@ -258,15 +263,15 @@ class PeerTransport(Transport):
         pings: asyncio.Task[None] | None = None
         peer: Peer | None = None
         try:
-            told = self._hello
-            own = self._owner.complete_hello(told)
+            configured = self._hello
+            own = self._owner.complete_hello(configured)
             _write(stream, self._codec.encode_hello(own))
             async with asyncio.timeout(HELLO_S):
                 hello = self._codec.decode_hello(await _read(stream, HELLO_MAX))
             peer = self._identify(stream, hello, expected)
             self._compare_hello(own, hello)
             self._adopt_connection(peer, hello, stream)
-            if self._hello is not told:  # reloaded during the handshake
+            if self._hello is not configured:  # The configuration was reloaded during the handshake.
                 self._resend_hello(peer)
             pings = asyncio.get_running_loop().create_task(self._ping(peer, stream))
             while peer.stream is stream:
@@ -275,13 +280,13 @@ class PeerTransport(Transport):
                 if frame and peer.stream is stream:
                     self._receive(peer, self._codec.decode(frame))
                 if len(frame) >= LARGE:
-                    await asyncio.sleep(0)  # a snapshot arrives in many large frames: let other tasks run
+                    await asyncio.sleep(0)  # A snapshot arrives in many large frames, and other tasks must run too.
         except ValueError as violation:
             self.refusals.note(source=stream.source, reason=str(violation))
         except _IgnoredError:
             await asyncio.sleep(LINGER_S)
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
-            pass  # the peer is gone or silent: `_dial` connects again
+            pass  # The peer is gone or silent, and `_dial` connects again.
         finally:
             if pings:
                 pings.cancel()
@@ -290,18 +295,20 @@ class PeerTransport(Transport):
                 self._disconnect(peer)
 
     def _identify(self, stream: Stream, hello: Hello, expected: str | None) -> Peer:
-        """The peer that said hello. Raises ValueError when it is not who it says."""
+        """Return the peer that sent this hello. Raises ValueError if the sender is not who it claims to be."""
         ip = hello.address.rpartition(":")[0]
         peer = self._peers.get(hello.address)
         if peer is None or ip != stream.source or expected not in (None, hello.address):
-            raise ValueError(f"it calls itself {hello.address[:64]!r}")
+            raise ValueError(f"it claims to be {hello.address[:64]!r}")
         if stream.identity not in (None, ip):
-            raise ValueError(f"it calls itself {hello.address} and its certificate is that of {stream.identity[:64]!r}")
+            raise ValueError(f"it claims to be {hello.address}, but its certificate is for {stream.identity[:64]!r}")
         return peer
 
     def _compare_hello(self, own: Hello, hello: Hello) -> None:
-        """Compare the peer's configuration with ours, and log what has changed. Raises _IgnoredError if nothing may be
-        exchanged with the peer."""
+        """Compare the peer's configuration with this replica's, and log what has changed.
+
+        Raises _IgnoredError if no Raft messages may be exchanged with the peer.
+        """
         peer, result = hello.address, compare_hellos(own, hello)
         self._conditions.report(PEER_IGNORED.because(result.ignored, subject=peer, load_balancer=peer))
         self._conditions.report(PEER_DIFFERS.because(result.differs, subject=peer, load_balancer=peer))
@@ -311,11 +318,15 @@ class PeerTransport(Transport):
             raise _IgnoredError
 
     def _adopt_connection(self, peer: Peer, hello: Hello, stream: Stream) -> None:
-        """Use this connection from now on, and close the peer's earlier one."""
+        """Use this connection from now on, and close the peer's previous one."""
         self._disconnect(peer)
-        if peer.hello and peer.hello.key != hello.key:
-            peer.stamps_us, peer.leases_ms = {}, {}  # the peer was restarted
-        peer.stream, peer.hello, peer.progress, peer.sent_s = stream, hello, PeerProgress(), {}
+        if peer.hello and peer.hello.key != hello.key:  # The peer was restarted, so its timestamps start anew.
+            peer.stamps_us = {}
+            peer.leases_ms = {}
+        peer.stream = stream
+        peer.hello = hello
+        peer.progress = PeerProgress()
+        peer.sent_s = {}
         peer.connected_s = peer.frame_s = self._owner.now_s
         self._onNodeConnected(peer.node)
         self._owner.wake()
@@ -326,21 +337,22 @@ class PeerTransport(Transport):
             raise ValueError(f"term {message['term']} is far above ours, {self._owner.term}")
         try:
             self._deliver(peer, message)
-        except DiskError as error:  # send no answer
+        except DiskError as error:  # No reply may be sent.
             self._owner.disk_failed(error)
         self._owner.wake()
 
     def _deliver(self, peer: Peer, message: Message) -> None:
+        """Pass a message to the part of the replica that handles it. Pre-votes are called "canvass" in the protocol."""
         match message["type"]:
             case "append_entries" if self._contradicts(str(peer.node.id), message):
                 pass
             case "state_report":
                 self._owner.comparison.take(str(peer.node.id), message["report"])
             case "append_entries":
-                seen, answer = incoming_append(message, peer.progress, self._owner)
-                self._owner.on_append(peer.node, seen, message["commit_index"], self._onMessageReceived)
-                if answer:
-                    self.send(peer.node, answer)
+                corrected, reply = incoming_append(message, peer.progress, self._owner)
+                self._owner.on_append(peer.node, corrected, message["commit_index"], self._onMessageReceived)
+                if reply:
+                    self.send(peer.node, reply)
             case "next_node_idx":
                 sequence, _ = message["answers"]
                 sent_s = peer.sent_s.get(sequence, 0.0)
@@ -348,8 +360,8 @@ class PeerTransport(Transport):
                 if accepts_reply(message, peer.progress, self._owner):
                     self._owner.on_append_reply(peer.node, message, sent_s, self._onMessageReceived)
             case "canvass" | "canvass_answer":
-                if answer := self._owner.on_prevote_message(peer.node, message):
-                    self.send(peer.node, answer)
+                if reply := self._owner.on_prevote_message(peer.node, message):
+                    self.send(peer.node, reply)
             case "hello":
                 known, hello = peer.hello, message["hello"]
                 if not (known and known.renews) or (hello.address, hello.key) != (known.address, known.key):
@@ -364,7 +376,7 @@ class PeerTransport(Transport):
                 self._onMessageReceived(peer.node, message)
 
     def _contradicts(self, leader: str, message: Message) -> bool:
-        """Whether this leader's log has contradicted ours, in this message or earlier on the connection."""
+        """Return whether this leader's log contradicts the local one, in this or a previous message."""
         conflicts = self._owner.comparison.conflicts
         if leader not in conflicts and (reason := contradiction(message, self._owner)):
             conflicts[leader] = reason
@@ -396,13 +408,13 @@ def _set_or_remove(reasons: dict[str, str], peer: str, reason: str) -> None:
 
 
 def _is_stalled(peer: Peer, now_s: float) -> bool:
-    """Whether the connection carries nothing in at least one direction."""
-    # A heartbeat that arrives soon after the connection was made may still speak of the one before.
+    """Return whether the connection carries nothing in at least one direction."""
+    # A heartbeat that arrives soon after the connection was made may still refer to the previous connection.
     return now_s - peer.frame_s > SILENCE_S or (peer.tcp_silent and now_s - peer.connected_s > SILENCE_S)
 
 
 def _is_silent(peer: Peer, now_s: float) -> bool:
-    """Whether to give the connection up."""
+    """Return whether the peer has been silent for so long that the connection should be closed."""
     return now_s - peer.frame_s > (STUCK_S if now_s - peer.heartbeat_s < SILENCE_S else SILENCE_S)
 
 
@@ -410,9 +422,9 @@ def _write(stream: Stream, frame: bytes) -> None:
     stream.write(LENGTH.pack(len(frame)) + frame)
 
 
-async def _read(stream: Stream, most: int = FRAME_MAX) -> bytes:
-    """One frame. Raises ValueError when its length is out of bounds, before a byte of it is read."""
+async def _read(stream: Stream, max_bytes: int = FRAME_MAX) -> bytes:
+    """Read one frame. Raises ValueError if it is too long, before any of its content is read."""
     (length,) = LENGTH.unpack(await stream.read(LENGTH.size))
-    if length > most:
-        raise ValueError(f"a frame of {length} bytes; {most} are allowed")
+    if length > max_bytes:
+        raise ValueError(f"a frame of {length} bytes; {max_bytes} are allowed")
     return await stream.read(length)

@@ -1,4 +1,4 @@
-"""The replica, as its transport knows it."""
+"""Defines what the transport needs from its replica, so that the two modules do not import each other."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -13,27 +13,27 @@ from gale.raft.lease_messages import LeaseMessage
 
 
 class TransportOwner(Log, Protocol):
-    """The replica, as its transport knows it."""
+    """A TransportOwner is the replica to which a transport delivers messages."""
 
     comparison: Comparison
 
     @property
     def learner(self) -> bool:
-        """It takes the log and does not vote."""
+        """Return whether it receives the log without voting."""
         ...
 
     @property
     def fresh(self) -> bool:
-        """It has no log and never had one."""
+        """Return whether it has no log and never had one."""
         ...
 
     def complete_hello(self, hello: Hello) -> Hello:
-        """The hello, with what it says of the log as it is now."""
+        """Return the hello with the current facts about the log filled in."""
         ...
 
     @property
     def now_s(self) -> float:
-        """The library's clock."""
+        """Return the time on the library's clock."""
         ...
 
     def barrier(self) -> None:
@@ -41,38 +41,46 @@ class TransportOwner(Log, Protocol):
         ...
 
     def on_append(self, node: Node, message: Message, committed: int, deliver: Callable[[Node, Message], None]) -> None:
-        """Deliver an append, and note that its sender leads. `committed`: the sender's commit index. The message has a
-        lower one where this log is not known to agree so far."""
+        """Deliver an append, and note that its sender is the leader.
+
+        `committed` is the sender's commit index. The message carries a lower one if the local log is not known to match
+        that far.
+        """
         ...
 
     def on_append_reply(
         self, node: Node, message: Message, sent_s: float, deliver: Callable[[Node, Message], None]
     ) -> None:
-        """Deliver an answer to an append without moving the peer's next index backwards. The peer followed when the
-        append left, at `sent_s`; a late answer says no more than that."""
+        """Deliver a reply to an append without moving the peer's next index backwards.
+
+        The reply proves only that the peer followed this leader at `sent_s`, when the append was sent. It may be late.
+        """
         ...
 
     def on_heartbeat_request(self, node: Node, term: int) -> bool:
-        """A peer says that it leads this term. Whether this one follows it there: then it has heard from its leader."""
+        """Handle a heartbeat of a peer that claims to lead this term. Return whether this replica follows it."""
         ...
 
     def on_heartbeat_reply(self, node: Node, term: int, asked_s: float) -> None:
-        """A peer followed in this term when it was asked, at `asked_s`, or later."""
+        """Note that a peer followed this replica in this term at `asked_s`, the time of the request, or later."""
         ...
 
     def on_prevote_message(self, node: Node, message: Message) -> Message | None:
-        """Take a question before an election, and give the answer; or take an answer."""
+        """Handle a pre-vote request and return the reply to it, or handle such a reply."""
         ...
 
     def on_lease_message(self, peer: str, message: LeaseMessage) -> None:
-        """Take a message about leases of floating addresses."""
+        """Handle a message about the leases of floating addresses."""
         ...
 
     def disk_failed(self, error: DiskError) -> None:
-        """Note the error, and step down. The library, whose disk fails in the midst of taking a higher term, has the
-        term already and goes on to lead or stand in it."""
+        """Note the error, and step down.
+
+        If the disk fails while the library is adopting a higher term, it already has that term in memory. It would
+        otherwise go on leading or campaigning in it.
+        """
         ...
 
     def wake(self) -> None:
-        """A message arrived: tick soon."""
+        """Ask for a tick soon, because a message has arrived."""
         ...

@@ -1,4 +1,4 @@
-"""UDP datagrams between load balancers, on the port of the same number as their TCP connections.
+"""Carries UDP datagrams between load balancers, on the same port number as their TCP connections.
 
 Each peer has its own connected socket, so the kernel drops datagrams from other addresses.
 """
@@ -13,7 +13,10 @@ from gale.errors import HostError
 
 
 class Datagrams:
-    """Addresses are "IP:PORT". Raises HostError if the port is in use."""
+    """Datagrams has one socket for each peer, at addresses of the form "IP:PORT".
+
+    The constructor raises HostError if the port is in use.
+    """
 
     def __init__(self, me: str, peers: Iterable[str]) -> None:
         self.on_datagram: Callable[[str, bytes], None] = lambda peer, datagram: None
@@ -28,13 +31,13 @@ class Datagrams:
                 link.connect(_split(peer))
         except OSError as error:
             self.close()
-            raise HostError(f"Raft cannot have the UDP port of {me}: {error.strerror}") from error
+            raise HostError(f"Raft cannot bind the UDP port of {me}: {error.strerror}") from error
 
     async def serve(self, on_datagram: Callable[[str, bytes], None]) -> None:
         """Call `on_datagram` with the address of a peer and its datagram."""
         self.on_datagram = on_datagram
         for peer, link in self._sockets.items():
-            # Not `add_reader`: uvloop ends that for good when the peer's port is closed for a moment.
+            # `add_reader` would not do: uvloop removes a reader forever when the peer's port is closed for a moment.
             transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
                 partial(_Receiver, self, peer), sock=link
             )
@@ -48,13 +51,16 @@ class Datagrams:
     def close(self) -> None:
         for transport in self._transports:
             transport.close()
-        for link in self._sockets.values() if not self._transports else ():
-            link.close()
+        if not self._transports:  # Otherwise the transports own the sockets.
+            for link in self._sockets.values():
+                link.close()
         self._sockets.clear()
         self._transports.clear()
 
 
 class _Receiver(asyncio.DatagramProtocol):
+    """A _Receiver passes on the datagrams of one peer."""
+
     def __init__(self, datagrams: Datagrams, peer: str) -> None:
         self._datagrams = datagrams
         self._peer = peer

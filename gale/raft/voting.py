@@ -1,16 +1,18 @@
-"""Who leads: the library's elections, with a question before them, and whom a replica hears.
+"""Adds pre-vote and safe changes of membership to the library's elections, and tracks who the leader is.
 
-The rules are functions of values: prevote.py says who would be voted for, gale/core/membership.py which load balancers
-decide. This class brings them what the library knows, and the library what they say.
+A replica that was cut off and returns must not depose a working leader. So before it raises its term, it asks its peers
+whether they would vote for it, and only a majority starts an election (pre-vote, Raft thesis 9.6).
 
-The library counts majorities of the configured list only. Where another one is in force they must be majorities of
-that, too. So whoever has won the library's election waits for further votes, the library gets to see that peers hold no
-more than what may be committed, and a leader ends when a majority of either list does not answer.
+The library counts majorities of the configured list of load balancers only. While another list is in force, a majority
+of that list is needed too (gale/core/membership.py). The winner of the library's election therefore waits for further
+votes, the library is shown no higher match indexes than may be committed, and a leader steps down when a majority of
+either list does not reply.
 """
 
 import math
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import pysyncobj.syncobj
 import structlog
@@ -22,35 +24,54 @@ from gale.core.state import ClusterState
 from gale.raft import transport
 from gale.raft.append_entries import Message
 from gale.raft.journal import Journal
-from gale.raft.prevote import LogPosition, would_vote
 
 log = structlog.get_logger()
 
 ELECTION_MIN_S = 0.3
 ELECTION_MAX_S = 0.6
 LEADER_CONTACT_S = 0.25
-"""A leader that was heard within this is well; its heartbeats come five times as often."""
+"""A leader that was in contact within this time counts as working. Its heartbeats come five times as often."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogPosition:
+    """A LogPosition says how far a replica's log reaches, for a pre-vote."""
+
+    term: int
+    last_log_term: int
+    last_log_index: int
+    has_leader: bool = False  # It is the leader, or has just been in contact with the leader.
+
+
+def would_vote(candidate: LogPosition, voter: LogPosition) -> bool:
+    """Return whether the voter grants the candidate a pre-vote."""
+    # A replica with a greater term cannot follow the current leader. Only an election brings it back.
+    if candidate.term != voter.term:
+        return candidate.term > voter.term
+    if voter.has_leader:
+        return False
+    return (candidate.last_log_term, candidate.last_log_index) >= (voter.last_log_term, voter.last_log_index)
 
 
 class Voter(SyncObj):
-    """The part of a replica that votes, stands and leads."""
+    """A Voter is the part of a replica that votes, campaigns and leads."""
 
     state: ClusterState
     journal: Journal
     _SyncObj__raftElectionDeadline: float
 
     def __init__(self, members: tuple[str, ...]) -> None:
-        """Before the library's own `__init__`, which talks to this object already."""
+        """Set up the voter. This must run before the library's own `__init__`, which already calls this object."""
         self._members = members
-        self._prevotes: set[str] = set()  # who would vote for this one in the term after this
+        self._prevotes: set[str] = set()  # the replicas that would vote for this one in the next term
         self._may_campaign = False
-        self._votes: tuple[int, set[str]] = (0, set())  # the last term in which there were any, and whose
-        self._leader_contact: tuple[Node, float] | None = None  # the leader, and when
+        self._votes: tuple[int, set[str]] = (0, set())  # the last term in which it got votes, and their senders
+        self._leader_contact: tuple[Node, float] | None = None  # the leader, and the time of its last message
 
     @property
     def transport(self) -> transport.PeerTransport:
-        found: transport.PeerTransport = self._SyncObj__transport  # type: ignore[attr-defined]
-        return found
+        peer_transport: transport.PeerTransport = self._SyncObj__transport  # type: ignore[attr-defined]
+        return peer_transport
 
     @property
     def term(self) -> int:
@@ -70,25 +91,23 @@ class Voter(SyncObj):
 
     @property
     def alone(self) -> bool:
-        """Nobody else is on its list, or on the list in force."""
+        """Return whether this replica is the only one on its configured list, or on the list in force."""
         me = (str(self.selfNode.id),)
         return self._members == me or (self.state.members == me and not self.learner)
 
     def leader(self) -> str | None:
-        """The one that is followed: heard of late, or itself."""
+        """Return the address of the leader, which is this replica or was recently in contact with it, or None."""
         if self._isLeader():
             return str(self.selfNode.id)
-        return (
-            str(self._leader_contact[0].id)
-            if self._leader_contact and self._has_leader_contact(ELECTION_MAX_S)
-            else None
-        )
+        if self._leader_contact and self._has_leader_contact(ELECTION_MAX_S):
+            return str(self._leader_contact[0].id)
+        return None
 
     def replied_within(self, seconds: float) -> frozenset[str]:
-        """On the leader: the peers whose last answer is no older."""
+        """Return the peers that have replied to this leader within the given time."""
         now_s = library_s()
-        answers: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
-        return frozenset(peer.id for peer, at_s in answers.items() if now_s - at_s <= seconds)
+        replied_s: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
+        return frozenset(peer.id for peer, at_s in replied_s.items() if now_s - at_s <= seconds)
 
     def connected(self) -> frozenset[str]:
         peers: set[Node] = self._SyncObj__connectedNodes  # type: ignore[attr-defined]
@@ -100,11 +119,11 @@ class Voter(SyncObj):
         self._SyncObj__setState(0)  # type: ignore[attr-defined]  # follower
 
     def has_majority(self, yes: Set[str]) -> bool:
-        """Whether these and this one are enough."""
+        """Return whether these peers and this replica are enough to decide."""
         return self.alone or decides(yes | {str(self.selfNode.id)}, self.state.members, self._members)
 
     def decide_without_me(self, peers: Set[str]) -> bool:
-        """Whether these peers are a majority by themselves."""
+        """Return whether these peers are a majority by themselves."""
         return agreed(peers, self.state.members, self._members)
 
     def _step_down_without_majority(self) -> None:
@@ -113,23 +132,25 @@ class Voter(SyncObj):
 
     @contextmanager
     def _committing_by_both_lists(self) -> Iterator[None]:
-        """For one tick of a leader."""
+        """Keep the leader, for one tick, from committing what a majority of the list in force does not have."""
         in_force = self.state.members
         if not self.leads or self.alone or not in_force or in_force == self._members:
             yield
             return
         matches: dict[Node, int] = self._SyncObj__raftMatchIndex  # type: ignore[has-type]
         held = {str(peer.id): index for peer, index in matches.items()}
-        most = majority_index({**held, str(self.selfNode.id): self.journal[-1][1]}, in_force)
-        self._SyncObj__raftMatchIndex = {peer: min(index, most) for peer, index in matches.items()}
+        committable = majority_index({**held, str(self.selfNode.id): self.journal[-1][1]}, in_force)
+        self._SyncObj__raftMatchIndex = {peer: min(index, committable) for peer, index in matches.items()}
         try:
             yield
         finally:
             self._SyncObj__raftMatchIndex = matches
 
     def _classify_peers(self) -> None:
-        """While this one decides alone, its peers are what the library calls read-only nodes: they get the log, and
-        nobody waits for them."""
+        """Make the peers read-only nodes of the library while this replica decides alone, and voters otherwise.
+
+        Read-only nodes receive the log, but nobody waits for them.
+        """
         voters: set[Node] = self._SyncObj__otherNodes  # type: ignore[has-type]
         observers: set[Node] = self._SyncObj__readonlyNodes  # type: ignore[has-type]
         if voters and self.alone:
@@ -141,14 +162,18 @@ class Voter(SyncObj):
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, observers
 
     def _bootstrap_if_allowed(self) -> None:
-        """A learner votes, and stands, when a majority of load balancers have nothing and never had."""
+        """End the learner state if a majority of the load balancers have no log and never had one."""
         if self.learner and self.fresh and self.transport.may_start():
             self.journal.set_learner(False)
-            log.info("this load balancer begins a new log", members=len(self._members))
+            log.info("this load balancer starts a new log", members=len(self._members))
 
     @contextmanager
     def _campaigning_only_after_prevote(self) -> Iterator[None]:
-        """For one tick. The library reads the clock again, and the deadline may have passed by then."""
+        """Keep the library, for one tick, from starting an election that no pre-vote has allowed.
+
+        The deadline is hidden from the library because it reads the clock again, and may find the deadline passed by
+        then.
+        """
         waits = self._run_prevote()
         deadline_s = self._SyncObj__raftElectionDeadline
         if waits:
@@ -160,7 +185,7 @@ class Voter(SyncObj):
                 self._SyncObj__raftElectionDeadline = deadline_s
 
     def _run_prevote(self) -> bool:
-        """Where the library would raise its term and stand, ask first. Returns whether it must still wait."""
+        """Start a pre-vote if the election timeout has passed. Return whether an election must still wait."""
         if self.alone:
             return False
         if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
@@ -174,9 +199,9 @@ class Voter(SyncObj):
             self._postpone_election()
             self._forget_leader()
             self._prevotes = {self.selfNode.id}
-            question = {"type": "canvass", **self._log_position_fields()}
+            request = {"type": "canvass", **self._log_position_fields()}
             for peer in sorted(self.otherNodes, key=lambda peer: str(peer.id)):
-                self.transport.send(peer, question)
+                self.transport.send(peer, request)
         return True
 
     def _postpone_election(self) -> None:
@@ -200,7 +225,7 @@ class Voter(SyncObj):
         _, index, term = self.journal[-1]
         return {"term": self.term, "last_log_term": term, "last_log_index": index}
 
-    # what the library calls
+    # Called by the library.
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:
         if message["type"] == "response_vote":
@@ -210,12 +235,12 @@ class Voter(SyncObj):
         super()._SyncObj__onMessageReceived(node, message)  # type: ignore[misc]
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Called at each vote from the majority of the configured list on."""
+        """Become the leader if both lists agree. The library calls this for each vote from its majority on."""
         term, votes = self._votes
         if self.has_majority(votes if term == self.term else set()):
             super()._SyncObj__onBecomeLeader()  # type: ignore[misc]
 
-    # transport.Owner
+    # For the transport (TransportOwner).
 
     def on_heartbeat_request(self, node: Node, term: int) -> bool:
         if term != self.term or self.leads or not self.journal.healthy:
@@ -228,8 +253,8 @@ class Voter(SyncObj):
 
     def on_heartbeat_reply(self, node: Node, term: int, asked_s: float) -> None:
         if self.leads and term == self.term:
-            followed: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
-            followed[node] = max(followed.get(node, 0.0), min(asked_s, library_s()))
+            replied_s: dict[Node, float] = self._SyncObj__lastResponseTime  # type: ignore[attr-defined]
+            replied_s[node] = max(replied_s.get(node, 0.0), min(asked_s, library_s()))
 
     def on_prevote_message(self, node: Node, message: Message) -> Message | None:
         if message["type"] == "canvass":
@@ -249,5 +274,5 @@ class Voter(SyncObj):
 
 
 def library_s() -> float:
-    """The library's clock, which a simulation replaces."""
+    """Return the time on the library's clock, which the simulator replaces."""
     return pysyncobj.syncobj.monotonicTime()

@@ -45,6 +45,6 @@ def check_path(net: Network) -> dict[str, bool]:
     with namespace(net.balancer):
         check = PathMtuCheck()
     try:
-        return asyncio.run(check.look({NODE: 1500}))
+        return asyncio.run(check.probe({NODE: 1500}))
     finally:
         check.close()

@@ -1,4 +1,4 @@
-"""Disks to test the journal on: one in memory with everything that can happen to a disk, and real ones that fail."""
+"""Provides disks for testing the journal: one in memory with every kind of fault, and real ones that fail."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ HERE = Path("/state")
 
 
 class SeededDisk(Disk):
-    """A disk in memory. A power cut takes what was not synced, sector by sector; it can be full, or fail a sync."""
+    """A SeededDisk lives in memory. It can be full, fail a sync, or lose unsynced sectors in a power cut."""
 
     def __init__(self) -> None:
         self.path = HERE
@@ -26,7 +26,7 @@ class SeededDisk(Disk):
         self.full = self.breaks = False
         self.cached: dict[str, bytes] = {}
         self.durable: dict[str, bytes] = {}
-        self.unsynced: list[tuple[int, bytes | None]] = []  # of the journal: offset and content, or cut off there
+        self.unsynced: list[tuple[int, bytes | None]] = []  # the journal's writes; None truncates
         self.start_again()
 
     def start_again(self) -> None:
@@ -46,7 +46,7 @@ class SeededDisk(Disk):
                 if fate != "absent":
                     content.extend(bytes(max(0, end - len(content))))
                     there = written[begin - offset : end - offset]
-                    # What is written over itself stays.
+                    # A sector that is overwritten with itself stays intact.
                     if content[begin:end] != there:
                         content[begin:end] = {"zero": bytes(end - begin), "garbled": rng.randbytes(end - begin)}.get(
                             fate, there
@@ -78,7 +78,7 @@ class SeededDisk(Disk):
     def sync(self, name: str) -> None:
         with self._translating_errors(name, fatal=True):
             if self.breaks:
-                self.breaks, self.unsynced = False, []  # as Linux does: reported once, then taken for clean
+                self.breaks, self.unsynced = False, []  # Linux reports it once, and drops the data.
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
             content = bytearray(self.durable[name])
             for offset, written in self.unsynced:
@@ -88,16 +88,16 @@ class SeededDisk(Disk):
                     content[offset : offset + len(written)] = written
             self.durable[name], self.unsynced = bytes(content), []
 
-    def begin(self, name: str) -> None:
+    def start_replacement(self, name: str) -> None:
         with self._translating_errors(name, marks_unhealthy=False):
             self.aside[name] = b""
 
-    def extend(self, name: str, content: bytes) -> None:
+    def append_to_replacement(self, name: str, content: bytes) -> None:
         with self._translating_errors(name, marks_unhealthy=False):
             self._refuse_if(self.full, errno.ENOSPC)
             self.aside[name] += content
 
-    def finish(self, name: str) -> None:
+    def commit_replacement(self, name: str) -> None:
         with self._translating_errors(name):
             self.cached[name] = self.durable[name] = self.aside.pop(name)
         if name == "journal":
@@ -121,7 +121,7 @@ class SeededDisk(Disk):
 
 
 def filled(directory: Path) -> Journal:
-    """Six entries of term 3, the first four on the disk, and a vote."""
+    """Return a journal with a vote and six entries of term 3, of which the first four are synced."""
     journal = Journal(Disk(directory))
     journal.setCurrentTerm(3, "10.0.0.1:4321")
     for index in range(1, 7):
@@ -137,7 +137,7 @@ def add_up_to(journal: Journal, fatal: int) -> None:
 
 
 def close_as_if_killed(journal: Journal) -> None:
-    """End as a killed process does."""
+    """Close the journal's files without syncing, as happens when its process is killed."""
     journal._disk.close()
 
 
@@ -146,7 +146,7 @@ def outcome(journal: Journal) -> tuple[object, ...]:
 
 
 class Died(BaseException):
-    """The process or the machine ends here."""
+    """Died is raised where the process or the machine ends abruptly."""
 
 
 CALLS = ("open", "pwrite", "ftruncate", "fdatasync", "fsync", "rename")
@@ -154,7 +154,7 @@ CALLS = ("open", "pwrite", "ftruncate", "fdatasync", "fsync", "rename")
 
 @contextmanager
 def dying_at(step: int | None, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Die at the system call of this number, having written half if it writes; counts the calls if None."""
+    """Die at the system call with this number, halfway through it if it writes. With None, only record the calls."""
     made: list[str] = []
 
     def guarded(name: str, call: Callable[..., object]) -> Callable[..., object]:

@@ -1,4 +1,4 @@
-"""One replica: death at every system call of a compaction loses nothing applied; entries are applied in steps."""
+"""Tests on one replica that a crash during a compaction loses nothing, and that entries are applied in steps."""
 
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
@@ -23,7 +23,7 @@ MORE = 4
 
 
 class NoStreams:
-    """The wire of a load balancer that is alone."""
+    """NoStreams is the network of a load balancer without peers."""
 
     async def serve(
         self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
@@ -70,14 +70,14 @@ def filled(directory: Path) -> Replica:
 
 
 def compact(replica: Replica) -> None:
-    """Take a snapshot, cut the journal behind it, and go on."""
+    """Take a snapshot, and remove the entries that it covers from the journal."""
     replica.forceLogCompaction()
     for _ in range(20):
         replica.tick()
 
 
 def abandoned(replica: Replica) -> ClusterState:
-    """As a killed process leaves it."""
+    """Close a replica as if its process were killed, and return its last state."""
     state = replica.state
     replica.journal._disk.close()
     return state
@@ -104,10 +104,10 @@ def test_death_at_every_step_of_a_compaction_loses_nothing(tmp_path: Path, monke
         assert started(directory).state == after
 
 
-def test_what_was_committed_together_is_applied_a_tick_at_a_time(
+def test_entries_that_are_committed_together_are_applied_one_per_tick(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others have their turn between entries that take long; here each one does."""
+    """Other tasks get a turn between entries that take long, which here all of them do."""
     replica, ended = filled(tmp_path), list[object]()
     monkeypatch.setattr("gale.raft.replica.APPLY_S", 0.0)
     for number in range(10, 20):

@@ -1,4 +1,4 @@
-"""Three real replicas over PySyncObj on loopback: commit, failover, restart, and who is let in."""
+"""Tests three real replicas on the loopback interface: commits, failover, restarts and admission of peers."""
 
 import asyncio
 import os
@@ -17,7 +17,7 @@ from tests.patience import WAIT_S, eventually
 from tests.raft.trio import announce, passed, trio
 
 
-async def test_what_any_of_three_proposes_all_three_hold(tmp_path: Path) -> None:
+async def test_a_proposal_of_any_replica_reaches_all_three(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         await cluster.leader()
         for number, (address, replica) in enumerate(list(cluster.running.items())):
@@ -26,13 +26,13 @@ async def test_what_any_of_three_proposes_all_three_hold(tmp_path: Path) -> None
         await cluster.all_know("n0", "n1", "n2")
 
 
-async def test_a_rejection_is_an_answer(tmp_path: Path) -> None:
+async def test_a_rejection_is_returned_as_an_outcome(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         outcome = await (await cluster.leader()).propose(Drain(1, "nobody", True))
         assert outcome == Rejected("no node is called nobody")
 
 
-async def test_without_its_leader_the_cluster_goes_on_and_the_returning_one_is_level(tmp_path: Path) -> None:
+async def test_the_cluster_survives_its_leader_which_later_catches_up(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         first = str(leader.status().leader)
@@ -73,8 +73,8 @@ async def test_a_snapshot_carries_the_state_over_a_restart(tmp_path: Path) -> No
         assert again.state == before
 
 
-async def test_what_was_committed_after_a_snapshot_survives_a_crash_before_the_journal_was_cut(tmp_path: Path) -> None:
-    """The snapshot is renamed first and the journal cut after it; the crash is between the two."""
+async def test_entries_after_a_snapshot_survive_a_crash_before_the_journal_is_truncated(tmp_path: Path) -> None:
+    """The snapshot is renamed first and the journal is truncated afterwards. The crash is between the two."""
     async with trio(tmp_path, size=1) as cluster:
         (address,) = cluster.quorum
         directory = cluster.directory_of(address)
@@ -112,14 +112,14 @@ async def test_a_single_load_balancer_does_not_start_on_a_damaged_snapshot(tmp_p
         whole = (directory / "snapshot").read_bytes()
         for damaged in (b"", whole[:-1], whole[:20] + bytes([whole[20] ^ 1]) + whole[21:]):
             (directory / "snapshot").write_bytes(damaged)
-            with pytest.raises(HostError, match=r"damaged: .*no other load balancer to fill this one"):
+            with pytest.raises(HostError, match=r"damaged: .*no other load balancer to copy it from"):
                 await cluster.start(address)
         (directory / "snapshot").unlink()
-        with pytest.raises(HostError, match="missing, and the log begins behind it"):
+        with pytest.raises(HostError, match="missing, and the journal lacks the entries"):
             await cluster.start(address)
 
 
-async def test_a_load_balancer_that_lost_everything_is_filled_by_the_others(tmp_path: Path) -> None:
+async def test_a_load_balancer_that_lost_everything_copies_the_log_from_the_others(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         first = str(leader.status().leader)
@@ -136,8 +136,8 @@ async def test_a_load_balancer_that_lost_everything_is_filled_by_the_others(tmp_
         await cluster.all_know("kept", "later")
 
 
-async def test_one_that_is_filled_again_is_not_ready_before_it_has_everything(tmp_path: Path) -> None:
-    """Its packet path would forget nodes, or send to such as have gone since."""
+async def test_a_wiped_replica_is_not_ready_before_it_has_the_whole_log(tmp_path: Path) -> None:
+    """Otherwise its packet path would forget nodes, or send packets to nodes that have gone since."""
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         first = str(leader.status().leader)
@@ -150,7 +150,7 @@ async def test_one_that_is_filled_again_is_not_ready_before_it_has_everything(tm
         shutil.rmtree(cluster.directory_of(lost))
         again = await cluster.start(lost)
         async with asyncio.timeout(WAIT_S):
-            while not again.ready:  # noqa: ASYNC110  it is looked at in every turn
+            while not again.ready:  # noqa: ASYNC110  it must be checked in every turn
                 await asyncio.sleep(0)
         assert "kept" in again.state.nodes
 
@@ -186,7 +186,7 @@ async def test_a_port_in_use_is_one_line(tmp_path: Path) -> None:
             TcpStreams(address, (address,), Refusals("refused"))
 
 
-async def test_what_is_proposed_in_one_turn_is_synced_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proposals_of_one_turn_are_synced_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         me = str(leader.status().leader)

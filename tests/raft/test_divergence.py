@@ -1,4 +1,4 @@
-"""Replicas that diverge, or whose disk fails, say so; the one that a majority contradicts is filled again."""
+"""Tests that replicas report a diverged state or a failing disk, and that the majority's state wins."""
 
 import asyncio
 import errno
@@ -43,20 +43,20 @@ async def compact(cluster: Trio, *addresses: str) -> None:
 
 
 def kept_nodes(cluster: Trio, address: str) -> list[set[str]]:
-    """The nodes in each backup that a replica has made of a state that it replaced."""
+    """Return the nodes in each backup that a replica has made of a state that it replaced."""
     files = cluster.directory_of(address).glob("replaced-*.backup")
     return [set(at_once(unpack_backup(file.read_bytes())).state.nodes) for file in files]
 
 
 async def compared(cluster: Trio) -> None:
-    """Wait until every replica has the digest of every other one for the last entry, and has found no difference."""
+    """Wait until every replica has every other's digest for the last entry, and has found no difference."""
 
     def done() -> bool:
-        replicas = [each._replica for each in cluster.running.values()]
-        reports = [report for each in replicas for report in each.comparison.reports.values()]
+        replicas = [running._replica for running in cluster.running.values()]
+        reports = [report for peer in replicas for report in peer.comparison.reports.values()]
         indexes = {report.digests[-1].index if report.digests else 0 for report in reports}
         complete = len(reports) == len(replicas) * (len(replicas) - 1) and indexes == {replicas[0].applied_index}
-        return complete and not any(each.comparison.differing for each in replicas)
+        return complete and not any(peer.comparison.differing for peer in replicas)
 
     await eventually(done, "equal digests")
 
@@ -68,7 +68,7 @@ def lose_nodes(cluster: Trio, address: str) -> None:
 
 @pytest.mark.thorough("it waits for elections")
 @pytest.mark.parametrize("history", ["logs", "compacted and ahead", "compacted and behind", "in a higher term"])
-async def test_a_replica_takes_the_state_of_two_that_went_back_and_keeps_its_own(tmp_path: Path, history: str) -> None:
+async def test_a_replica_backs_up_its_state_and_follows_two_that_were_rolled_back(tmp_path: Path, history: str) -> None:
     async with trio(tmp_path) as cluster:
         *two, third = cluster.quorum
         await add(cluster, "common", 1)
@@ -101,7 +101,7 @@ async def test_a_replica_takes_the_state_of_two_that_went_back_and_keeps_its_own
         assert not [line for line in lines if line["log_level"] == "critical"]
         await eventually(lambda: not late.status().learner)
         await compared(cluster)
-        await cluster.kill(two[0])  # the third is needed for a majority now
+        await cluster.kill(two[0])  # Now the third one is needed for a majority.
         await add(cluster, "last", 10)
 
 
@@ -112,7 +112,7 @@ async def test_a_state_that_differs_although_the_logs_agree_is_replaced(tmp_path
     async with trio(tmp_path) as cluster:
         await add(cluster, "web", 1)
         leader = await cluster.leader()
-        faulty = next(each for each in cluster.running.values() if (each is leader) == leads)
+        faulty = next(running for running in cluster.running.values() if (running is leader) == leads)
         lose_nodes(cluster, faulty._me)
         await leader.propose(Barrier(1))
         served = []
@@ -125,7 +125,7 @@ async def test_a_state_that_differs_although_the_logs_agree_is_replaced(tmp_path
         assert all(served), "it must not serve the empty state while it is filled"
         await cluster.all_know("web")
         assert kept_nodes(cluster, faulty._me) == [set()]
-        assert sum(each.status().replacements for each in cluster.running.values()) == 1
+        assert sum(running.status().replacements for running in cluster.running.values()) == 1
 
 
 @pytest.mark.thorough("it waits for something not to happen")
@@ -133,7 +133,7 @@ async def test_without_a_majority_against_it_no_replica_drops_its_state(tmp_path
     async with trio(tmp_path) as cluster:
         await add(cluster, "web", 1)
         leader = await cluster.leader()
-        faulty, absent = (each for each in cluster.running.values() if each is not leader)
+        faulty, absent = (running for running in cluster.running.values() if running is not leader)
         await cluster.kill(absent._me)
         lose_nodes(cluster, faulty._me)
         await leader.propose(Barrier(1))
@@ -160,9 +160,9 @@ async def test_comparing_writes_nothing_and_raises_no_alarm_after_snapshots(
         await cluster.start(first)
         await add(cluster, "b", 4)
         await compared(cluster)
-        logged = [each._replica.logged_index for each in cluster.running.values()]
+        logged = [running._replica.logged_index for running in cluster.running.values()]
         await asyncio.sleep(0.5)
-        assert logged == [each._replica.logged_index for each in cluster.running.values()]
+        assert logged == [running._replica.logged_index for running in cluster.running.values()]
         # Another version may have other fields, and an older one closes the connection at an unknown frame.
         await cluster.stop(second)
         monkeypatch.setattr("gale.__version__", "0.6.0")
@@ -175,13 +175,13 @@ async def test_comparing_writes_nothing_and_raises_no_alarm_after_snapshots(
 
 
 @pytest.mark.thorough("it waits for the disk's next probe")
-async def test_a_follower_with_a_full_disk_says_so_and_catches_up_afterwards(
+async def test_a_follower_with_a_full_disk_reports_it_and_catches_up_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with trio(tmp_path) as cluster:
         await add(cluster, "web", 1)
         leader = await cluster.leader()
-        full = next(each for each in cluster.running.values() if each is not leader)
+        full = next(running for running in cluster.running.values() if running is not leader)
         write = disk._write
 
         def unless_full(descriptor: int, offset: int, content: bytes) -> None:

@@ -1,4 +1,4 @@
-"""What one load balancer takes into the log no other one refuses."""
+"""Tests that every load balancer accepts the entries that any one of them puts into the log."""
 
 import asyncio
 from pathlib import Path
@@ -27,7 +27,7 @@ LENGTHS = st.integers(0, 2 * ENTRY_MAX)
 
 
 def submitted(proposal: Proposal) -> bytes:
-    """The entry that a leader logs. Raises ValueError."""
+    """Return the entry that a leader logs for a proposal. Raises ValueError if it is too long."""
     logged: list[bytes] = []
     replica: Any = SimpleNamespace(
         _members=("a", "b"),
@@ -53,7 +53,7 @@ proposals = st.builds(
 
 
 @given(proposals)
-def test_what_a_leader_logs_followers_take(proposal: Proposal) -> None:
+def test_followers_accept_every_entry_that_a_leader_logs(proposal: Proposal) -> None:
     if len(LogCodec.encode_command(proposal)) >= ENTRY_MAX:
         with pytest.raises(ValueError, match=f"^the command .* bytes in the replicated log, where {ENTRY_MAX} fit$"):
             submitted(proposal)
@@ -67,8 +67,8 @@ def test_what_a_leader_logs_followers_take(proposal: Proposal) -> None:
     assert LogCodec.decode_command(entry[1:]) == proposal
 
 
-def test_the_fullest_batch_of_the_shortest_commands_is_a_frame() -> None:
-    """The library counts the bytes of commands until they are a mebibyte, and not what is around them."""
+def test_the_largest_batch_of_the_shortest_commands_fits_into_a_frame() -> None:
+    """The library fills a batch with one mebibyte of commands, and does not count the encoding around them."""
     entry = submitted(Proposal(ProposalId("10.0.0.1:9", 1 << 40, 1), Barrier(1 << 40)))
     term = (1 << 48) - 1
     entries = [(entry, index, term) for index in range(2, 2 + -(-(1 << 20) // len(entry)))]
@@ -108,7 +108,7 @@ async def test_a_long_entry_of_an_earlier_build_stops_nothing(tmp_path: Path) ->
         await cluster.all_know()
 
 
-async def test_who_was_away_for_very_many_elections_comes_back(tmp_path: Path) -> None:
+async def test_a_replica_that_missed_very_many_elections_rejoins(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         await (await cluster.leader()).propose(announce(cluster.quorum[0]))
         for address in cluster.quorum:

@@ -1,4 +1,4 @@
-"""One load balancer becomes two or three, and three become one: real replicas, which announce their lists."""
+"""Tests with real replicas that one load balancer can grow to two or three, and that three can shrink to one."""
 
 import asyncio
 import shutil
@@ -19,38 +19,38 @@ from tests.rpc.certificates import Folder
 
 
 class Growing(Trio):
-    """Load balancers that propose what is due (gale/core/next_proposal.py)."""
+    """Growing is a cluster whose load balancers propose what gale/core/next_proposal.py says is due."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.quorum = tuple(sorted(self.quorum))
-        self._agendas: dict[str, asyncio.Task[None]] = {}
+        self._proposers: dict[str, asyncio.Task[None]] = {}
 
     async def run(self, address: str, members: tuple[str, ...]) -> RaftConsensus:
-        """Start it with this list, anew if it runs."""
+        """Start a load balancer with this list, or restart it if it runs."""
         if address in self.running:
             await self.end(address)
         consensus = await self.start(address, members=members)
-        self._agendas[address] = asyncio.create_task(self._follow_agenda(address, consensus, members))
+        self._proposers[address] = asyncio.create_task(self._propose_what_is_due(address, consensus, members))
         return consensus
 
     async def end(self, address: str, *, killed: bool = False) -> None:
-        self._agendas.pop(address).cancel()
+        self._proposers.pop(address).cancel()
         await (self.kill if killed else self.stop)(address)
 
     async def in_force(self, *members: str) -> None:
-        await eventually(lambda: all(one.state.members == tuple(sorted(members)) for one in self.running.values()))
+        await eventually(lambda: all(peer.state.members == tuple(sorted(members)) for peer in self.running.values()))
         await self.leader()
 
-    async def _follow_agenda(self, address: str, consensus: RaftConsensus, members: tuple[str, ...]) -> None:
+    async def _propose_what_is_due(self, address: str, consensus: RaftConsensus, members: tuple[str, ...]) -> None:
         me = replace(announce(address), members=tuple(sorted(members)), leads=False)
         while True:
             status = consensus.status()
             if status.quorum and not status.learner:
                 leads = status.leader == address
-                duty = next_proposal(consensus.state, me, leads=leads, connected=status.connected, time_ms=1)
+                proposal = next_proposal(consensus.state, me, leads=leads, connected=status.connected, time_ms=1)
                 with suppress(ConsensusError):
-                    await (consensus.propose(duty) if duty else asyncio.sleep(0))
+                    await (consensus.propose(proposal) if proposal else asyncio.sleep(0))
             await asyncio.sleep(0.01)
 
 
@@ -87,7 +87,7 @@ async def test_one_becomes_several_in_any_order(cluster: Growing, order: tuple[i
 
 
 async def test_new_ones_wait_for_the_first_over_tls(cluster: Growing, tmp_path: Path) -> None:
-    """It turns them away before a word of TLS."""
+    """The first load balancer rejects the new ones even before the TLS handshake."""
     cluster.credentials = Folder(tmp_path / "certificates").load_balancer()
     first, *new = cluster.quorum
     await started_alone(cluster, first)
@@ -98,7 +98,7 @@ async def test_new_ones_wait_for_the_first_over_tls(cluster: Growing, tmp_path: 
     await cluster.all_know("kept")
 
 
-async def test_the_first_decides_on_while_the_new_ones_are_away(cluster: Growing) -> None:
+async def test_the_first_keeps_deciding_while_the_new_ones_are_down(cluster: Growing) -> None:
     first = cluster.quorum[0]
     await started_alone(cluster, first)
     for _ in range(2):
@@ -125,7 +125,7 @@ async def test_three_become_one_and_three_again(cluster: Growing) -> None:
 
 
 async def test_a_list_in_force_is_known_after_a_kill(cluster: Growing) -> None:
-    """Else the first could decide alone, with the list of before, what the others decide without it."""
+    """Otherwise the first could decide alone by the previous list, while the others decide without it."""
     first, second, _ = cluster.quorum
     await started_alone(cluster, first)
     for address in (second, first):

@@ -1,4 +1,4 @@
-"""Signs of life beside the streams: what they are worth, what they are not, and whose they are."""
+"""Tests the UDP heartbeats: their authentication, and what they do and do not prove."""
 
 import asyncio
 import socket
@@ -16,7 +16,7 @@ from gale.raft.udp import Datagrams
 from tests.patience import WAIT_S, eventually
 from tests.raft.trio import Trio, announce, free_addresses, passed, trio
 
-HERS, HIS = b"h" * KEY_BYTES, b"i" * KEY_BYTES
+KEY_A, KEY_B = b"h" * KEY_BYTES, b"i" * KEY_BYTES
 HEARTBEATS = (
     Heartbeat(True, 7, 1_000_000),
     Heartbeat(False, (1 << 48) - 1, 0),
@@ -26,30 +26,30 @@ HEARTBEATS = (
 
 
 @pytest.mark.parametrize("heartbeat", HEARTBEATS)
-def test_a_sign_is_read_by_whom_it_is_for_and_by_nobody_else(heartbeat: Heartbeat) -> None:
-    datagram = encode_datagram(HERS + HIS, heartbeat)
+def test_only_the_intended_receiver_can_decode_a_heartbeat(heartbeat: Heartbeat) -> None:
+    datagram = encode_datagram(KEY_A + KEY_B, heartbeat)
     assert len(datagram) == SIZE
-    assert decode_datagram(HERS + HIS, datagram) == heartbeat
-    assert decode_datagram(HIS + HERS, datagram) is None, "sent back to who sent it"
-    assert decode_datagram(HERS + HERS, datagram) is None, "of an earlier start"
+    assert decode_datagram(KEY_A + KEY_B, datagram) == heartbeat
+    assert decode_datagram(KEY_B + KEY_A, datagram) is None, "it was reflected to its sender"
+    assert decode_datagram(KEY_A + KEY_A, datagram) is None, "it has the key of a previous start"
 
 
-def test_a_sign_with_any_bit_changed_is_none() -> None:
-    datagram = encode_datagram(HERS + HIS, HEARTBEATS[0])
+def test_a_heartbeat_with_any_bit_changed_is_dropped() -> None:
+    datagram = encode_datagram(KEY_A + KEY_B, HEARTBEATS[0])
     for bit in range(8 * SIZE):
         changed = bytearray(datagram)
         changed[bit // 8] ^= 1 << bit % 8
-        assert decode_datagram(HERS + HIS, bytes(changed)) is None
+        assert decode_datagram(KEY_A + KEY_B, bytes(changed)) is None
     for size in range(SIZE):
-        assert decode_datagram(HERS + HIS, datagram[:size]) is None
-    assert decode_datagram(HERS + HIS, datagram + b"x") is None
+        assert decode_datagram(KEY_A + KEY_B, datagram[:size]) is None
+    assert decode_datagram(KEY_A + KEY_B, datagram + b"x") is None
 
 
 def leading(cluster: Trio) -> tuple[str | None, int]:
     return cluster._agreed(), max(consensus.status().term for consensus in cluster.running.values())
 
 
-async def streams_stand_still(cluster: Trio, for_s: float) -> None:
+async def stall_streams(cluster: Trio, for_s: float) -> None:
     for streams in cluster.streams.values():
         streams.still = True
     await asyncio.sleep(for_s)
@@ -57,26 +57,27 @@ async def streams_stand_still(cluster: Trio, for_s: float) -> None:
         streams.still = False
 
 
-async def test_streams_that_stand_still_for_two_seconds_depose_nobody(tmp_path: Path) -> None:
-    """As they do where packets are lost; and what waited arrives."""
+async def test_streams_that_stall_for_two_seconds_depose_no_leader(tmp_path: Path) -> None:
+    """Streams stall like this under packet loss. The data that waited must arrive afterwards."""
     async with trio(tmp_path) as cluster:
         await cluster.leader()
         before = leading(cluster)
-        order = asyncio.create_task(cluster.running[cluster.quorum[0]].propose(announce(cluster.quorum[0])))
-        await streams_stand_still(cluster, 1.5)
+        proposal = asyncio.create_task(cluster.running[cluster.quorum[0]].propose(announce(cluster.quorum[0])))
+        await stall_streams(cluster, 1.5)
         assert leading(cluster) == before
-        await order
-        await streams_stand_still(cluster, 2.0)
+        await proposal
+        await stall_streams(cluster, 2.0)
         await cluster.running[cluster.quorum[1]].propose(passed(cluster.quorum[0], "web", 1))
         await cluster.all_know("web")
         assert leading(cluster) == before
 
 
-async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
+async def test_a_stream_that_stalls_in_one_direction_is_replaced_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only its reader can see it, who dials nobody here: peers with the higher address dial. And long before it would
-    be given up."""
+    """Only the reader can notice it, and here the reader dials nobody, because the peer with the higher address dials.
+    The stream must be replaced long before it would time out.
+    """
     monkeypatch.setattr("gale.raft.transport.STUCK_S", 60.0)
     async with trio(tmp_path) as cluster:
         await cluster.leader()
@@ -85,7 +86,7 @@ async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
         stuck = {address: peer.stream for address, peer in transport._peers.items()}
         for stream in stuck.values():
             stream.stuck = True  # type: ignore[union-attr]
-        await eventually(lambda: all(transport._peers[each].stream not in (old, None) for each, old in stuck.items()))
+        await eventually(lambda: all(transport._peers[peer].stream not in (old, None) for peer, old in stuck.items()))
         assert leading(cluster) == before
 
 
@@ -93,15 +94,15 @@ async def test_a_stream_that_stands_still_in_one_direction_is_replaced_soon(
     ("tcp_silent", "frame_s", "now_s", "still"),
     [(False, 19.0, 19.5, False), (False, 19.0, 20.5, True), (True, 10.2, 10.5, False), (True, 19.0, 19.5, True)],
 )
-def test_who_hears_nothing_by_a_stream_that_has_just_begun_means_the_one_before(
+def test_a_report_of_silence_right_after_connecting_refers_to_the_previous_stream(
     tcp_silent: bool, frame_s: float, now_s: float, still: bool
 ) -> None:
     peer = Peer(Node("10.0.0.1:9090"), connected_s=10.0, frame_s=frame_s, tcp_silent=tcp_silent)
     assert _is_stalled(peer, now_s) is still
 
 
-async def test_signs_alone_keep_no_leader_that_no_stream_reaches(tmp_path: Path) -> None:
-    """A network that carries datagrams and no connections any more is a broken one."""
+async def test_heartbeats_alone_do_not_keep_a_leader_that_no_stream_reaches(tmp_path: Path) -> None:
+    """A network that carries datagrams but no connections is broken."""
     async with trio(tmp_path) as cluster:
         first = (await cluster.leader())._me
         cluster.streams[first].still = True
@@ -117,10 +118,10 @@ def keep_copies(transport: PeerTransport, sender: str, copies: list[bytes]) -> N
             copies.append(datagram)
         transport._on_datagram(address, datagram)
 
-    transport._streams._datagrams.heard = copying  # type: ignore[attr-defined]
+    transport._streams._datagrams.on_datagram = copying  # type: ignore[attr-defined]
 
 
-async def test_copies_of_a_dead_leaders_signs_delay_no_election(tmp_path: Path) -> None:
+async def test_replayed_heartbeats_of_a_dead_leader_delay_no_election(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = (await cluster.leader())._me
         term = cluster.running[first].status().term
@@ -141,8 +142,8 @@ async def test_copies_of_a_dead_leaders_signs_delay_no_election(tmp_path: Path) 
         assert leading(cluster)[1] > term
 
 
-async def test_a_full_disk_follows_nobody(tmp_path: Path) -> None:
-    """A leader whose followers can write nothing has no majority, however well they hear it."""
+async def test_a_replica_with_a_full_disk_follows_no_leader(tmp_path: Path) -> None:
+    """A leader whose followers can write nothing has no majority, even though its heartbeats arrive."""
     async with trio(tmp_path) as cluster:
         first = (await cluster.leader())._me
         replica = next(consensus for address, consensus in cluster.running.items() if address != first)._replica
@@ -155,40 +156,40 @@ async def test_a_full_disk_follows_nobody(tmp_path: Path) -> None:
         replica.journal._disk._failing.discard("journal")
 
 
-async def test_the_kernel_drops_what_is_from_no_peer() -> None:
-    me, peer, stranger = free_addresses(3)
-    heard: list[tuple[str, bytes]] = []
-    ours, theirs = Datagrams(me, [peer]), Datagrams(peer, [me])
-    await ours.serve(lambda sender, datagram: heard.append((sender, datagram)))
+async def test_the_kernel_drops_datagrams_from_unknown_senders() -> None:
+    me, peer, unknown = free_addresses(3)
+    received: list[tuple[str, bytes]] = []
+    local, remote = Datagrams(me, [peer]), Datagrams(peer, [me])
+    await local.serve(lambda sender, datagram: received.append((sender, datagram)))
     ip, _, port = me.rpartition(":")
     with socket.socket(type=socket.SOCK_DGRAM) as other:
-        other.bind(("127.0.0.1", int(stranger.rpartition(":")[2])))
+        other.bind(("127.0.0.1", int(unknown.rpartition(":")[2])))
         other.sendto(b"from a stranger", (ip, int(port)))
-        theirs.send(me, b"from a peer")
-        await eventually(lambda: bool(heard))
-    assert heard == [(peer, b"from a peer")]
-    theirs.close()
-    ours.send(peer, b"to nobody")  # and what the kernel says of it ends nothing
-    ours.send(peer, b"to nobody")
+        remote.send(me, b"from a peer")
+        await eventually(lambda: bool(received))
+    assert received == [(peer, b"from a peer")]
+    remote.close()
+    local.send(peer, b"to nobody")  # The kernel's error for this must not close the socket.
+    local.send(peer, b"to nobody")
     await asyncio.sleep(0.05)
-    ours.close()
+    local.close()
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_peer_that_was_away_is_heard_again(run: Callable[[Coroutine[None, None, None]], None]) -> None:
+def test_datagrams_arrive_again_after_a_peer_was_down(run: Callable[[Coroutine[None, None, None]], None]) -> None:
     me, peer = free_addresses(2)
 
     async def talk() -> None:
-        heard: list[bytes] = []
-        ours = Datagrams(me, [peer])
-        await ours.serve(lambda sender, datagram: heard.append(datagram))
-        ours.send(peer, b"to nobody")  # the kernel answers with an error
+        received: list[bytes] = []
+        local = Datagrams(me, [peer])
+        await local.serve(lambda sender, datagram: received.append(datagram))
+        local.send(peer, b"to nobody")  # the kernel answers with an error
         await asyncio.sleep(0.05)
-        theirs = Datagrams(peer, [me])
-        theirs.send(me, b"back")
-        await eventually(lambda: heard == [b"back"])
-        ours.close()
-        theirs.close()
+        remote = Datagrams(peer, [me])
+        remote.send(me, b"back")
+        await eventually(lambda: received == [b"back"])
+        local.close()
+        remote.close()
 
     run(talk())
 

@@ -1,4 +1,4 @@
-"""What the library and an operator see of the journal: entries, meta, syncs, refusals, descriptors."""
+"""Tests the journal as the library and an operator see it: entries, meta, syncs, refusals and file descriptors."""
 
 import os
 from pathlib import Path
@@ -13,16 +13,16 @@ from gale.raft.journal_format import record
 from tests.raft.disks import close_as_if_killed, damage, dying_at, filled
 
 
-def test_a_torn_tail_is_cut_and_told_once(tmp_path: Path) -> None:
+def test_a_torn_tail_is_removed_and_logged_once(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     expected = journal[:]
     close_as_if_killed(journal)
     with open(tmp_path / "journal", "ab") as file:
         file.write(b"\0" * 77)
-    with structlog.testing.capture_logs() as told:
+    with structlog.testing.capture_logs() as lines:
         close_as_if_killed(Journal(Disk(tmp_path)))
         again = Journal(Disk(tmp_path))
-    assert [(line["log_level"], line["bytes"]) for line in told] == [("warning", 77)]
+    assert [(line["log_level"], line["bytes"]) for line in lines] == [("warning", 77)]
     again.add(b"next", 7, 3)
     again._destroy()
     assert Journal(Disk(tmp_path))[:] == [*expected, (b"next", 7, 3)]
@@ -33,7 +33,7 @@ def test_an_empty_directory_and_an_empty_journal_without_meta_are_fresh(tmp_path
     assert len(Journal(Disk(tmp_path))) == 0
 
 
-def test_without_a_vote_there_is_none_to_forget(tmp_path: Path) -> None:
+def test_a_journal_without_meta_is_valid_before_the_first_vote(tmp_path: Path) -> None:
     journal = Journal(Disk(tmp_path))
     journal.add(b"\1", 1, 0)
     close_as_if_killed(journal)
@@ -51,7 +51,7 @@ def test_the_commit_index_never_lies_outside_the_entries(stored: int, expected: 
     assert Journal(Disk(tmp_path)).getRaftCommitIndex() == expected
 
 
-def test_one_sync_a_barrier_and_none_without_need(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_barrier_syncs_once_and_only_when_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = filled(tmp_path)
     with dying_at(None, monkeypatch) as made:
         for _ in range(3):
@@ -111,7 +111,7 @@ def test_no_descriptor_is_left_and_none_is_inherited(tmp_path: Path) -> None:
 
 
 def test_no_two_files_have_the_same_salt(tmp_path: Path) -> None:
-    """Or the records of an old file, left on the disk, could pass for those of a new one."""
+    """Otherwise the records of an old file that are left on the disk could pass for those of a new one."""
     journal = filled(tmp_path)
     salts = {journal._salt}
     for _ in range(3):
@@ -120,7 +120,7 @@ def test_no_two_files_have_the_same_salt(tmp_path: Path) -> None:
     assert len(salts) == 4
 
 
-def test_it_reads_what_its_format_says(tmp_path: Path) -> None:
+def test_the_file_has_the_documented_format(tmp_path: Path) -> None:
     """The bytes on the disk are an interface to the next version."""
     journal = filled(tmp_path)
     journal._destroy()

@@ -1,4 +1,4 @@
-"""Death at every system call, damage, a sync that fails, a full disk, a power cut: nothing promised is ever lost."""
+"""Tests that the journal loses no synced data in a crash at any system call, or on a damaged or full disk."""
 
 import ctypes
 import errno
@@ -48,19 +48,19 @@ def test_death_at_every_step_leaves_the_old_or_the_new(
         new = outcome(journal)
         close_as_if_killed(journal)
         again = Journal(Disk(directory))
-        found = outcome(again)
+        recovered = outcome(again)
         again._destroy()
         assert sorted(path.name for path in directory.iterdir()) == ["journal", "lock", "meta"]
-        return len(made), old, new, found
+        return len(made), old, new, recovered
 
-    steps, old, new, found = attempt(None)
+    steps, old, new, recovered = attempt(None)
     assert steps
-    assert found == new
+    assert recovered == new
     seen = []
     for step in range(steps):
-        _, _, _, found = attempt(step)
-        assert found in (old, new)
-        seen.append(found == new)
+        _, _, _, recovered = attempt(step)
+        assert recovered in (old, new)
+        seen.append(recovered == new)
     assert seen == sorted(seen), "once new, it stays new"
 
 
@@ -96,7 +96,7 @@ def test_death_at_every_step_of_the_very_first_start_leaves_a_fresh_one(
     assert len(made) < 20
 
 
-def test_every_damaged_byte_of_what_was_promised_refuses_to_start(tmp_path: Path) -> None:
+def test_any_damaged_byte_of_synced_data_prevents_a_start(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     journal.barrier()
     synced = journal._synced
@@ -110,7 +110,7 @@ def test_every_damaged_byte_of_what_was_promised_refuses_to_start(tmp_path: Path
     assert len(Journal(Disk(tmp_path))) == 6
 
 
-def test_a_vote_that_may_have_been_forgotten_refuses_to_start(tmp_path: Path) -> None:
+def test_a_vote_that_may_have_been_forgotten_prevents_a_start(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     older = (tmp_path / "meta").read_bytes()
     journal.setCurrentTerm(4, None)
@@ -124,14 +124,14 @@ def test_a_vote_that_may_have_been_forgotten_refuses_to_start(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("lose", [Path.unlink, lambda path: os.truncate(path, 0)], ids=["missing", "empty"])
-def test_a_journal_that_was_lost_whole_refuses_to_start(lose: Callable[[Path], None], tmp_path: Path) -> None:
+def test_a_lost_journal_prevents_a_start(lose: Callable[[Path], None], tmp_path: Path) -> None:
     close_as_if_killed(filled(tmp_path))
     lose(tmp_path / "journal")
     with pytest.raises(HostError, match="journal: missing or empty"):
         Journal(Disk(tmp_path))
 
 
-def test_after_a_failed_sync_nothing_is_promised_until_a_restart(
+def test_after_a_failed_sync_nothing_is_acknowledged_until_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = filled(tmp_path)
@@ -162,7 +162,7 @@ def test_after_a_failed_sync_nothing_is_promised_until_a_restart(
     assert len(again) == 6
 
 
-def test_a_vote_the_disk_refused_holds_everything_back_until_it_is_taken(
+def test_a_vote_that_cannot_be_stored_blocks_everything_until_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = filled(tmp_path)
@@ -188,13 +188,13 @@ def test_a_vote_the_disk_refused_holds_everything_back_until_it_is_taken(
 
 
 def test_a_full_disk_refuses_and_recovers_alone_when_there_is_space_again(tmp_path: Path) -> None:
-    place = tmp_path / "small"
-    with mounted(place, "mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs"):
-        journal = Journal(Disk(place))
+    directory = tmp_path / "small"
+    with mounted(directory, "mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs"):
+        journal = Journal(Disk(directory))
         journal.setCurrentTerm(1, None)
-        ballast = place / "ballast"
+        ballast = directory / "ballast"
         ballast.write_bytes(bytes(20_000))
-        with pytest.raises(DiskError, match=rf"^{place}/journal: No space left on device"):
+        with pytest.raises(DiskError, match=rf"^{directory}/journal: No space left on device"):
             add_up_to(journal, 100)
         assert not journal.healthy
         journal.barrier()
@@ -212,7 +212,7 @@ def test_a_full_disk_refuses_and_recovers_alone_when_there_is_space_again(tmp_pa
         journal.add(b"y", len(kept) + 1, 2)
         journal.barrier()
         close_as_if_killed(journal)
-        again = Journal(Disk(place))
+        again = Journal(Disk(directory))
         assert outcome(again) == ([*kept, (b"y", len(kept) + 1, 2)], 2, "10.0.0.2:4321")
         again._destroy()
 
@@ -222,14 +222,14 @@ WITHOUT_FLUSHING = ctypes.c_uint32(2)
 
 
 @pytest.mark.skipif(not shutil.which("mkfs.ext4"), reason="mkfs.ext4 is not installed")
-def test_a_real_power_cut_under_ext4_takes_only_what_was_not_promised(tmp_path: Path) -> None:
-    image, place = tmp_path / "image", tmp_path / "disk"
+def test_a_real_power_cut_under_ext4_loses_only_unsynced_data(tmp_path: Path) -> None:
+    image, directory = tmp_path / "image", tmp_path / "disk"
     with open(image, "wb") as file:
         file.truncate(32 << 20)
     subprocess.run(["mkfs.ext4", "-q", "-F", str(image)], check=True)
     mount = ("mount", "-o", "loop", str(image))
-    with mounted(place, *mount):
-        journal = Journal(Disk(place))
+    with mounted(directory, *mount):
+        journal = Journal(Disk(directory))
         journal.setCurrentTerm(7, "10.0.0.1:4321")
         for index in range(1, 401):
             journal.add(b"command %d" % index, index, 7)
@@ -238,15 +238,15 @@ def test_a_real_power_cut_under_ext4_takes_only_what_was_not_promised(tmp_path: 
             if index % 50 == 25:
                 journal.barrier()
         promised = journal[: 375 - 100]
-        root = os.open(place, os.O_RDONLY)
+        root = os.open(directory, os.O_RDONLY)
         fcntl.ioctl(root, FS_IOC_SHUTDOWN, WITHOUT_FLUSHING)
         os.close(root)
         with pytest.raises(DiskError):
             journal.barrier()
         assert not journal.healthy
         close_as_if_killed(journal)
-    with mounted(place, *mount):
-        again = Journal(Disk(place))
+    with mounted(directory, *mount):
+        again = Journal(Disk(directory))
         assert again[: len(promised)] == promised
         assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (7, "10.0.0.1:4321")
         again._destroy()

@@ -1,4 +1,4 @@
-"""The bytes of journal and meta: what was synced is read back or refused, the rest is cut off, nothing is invented."""
+"""Tests that recovery returns or refuses synced records, cuts off unsynced ones, and never invents an entry."""
 
 import random
 import re
@@ -31,7 +31,7 @@ batches = st.lists(st.lists(st.binary(max_size=700), max_size=4), max_size=4)
 
 
 def grown(synced_batches: list[list[bytes]], unsynced: list[bytes], first: int = 1) -> tuple[bytes, int, list[Entry]]:
-    """A journal after some syncs and some writes: its bytes, how many are surely on the disk, and its entries."""
+    """Return the bytes of a journal after some syncs and writes, how many of them are synced, and its entries."""
     content, synced = header(SALT), HEADER.size
     entries: list[Entry] = []
     for batch in [*synced_batches, unsynced]:
@@ -48,7 +48,7 @@ def read(content: bytes) -> list[Entry]:
 
 
 def read_or_refuse(content: bytes) -> list[Entry] | None:
-    """None: refused, in one line that names the file and says what to do."""
+    """Return the entries, or None if they are refused in one line that names the file and says what to do."""
     try:
         return read(content)
     except HostError as error:
@@ -69,7 +69,7 @@ def test_a_whole_journal_is_read_back() -> None:
     assert recover(header(SALT), FILE) == Recovered(SALT, [], [], HEADER.size)
 
 
-def test_a_rewritten_journal_is_read_back_and_vouches_for_all_of_itself() -> None:
+def test_a_rewritten_journal_is_read_back_and_counts_as_synced() -> None:
     content, offsets = journal(SALT, ENTRIES)
     assert recover(content, FILE) == Recovered(SALT, ENTRIES, offsets, len(content))
     for bad in range(len(content)):
@@ -79,7 +79,7 @@ def test_a_rewritten_journal_is_read_back_and_vouches_for_all_of_itself() -> Non
     assert recover(content + torn + sync_mark(SALT, len(content)), FILE).end == len(content)
 
 
-def test_cut_at_every_unsynced_byte_it_keeps_what_is_whole() -> None:
+def test_a_cut_at_any_unsynced_byte_keeps_the_intact_records() -> None:
     lengths = []
     for size in range(SYNCED, len(CONTENT) + 1):
         found = recover(CONTENT[:size], FILE)
@@ -90,7 +90,7 @@ def test_cut_at_every_unsynced_byte_it_keeps_what_is_whole() -> None:
     assert set(lengths) == {KEPT, KEPT + 1, KEPT + 2, KEPT + 3}
 
 
-def test_every_flipped_bit_of_what_was_synced_is_refused_or_does_not_matter() -> None:
+def test_a_flipped_bit_in_synced_data_is_refused_or_harmless() -> None:
     refused = 0
     for content in (CONTENT, CONTENT[: SYNCED + len(sync_mark(SALT, SYNCED))]):
         original = read(content)
@@ -103,7 +103,7 @@ def test_every_flipped_bit_of_what_was_synced_is_refused_or_does_not_matter() ->
     assert refused == 2 * SYNCED * 8
 
 
-def test_every_flipped_bit_of_what_was_not_synced_costs_at_most_what_was_not_synced() -> None:
+def test_a_flipped_bit_in_unsynced_data_loses_only_unsynced_entries() -> None:
     for bit in range(SYNCED * 8, len(CONTENT) * 8):
         flipped = bytearray(CONTENT)
         flipped[bit // 8] ^= 1 << bit % 8
@@ -142,7 +142,7 @@ def test_synced_sectors_that_the_disk_lost_are_never_taken_for_a_torn_tail(
     assert read_or_refuse(content[:start] + bytes(stop - start) + content[stop:]) in (None, entries)
 
 
-def test_a_command_that_looks_like_a_proof_of_damage_is_none() -> None:
+def test_a_command_cannot_imitate_a_sync_mark() -> None:
     forged = b"".join(record(bytes([guess]) * 4, (b"", 0, 0), 1 << 40) for guess in range(256))
     content, synced, _ = grown([[b"one"]], [forged])
     assert read(content[:synced] + b"\0" + content[synced + 1 :]) == [(b"one", 1, 1)]
@@ -158,7 +158,7 @@ def test_an_entry_that_cannot_follow_ends_the_journal_or_refuses_it(second: Entr
 
 
 @pytest.mark.parametrize("content", [b"g", header(SALT)[:-1], b"PYSYNCOBJ" + bytes(40), b"galejnl\x02" + CONTENT[8:]])
-def test_what_is_not_a_journal_of_this_version_is_refused(content: bytes) -> None:
+def test_a_file_that_is_no_journal_of_this_version_is_refused(content: bytes) -> None:
     assert read_or_refuse(content) is None
 
 

@@ -1,4 +1,4 @@
-"""The journal against a plain list, on a disk that is cut off from power, gets full and fails to sync."""
+"""Compares the journal with a plain list, on a disk that loses power, fills up and fails to sync."""
 
 import random
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from tests.raft.disks import SeededDisk
 
 
 class JournalMachine(RuleBasedStateMachine):
-    """Beside the journal: the list it must equal, how much of it was promised, and the meta that was."""
+    """A JournalMachine keeps a model beside the journal: the entries, how many are synced, and the stored meta."""
 
     @initialize(first=st.integers(1, 1000))
     def begin(self, first: int) -> None:
@@ -33,7 +33,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """What is done in here happens to the model only if the disk took it; it may refuse only with a reason."""
+        """Run a step that changes the model only if the disk accepts it. A refusal requires an unhealthy disk."""
         try:
             yield
         except DiskError:
@@ -111,7 +111,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def kill(self) -> None:
-        """The process dies; what it wrote is still in the cache. A refused meta may be gone."""
+        """Kill the process. Its writes are still in the page cache, but a meta that the disk refused may be gone."""
         self.reopen()
 
     @rule(rng=st.randoms(use_true_random=False))
@@ -149,7 +149,7 @@ TestModel = JournalMachine.TestCase
 TestModel.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
 
 
-def test_what_only_the_cache_had_is_on_the_disk_after_a_start() -> None:
+def test_a_start_syncs_what_was_only_in_the_page_cache() -> None:
     disk = SeededDisk()
     journal = Journal(disk)
     journal.add(b"command", 1, 0)

@@ -1,4 +1,4 @@
-"""Who leads, who may not vote, who is not talked to: three real replicas with cut links, lost files, other words."""
+"""Tests elections, learners and ignored peers on real replicas with cut links, lost files and other configurations."""
 
 import asyncio
 import shutil
@@ -11,14 +11,13 @@ import pytest
 from gale.core.handshake import Hello, compare_hellos
 from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
-from gale.raft.prevote import LogPosition, would_vote
-from gale.raft.voting import ELECTION_MAX_S, library_s
+from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
 from tests.patience import eventually
 from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
 
 
 async def filled(cluster: Trio) -> str:
-    """A cluster with something in its log; its leader."""
+    """Commit some entries, and return the address of the leader."""
     leader = await cluster.leader()
     address = str(leader.status().leader)
     await leader.propose(announce(address))
@@ -32,7 +31,7 @@ async def compacted(cluster: Trio, address: str) -> None:
     await eventually((cluster.directory_of(address) / "snapshot").exists)
 
 
-async def test_a_leader_that_is_cut_off_says_so_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         cut = cluster.running[first]
@@ -64,10 +63,10 @@ async def test_a_follower_that_comes_back_deposes_nobody(tmp_path: Path) -> None
         assert (after.leader, after.term) == (before.leader, before.term)
 
 
-async def test_a_follower_that_stalls_within_a_tick_does_not_stand_without_asking(tmp_path: Path) -> None:
+async def test_a_follower_that_stalls_within_a_tick_does_not_skip_the_prevote(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
-        replica = next(each for address, each in cluster.running.items() if address != first)._replica
+        replica = next(running for address, running in cluster.running.items() if address != first)._replica
         term, tick = replica.term, replica.doTick
 
         def late(wait_s: float) -> None:
@@ -88,8 +87,8 @@ async def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None
         assert second.status().term == term + 1
 
 
-async def test_a_majority_that_lost_its_logs_does_not_begin_anew(tmp_path: Path) -> None:
-    """What the third one knows would be gone; only whoever never had a log begins one."""
+async def test_a_majority_that_lost_its_logs_does_not_start_a_new_one(tmp_path: Path) -> None:
+    """The third replica's entries would be lost. Only replicas that never had a log may start one."""
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         losers = [address for address in cluster.quorum if address != first]
@@ -105,7 +104,7 @@ async def test_a_majority_that_lost_its_logs_does_not_begin_anew(tmp_path: Path)
 
 
 @pytest.mark.parametrize("loss", ["damaged", "missing", "everything"])
-async def test_one_that_lost_its_log_votes_only_once_it_is_filled(tmp_path: Path, loss: str) -> None:
+async def test_a_replica_that_lost_its_log_votes_only_after_catching_up(tmp_path: Path, loss: str) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         lost, other = (address for address in cluster.quorum if address != first)
@@ -131,7 +130,7 @@ async def test_one_that_lost_its_log_votes_only_once_it_is_filled(tmp_path: Path
         await cluster.leader()
 
 
-async def test_a_new_cluster_begins_with_any_two_of_three(tmp_path: Path) -> None:
+async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> None:
     cluster = Trio(tmp_path)
     alone = await cluster.start(cluster.quorum[0])
     try:
@@ -148,12 +147,12 @@ async def test_a_new_cluster_begins_with_any_two_of_three(tmp_path: Path) -> Non
 
 
 async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_both_sides(tmp_path: Path) -> None:
-    other_words = replace(SHARED, health=HealthPolicy(2))
+    different = replace(SHARED, health=HealthPolicy(2))
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         apart = next(address for address in cluster.quorum if address != first)
         await cluster.stop(apart)
-        odd = await cluster.start(apart, shared=other_words, enforces=True)
+        odd = await cluster.start(apart, shared=different, enforces=True)
         await eventually(lambda: len(odd.status().ignored) == 2)
         assert f"node_health.checks_before_routing is 1 at {first} and 2 at {apart}" in odd.status().ignored[first]
         await eventually(lambda: apart in cluster.running[first].status().ignored)
@@ -176,10 +175,10 @@ async def test_where_none_is_enforced_another_configuration_is_no_fault(tmp_path
         await cluster.stop(apart)
         odd = await cluster.start(apart, shared=replace(SHARED, health=HealthPolicy(2)))
         await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
-        assert not any(each.status().differs or each.status().ignored for each in cluster.running.values())
+        assert not any(peer.status().differs or peer.status().ignored for peer in cluster.running.values())
 
 
-async def test_a_load_balancer_that_introduces_itself_anew_is_judged_anew_and_deposes_nobody(tmp_path: Path) -> None:
+async def test_a_new_hello_is_compared_again_and_deposes_nobody(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
         term = cluster.running[first].status().term
@@ -219,9 +218,9 @@ async def test_lists_may_differ_by_one_member_while_they_change_and_not_by_two(t
         await eventually(lambda: set(changing.status().differs.values()) == {f"it does not list {fourth}"})
 
 
-def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
-    ours = Hello("a", ("a", "b", "c"), SHARED, birth="1 a", alone=True)
-    for theirs in (
+def test_both_sides_of_a_handshake_reach_the_same_result() -> None:
+    local = Hello("a", ("a", "b", "c"), SHARED, birth="1 a", alone=True)
+    for remote in (
         Hello("b", ("a", "b", "c"), SHARED),
         Hello("b", ("a", "b", "c"), replace(SHARED, health=HealthPolicy(9))),
         Hello("b", ("a", "b", "c"), replace(SHARED, health=HealthPolicy(9)), enforces=True),
@@ -231,7 +230,7 @@ def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
         Hello("b", ("a", "b", "c"), SHARED, birth="2 b"),
         Hello("b", ("a", "b", "c"), SHARED, begins=True),
     ):
-        here, there = compare_hellos(ours, theirs), compare_hellos(theirs, ours)
+        here, there = compare_hellos(local, remote), compare_hellos(remote, local)
         assert (bool(here.ignored), bool(here.differs)) == (bool(there.ignored), bool(there.differs))
 
 
@@ -246,5 +245,5 @@ def test_both_sides_of_a_hello_come_to_the_same_end() -> None:
         (LogPosition(6, 1, 1), True, True),
     ],
 )
-def test_who_would_be_voted_for(candidate: LogPosition, has_leader: bool, yes: bool) -> None:
+def test_which_candidates_get_a_prevote(candidate: LogPosition, has_leader: bool, yes: bool) -> None:
     assert would_vote(candidate, LogPosition(5, 4, 10, has_leader)) == yes

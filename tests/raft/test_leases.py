@@ -1,4 +1,4 @@
-"""Leases of floating addresses between real replicas, by datagrams and by streams."""
+"""Tests the leases of floating addresses between real replicas, over datagrams and over streams."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -22,7 +22,7 @@ CLOCK = SystemClock()
 
 
 def lease_ms(consensus: RaftConsensus) -> int:
-    """How long it may answer for the address."""
+    """Return for how long this load balancer may still answer for the address."""
     floating = consensus.state.floating.get(NAME)
     if floating is None or floating.holder != consensus._me:
         return 0
@@ -34,7 +34,7 @@ def holders(cluster: Trio) -> list[str]:
 
 
 async def give_away(cluster: Trio) -> None:
-    """As the controllers do."""
+    """Propose the assignments of the address, as the controllers do."""
     while True:
         for consensus in list(cluster.running.values()):
             consensus.leases.declare("", lends=True)
@@ -47,7 +47,7 @@ async def give_away(cluster: Trio) -> None:
 
 @asynccontextmanager
 async def floating(directory: Path) -> AsyncIterator[Trio]:
-    """A cluster with one floating address."""
+    """Run a cluster with one floating address."""
     async with trio(directory) as cluster:
         leader = await cluster.leader()
         shared = replace(SHARED, floating=(FloatingAddress((NAME,)),))
@@ -82,7 +82,7 @@ async def test_leases_pass_where_datagrams_do_not(tmp_path: Path, monkeypatch: p
         await eventually(lambda: len(holders(cluster)) == 1)
 
 
-async def test_who_is_cut_off_has_no_lease_when_another_one_has(tmp_path: Path) -> None:
+async def test_a_holder_that_is_cut_off_loses_its_lease_before_another_gets_one(tmp_path: Path) -> None:
     async with floating(tmp_path) as cluster:
         (first,) = holders(cluster)
         cluster.streams[first].cut = True

@@ -1,4 +1,4 @@
-"""Snapshots in steps: written beside the loop's work, believed only when whole, and never half received."""
+"""Tests that snapshots are written in steps, and that only a complete one replaces the previous snapshot."""
 
 from collections.abc import Iterator
 
@@ -20,6 +20,8 @@ LAST: Entry = (b"\1", 7, 3)
 
 
 class Owner:
+    """An Owner stands in for the replica, and accepts every snapshot."""
+
     applied_index = 0
 
     def __init__(self, state: ClusterState) -> None:
@@ -65,7 +67,7 @@ def parts(snapshots: Snapshots) -> Iterator[Part]:
             return
 
 
-def test_what_is_written_in_steps_is_read_again(state: ClusterState) -> None:
+def test_a_snapshot_that_is_written_in_steps_can_be_loaded(state: ClusterState) -> None:
     disk = SeededDisk()
     written(disk, state)
     again = Snapshots(disk, LogCodec(), Owner(ClusterState()))
@@ -73,7 +75,7 @@ def test_what_is_written_in_steps_is_read_again(state: ClusterState) -> None:
     assert again.loaded == (state, BEFORE_LAST, LAST)
 
 
-def test_what_is_sent_in_parts_arrives(state: ClusterState) -> None:
+def test_a_snapshot_that_is_sent_in_parts_arrives(state: ClusterState) -> None:
     source, disk = written(SeededDisk(), state), SeededDisk()
     target = Snapshots(disk, LogCodec(), Owner(ClusterState()))
     sent = list(parts(source))
@@ -83,7 +85,7 @@ def test_what_is_sent_in_parts_arrives(state: ClusterState) -> None:
 
 
 @pytest.mark.parametrize("fate", ["a bit flipped", "a part lost", "broken off and begun again", "older than ours"])
-def test_only_a_whole_new_one_takes_the_place_of_the_one_before(state: ClusterState, fate: str) -> None:
+def test_only_a_complete_newer_snapshot_replaces_the_previous_one(state: ClusterState, fate: str) -> None:
     disk = SeededDisk()
     written(disk, state)
     before = disk.durable["snapshot"]
@@ -107,7 +109,7 @@ def test_only_a_whole_new_one_takes_the_place_of_the_one_before(state: ClusterSt
     assert [target.setTransmissionData(part) for part in parts(written(SeededDisk(), state))][-1]
 
 
-def test_a_disk_that_fills_up_while_one_arrives_leaves_the_one_before(state: ClusterState) -> None:
+def test_a_disk_that_fills_up_during_a_transfer_keeps_the_previous_snapshot(state: ClusterState) -> None:
     disk = SeededDisk()
     written(disk, state)
     before = disk.durable["snapshot"]
@@ -137,7 +139,7 @@ def test_a_full_disk_costs_a_snapshot_and_nothing_else(state: ClusterState) -> N
     written(disk, state)
 
 
-def test_one_that_broke_off_while_it_arrived_keeps_no_other_from_being_written(state: ClusterState) -> None:
+def test_an_interrupted_transfer_does_not_prevent_writing_a_snapshot(state: ClusterState) -> None:
     source, disk = written(SeededDisk(), state), SeededDisk()
     target = Snapshots(disk, LogCodec(), Owner(state))
     target.setTransmissionData(next(parts(source)))

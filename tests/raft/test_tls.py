@@ -1,4 +1,4 @@
-"""Raft over mutual TLS: load balancers of this cluster are let in by their certificates, and nobody else is."""
+"""Tests Raft over mutual TLS, which admits only the load balancers of this cluster, by their certificates."""
 
 import asyncio
 import ssl
@@ -80,10 +80,10 @@ def trusting_anybody(credentials: Credentials) -> ssl.SSLContext:
 
 
 @pytest.mark.parametrize("who", REFUSED_CLIENTS)
-async def test_who_has_no_certificate_of_this_load_balancer_is_refused(
+async def test_a_client_without_this_load_balancers_certificate_is_refused(
     cluster: Trio, folder: Folder, tmp_path: Path, who: str
 ) -> None:
-    """Each says hello as a listed peer whose place is empty, from its address."""
+    """Each client connects from the address of a listed peer that is down, and claims to be that peer."""
     leader = await cluster.leader()
     victim, absent = (address for address in cluster.quorum if address != leader.status().leader)
     await cluster.stop(absent)
@@ -100,7 +100,7 @@ async def test_who_has_no_certificate_of_this_load_balancer_is_refused(
         writer.transport.abort()
     await eventually(lambda: cluster.running[victim].status().refused > before.refused)
     assert absent not in cluster.running[victim].status().connected
-    assert answer == b"", "a hello tells the configuration: strangers do not hear it"
+    assert answer == b"", "a hello reveals the configuration, so a refused client must get none"
     assert cluster.running[victim].status().term == before.term
 
 

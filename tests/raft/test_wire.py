@@ -1,4 +1,4 @@
-"""The wire under attack: what strangers and broken peers send does nothing but close their own connection."""
+"""Tests that malformed or hostile input on the Raft port does nothing but close its own connection."""
 
 import asyncio
 import functools
@@ -31,7 +31,7 @@ from tests.raft.wire import closed, framed
 
 
 class Gadget:
-    """Unpickled, it would call this."""
+    """A Gadget makes the given call when it is unpickled."""
 
     def __init__(self, *call: object) -> None:
         self._call = call
@@ -41,7 +41,7 @@ class Gadget:
 
 
 def gadgets(mark: Path) -> list[bytes]:
-    """Every way that is known to make of a pickle a call: each would leave `mark` behind."""
+    """Return pickles that run code in every known way. Each would create the directory `mark`."""
     python = f"__import__('os').mkdir({str(mark)!r})"
     calls: list[tuple[object, ...]] = [
         (os.mkdir, str(mark)),
@@ -62,7 +62,7 @@ def append(term: int = 1, **fields: object) -> bytes:
 
 
 def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
-    """By name: the frames that an attacker sends, who may have said hello as a listed peer."""
+    """Return the frames of each attack by its name. Some attacks begin with the hello of a listed peer."""
     hello = framed(raft_messages.encode_hello(Hello(me)))
     gadget = pickle.dumps(Gadget(os.mkdir, str(mark)))
     entry = pb.Entry(kind=0, command=gadget, index=2, term=1)
@@ -115,7 +115,7 @@ async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_pat
     victim = next(address for address in cluster.quorum if address != leader.status().leader)
     before = leader.status()
     mark = tmp_path / "executed"
-    # The attacker says it is the third load balancer, whose place is empty, and comes from its address.
+    # The attacker claims to be the third load balancer, which is down, and connects from its address.
     absent = next(a for a in cluster.quorum if a not in (victim, before.leader))
     await cluster.stop(absent)
     reader, writer = await asyncio.open_connection(*victim.split(":"))
@@ -124,7 +124,7 @@ async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_pat
     await closed(reader)
     writer.close()
     assert not mark.exists()
-    await asyncio.sleep(0.2)  # a victim that runs code would need no longer
+    await asyncio.sleep(0.2)  # A victim that runs the code would have done so by now.
     assert not mark.exists()
     after = (await cluster.leader()).status()
     assert (after.leader, after.term) == (before.leader, before.term)
@@ -168,7 +168,7 @@ def test_the_librarys_loaders_refuse(tmp_path: Path) -> None:
 
 
 async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_path: Path) -> None:
-    """As an entry, as a snapshot, forwarded, and in place of a frame, by a listed peer."""
+    """A listed peer sends each gadget as an entry, as a snapshot, as a forwarded command and as a bare frame."""
     leader = await cluster.leader()
     victim, absent = (address for address in cluster.quorum if address != leader.status().leader)
     await cluster.stop(absent)
@@ -192,8 +192,8 @@ async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_p
 
 
 def test_the_names_we_rely_on_exist() -> None:
-    apply_in_steps = ("applyLogEntries", "doApplyCommand", "parseChangeClusterRequest", "loadDumpFile")
-    for name in (*apply_in_steps, "onMessageReceived", "onBecomeLeader"):
+    overridden = ("applyLogEntries", "doApplyCommand", "parseChangeClusterRequest", "loadDumpFile")
+    for name in (*overridden, "onMessageReceived", "onBecomeLeader"):
         private = f"_SyncObj__{name}"
         assert getattr(Replica, private) is not getattr(SyncObj, private)
     assert hasattr(SyncObj, "_SyncObj__setState")

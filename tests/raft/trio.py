@@ -1,4 +1,4 @@
-"""Three real replicas over PySyncObj on loopback, whose links can be cut."""
+"""Runs three real replicas on the loopback interface, with links that a test can cut."""
 
 import asyncio
 import itertools
@@ -31,19 +31,22 @@ _ports = itertools.cycle(range(20_000 + WORKER * PORTS_EACH, 20_000 + (WORKER + 
 
 
 def free_addresses(count: int) -> tuple[str, ...]:
-    """Below the ports that the kernel gives to connections: one of those could take the place of a stopped listener. Of
-    those that are this worker's, each in its turn: tests that run at the same time take none of each other's."""
-    found: list[str] = []
-    while len(found) < count:
+    """Return addresses with unused ports.
+
+    The ports lie below the kernel's ephemeral range, so that no outgoing connection can take the port of a stopped
+    listener. Each pytest worker cycles through its own range, so that concurrent tests do not collide.
+    """
+    addresses: list[str] = []
+    while len(addresses) < count:
         port = next(_ports)
         with suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
-            found.append(f"127.0.0.1:{port}")
-    return tuple(found)
+            addresses.append(f"127.0.0.1:{port}")
+    return tuple(addresses)
 
 
 class CuttableStream:
-    """A stream that passes nothing in either direction while its load balancer is cut off."""
+    """A CuttableStream passes nothing in either direction while its load balancer is cut off."""
 
     def __init__(self, stream: Stream, streams: "CutStreams") -> None:
         self._stream = stream
@@ -55,7 +58,7 @@ class CuttableStream:
 
     async def read(self, size: int) -> bytes:
         content = await self._stream.read(size)
-        while self._streams.cut or self._streams.still or self.stuck:  # noqa: ASYNC110  as a dead cable, it tells nobody
+        while self._streams.cut or self._streams.still or self.stuck:  # noqa: ASYNC110  a dead link sends no event
             await asyncio.sleep(0.01)
         return content
 
@@ -68,8 +71,11 @@ class CuttableStream:
 
 
 class CutStreams(TcpStreams):
-    """`cut`: as when the cable is pulled: nobody is told. `still`: datagrams pass, streams wait, as where packets are
-    lost."""
+    """CutStreams can simulate two faults.
+
+    With `cut`, nothing passes and nobody is notified, as when a cable is pulled. With `still`, datagrams pass while
+    streams stall, as under packet loss.
+    """
 
     cut = False
     still = False
@@ -94,7 +100,7 @@ class CutStreams(TcpStreams):
 
 
 class Trio:
-    """Three load balancers' consensus, each on a loopback port of its own."""
+    """A Trio is the consensus of three load balancers, each on a loopback port of its own."""
 
     def __init__(self, directory: Path, size: int = 3, credentials: Credentials | None = None) -> None:
         self.credentials = credentials
@@ -128,7 +134,7 @@ class Trio:
         return self.directory / address.replace(":", "_")
 
     async def kill(self, address: str) -> None:
-        """End without a word: nobody is handed the leadership."""
+        """Stop a replica without handing leadership over."""
         consensus = self.running.pop(address)
         if consensus._ticking:
             consensus._ticking.cancel()
@@ -139,7 +145,7 @@ class Trio:
         await self.running.pop(address).stop()
 
     async def leader(self) -> RaftConsensus:
-        """The leader, once all that run agree on it."""
+        """Wait until all running replicas agree on a leader, and return it."""
         await eventually(lambda: self._agreed() is not None)
         return self.running[str(self._agreed())]
 
@@ -150,13 +156,13 @@ class Trio:
         return leaders.pop() if agreed else None
 
     async def all_know(self, *nodes: str) -> None:
-        """All that run hold the same state, and these nodes are in it."""
+        """Wait until all running replicas have the same state, and these nodes are in it."""
 
-        def level() -> bool:
+        def converged() -> bool:
             states = [replica.state for replica in self.running.values()]
             return all(state == states[0] for state in states) and set(nodes) <= states[0].nodes.keys()
 
-        await eventually(level)
+        await eventually(converged)
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Frames and connections of the Raft port."""
+"""Provides helpers for talking to the Raft port directly."""
 
 import asyncio
 import struct
@@ -12,7 +12,7 @@ def framed(body: bytes) -> bytes:
 
 
 async def closed(reader: asyncio.StreamReader) -> bytes:
-    """What still came until the other side closed, in good order or not."""
+    """Return all that arrives until the other side closes or resets the connection."""
     received = b""
     with suppress(ConnectionResetError):
         async with asyncio.timeout(WAIT_S):

@@ -1,4 +1,10 @@
-"""One run of the simulation: a cluster, its workload, its faults, and the final check."""
+"""Carries out one run of the simulation. Read this module first.
+
+The simulator runs gale's real Raft, controller, leases and health tracker on virtual time (loop.py), virtual disks
+(disk.py) and a virtual network (network.py). A workload (workload.py) keeps the cluster busy while a nemesis
+(nemesis.py) injects faults, and a checker (invariants.py) watches every step. All randomness comes from the seed, so a
+failing run can be repeated exactly. The mutants in mutants.py show that the checks can fail.
+"""
 
 import asyncio
 import os
@@ -46,16 +52,19 @@ PREPARE_S = 5.0
 RECOVER_S = 3.0
 ANSWERED_S = 2.0
 STABLE_S = 1.0
-SPEEDS = (11 / 12, 1.0, 13 / 12)  # as fast as chrony corrects a clock
+SPEEDS = (11 / 12, 1.0, 13 / 12)  # Clocks deviate by as much as chrony slews them.
 POLICY = HealthPolicy(2, checks_timeout_ms=700, black_list_after_fails=3, black_list_expiry_ms=1_500)
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What a run is like. `seconds`: how long faults happen. `entries_before_snapshot`, `append_bytes`,
-    `piece_bytes`: low, so that a short run meets many snapshots, of many pieces, and many parts of a long log.
-    `spares`: machines that are on no list at first, where lists change. `floating`: so many floating addresses, and
-    clocks of different speed."""
+    """A Setting describes one kind of run.
+
+    `seconds` is the time during which faults happen. `entries_before_snapshot`, `append_bytes` and `piece_bytes` can be
+    set low, so that even a short run has many snapshots, and sends snapshots and logs in many pieces. `spares` is the
+    number of machines that are on no list at first, for runs that change the list. `floating` is the number of floating
+    addresses. With any of them, the machines' clocks run at different speeds.
+    """
 
     weights: Weights
     size: int = 3
@@ -71,11 +80,12 @@ class Setting:
     another_configuration: bool = False
     spares: int = 0
     floating: int = 0
-    services: bool = False  # they change (services.py)
+    services: bool = False  # Services are edited (services.py).
     health: bool = False  # Servers are probed, and fail (health.py).
 
     @classmethod
     def by(cls, rng: random.Random, profile: str | None) -> "Setting":
+        """Draw a setting for the named profile, or for a random one."""
         weights = dict(PROFILES[profile or rng.choice(BY_SEED)])
         outsider = rng.random() < 0.1 and not weights.keys() & {"damage", "forget"}
         setting = cls(
@@ -93,7 +103,7 @@ class Setting:
         if profile == "growth":
             return replace(setting, size=1, spares=2, seconds=8.0, faults_a_second=3.0, another_configuration=False)
         if profile == "services":
-            setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # an entry must fit
+            setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # An entry must fit.
             return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
         if profile == "health":
             return HEALTH
@@ -109,10 +119,12 @@ HEALTH = Setting(PROFILES["health"], seconds=EPISODE_S + 0.1, faults_a_second=1e
 
 
 class Cluster:
-    """0 s        the machines start, and get what the workload needs
-    prepared   workload and faults begin
-    + faults   the faults end; within 3 s all machines are level, follow one leader, and commit
-    end        every machine commits once more, the history is checked, and acknowledged commands are counted
+    """A Cluster is one run, which has four phases.
+
+    1. The machines start, and commit what the workload needs.
+    2. The workload runs while faults happen.
+    3. The faults end. Within 3 s, all machines must have the same log and follow one leader.
+    4. Every machine commits once more. Then the history is checked, and the acknowledged commands are counted.
     """
 
     def __init__(self, seed: int, setting: Setting) -> None:
@@ -130,7 +142,7 @@ class Cluster:
         services = Service("default", 8080, 80), Service("second", 8081, 81, ("2001:db8::1",), slow_start_ms=3_000)
         floating = tuple(FloatingAddress((f"203.0.113.{n}",), (f"10.0.0.{200 + n}",)) for n in range(setting.floating))
         if setting.services:
-            floating = tuple(replace(each, ranges=(f"198.18.{n}.0/24",)) for n, each in enumerate(floating))
+            floating = tuple(replace(address, ranges=(f"198.18.{n}.0/24",)) for n, address in enumerate(floating))
         shared = SharedConfig(
             replace(POLICY, checks_timeout_ms=1_000) if setting.services else POLICY, services, floating
         )
@@ -146,19 +158,18 @@ class Cluster:
             machine.shared = shared
             machine.configures = setting.services or setting.health
             machine.servers = self.servers
-            machine.entries_before_snapshot, machine.append_bytes = (
-                setting.entries_before_snapshot,
-                setting.append_bytes,
-            )
+            machine.entries_before_snapshot = setting.entries_before_snapshot
+            machine.append_bytes = setting.append_bytes
             machine.enforces = setting.another_configuration
         if setting.another_configuration:
             self.machines[addresses[-1]].shared = replace(shared, health=replace(POLICY, checks_timeout_ms=800))
         self.holders = Holders(self.trace, setting.floating)
-        self._held: tuple[list[str], float] = ([], 0.0)  # who answers for addresses, and since when
+        self._held: tuple[list[str], float] = ([], 0.0)  # the holder of each address, and since when
         if setting.floating:
             speeds = rng("clocks")
             for machine in self.machines.values():
-                machine.holders, machine.clock.speed = self.holders, speeds.choice(SPEEDS)
+                machine.holders = self.holders
+                machine.clock.speed = speeds.choice(SPEEDS)
         everybody = list(self.machines.values())
         self.participants = [
             machine for machine in everybody if machine.shared == shared and machine.address in members
@@ -172,12 +183,13 @@ class Cluster:
         )
         self.nemesis = self.membership or Nemesis(*arguments)
         self.nemesis.holders = self.holders if setting.floating else None
-        self.world.after_turn, self.world.died = self._after_turn, self._died
+        self.world.after_turn = self._after_turn
+        self.world.died = self._died
         self._entropy = rng("entropy")
         random.seed(f"{seed} library")
 
     def run(self) -> None:
-        """Raises Violation."""
+        """Run the simulation. Raises Violation if an invariant does not hold."""
         self.trace.install()
         with self._patched(), in_small_steps() if self.editors or self.servers else nullcontext():
             try:
@@ -190,6 +202,7 @@ class Cluster:
                 self.world.kill(self.outside)
 
     def _run(self) -> None:
+        """Go through the four phases."""
         for machine in self.machines.values():
             if machine.address in machine.members:
                 machine.boot()
@@ -215,10 +228,10 @@ class Cluster:
         self.world.run_until(self.world.now_s + 0.001)
         if self.membership:
             self.participants = self.membership.listed
-            self._until(self._has_one_list, LISTS_S, "not of one list again", self._describe_machines)
-        self._until(self._has_converged, CONVERGE_S, "not level again", self._describe_machines)
+            self._until(self._has_one_list, LISTS_S, "the machines have different lists", self._describe_machines)
+        self._until(self._has_converged, CONVERGE_S, "the replicas do not converge", self._describe_machines)
         if self.editors:
-            self._until(self.editors.files_are_seen, LISTS_S, "an edited file is passed over", self._describe_machines)
+            self._until(self.editors.files_are_seen, LISTS_S, "an edited file is ignored", self._describe_machines)
         if self.servers:
             self._until(self.servers.all_have_slots, RECOVER_S, "members do not return", self.servers.without_slots)
             self.servers.check_log(self.checker.states.values())
@@ -227,20 +240,20 @@ class Cluster:
             self._until(
                 self._holders_are_stable,
                 ANSWERED_S + STABLE_S,
-                "addresses without holders, or in motion",
+                "some addresses have no holder, or keep moving",
                 self._describe_holders,
             )
         self._until(
             self._same_views,
             CONVERGE_S,
-            "not level, or not with equal maps, after the last commits",
+            "the logs or the maps differ after the last commits",
             self._describe_machines,
         )
         if self.setting.another_configuration:
             self._until(
                 self._outsider_is_ignored,
                 CONVERGE_S,
-                "one with another configuration is not ignored",
+                "a machine with another configuration is not ignored",
                 self._describe_machines,
             )
         self.checker.check_final_counts()
@@ -253,6 +266,7 @@ class Cluster:
     def _until(
         self, holds: Callable[[], bool], within_s: float, failure: str, how: Callable[[], str] = lambda: ""
     ) -> None:
+        """Let time pass until the condition holds. After `within_s`, raise a Violation with the details from `how`."""
         until_s = self.world.now_s + within_s
         while not holds():
             if self.world.now_s >= until_s:
@@ -266,32 +280,32 @@ class Cluster:
             if not consensus or not consensus.ready:
                 return False
             statuses.append(machine.status())
-        one = statuses[0]
-        return one.leader is not None and all(
-            status.leader == one.leader
+        first = statuses[0]
+        return first.leader is not None and all(
+            status.leader == first.leader
             and status.quorum
             and not status.learner
-            and status.applied_index == one.applied_index == self.checker.last_index
+            and status.applied_index == first.applied_index == self.checker.last_index
             for status in statuses
         )
 
     def _holders_are_stable(self) -> bool:
-        """Whether every address has been answered for by the same machine for a while."""
+        """Return whether the same machines have answered for all addresses for a while."""
         holders = self.holders.holders(self.world.now_s)
         if holders != self._held[0] or "" in holders:
             self._held = (holders, self.world.now_s)
         return self.world.now_s - self._held[1] >= STABLE_S
 
     def _describe_holders(self) -> str:
-        lives = [machine.process for machine in self.participants]
-        states = [process.consensus.state.floating for process in lives if process and process.consensus]
+        processes = [machine.process for machine in self.participants]
+        states = [process.consensus.state.floating for process in processes if process and process.consensus]
         return f"{self._held}; {states}; {self._describe_machines()}"
 
     def _has_one_list(self) -> bool:
-        lives = [machine.process for machine in self.participants]
+        processes = [machine.process for machine in self.participants]
         return all(
             process and process.consensus and process.consensus.state.members == machine.members
-            for machine, process in zip(self.participants, lives, strict=True)
+            for machine, process in zip(self.participants, processes, strict=True)
         )
 
     def _describe_machines(self) -> str:
@@ -324,7 +338,7 @@ class Cluster:
         outside = [machine.status() for machine in self.machines.values() if machine not in self.participants]
         return all(not status.leader and len(status.ignored) == len(self.participants) for status in outside)
 
-    # while it runs
+    # Called during the run.
 
     def _after_turn(self, loop: VirtualLoop) -> None:
         if self.trace.violation:
@@ -345,8 +359,11 @@ class Cluster:
             self.outside.call_soon(self.nemesis.ended, machine)
 
     def _refused(self, machine: Machine) -> None:
-        """It would not start: right if its disk refuses to work, or has lost what it had promised; then it is emptied,
-        as the refusal says."""
+        """Handle a machine that refused to start, as an operator would.
+
+        The refusal is correct if the disk does not work, or if it has lost synced data. In that case the disk is wiped,
+        as the error message advises.
+        """
         assert machine.process
         self.trace.add(f"{machine.address} does not start: {machine.process.refused}", self.world.now_s)
         if self.membership and "change one at a time" in machine.process.refused:
@@ -372,7 +389,10 @@ class Cluster:
 
     @contextmanager
     def _patched(self) -> Iterator[None]:
-        """The library's clock, poller and pipe, entropy, fewer slots; and the witness at its places."""
+        """Replace the library's clock, poller and pipe and the source of entropy, and connect the checker.
+
+        Slot tables are made small too, to save time.
+        """
         checker = self.checker
         send, write = PeerTransport.send, gale.raft.transport._write
         outbox: dict[int, tuple[bytes, Node, dict[str, Any]]] = {}
@@ -392,7 +412,7 @@ class Cluster:
             return done
 
         def written(stream: Stream, frame: bytes) -> None:
-            """Only now has it been said: a process that ends before the sync has said nothing."""
+            """Show a message to the checker only now, because a process that dies before the sync has sent nothing."""
             write(stream, frame)
             if id(frame) in outbox:
                 _, node, message = outbox.pop(id(frame))
@@ -425,7 +445,7 @@ class Cluster:
 
 
 def _nothing(timeout_s: float) -> None:
-    """Nobody has a socket."""
+    """Do nothing, because the simulation has no sockets to poll."""
 
 
 def _machine() -> Machine:

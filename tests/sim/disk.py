@@ -1,4 +1,4 @@
-"""A disk in memory with the methods of gale.raft.disk.Disk, and with what a crash leaves of it."""
+"""Simulates gale.raft.disk.Disk in memory, including what a crash leaves of unsynced data."""
 
 import errno
 import os
@@ -15,10 +15,13 @@ SYNC_S = 0.000_3
 
 
 class File:
+    """A File has the content that the page cache shows, and the content that would survive a power cut."""
+
     def __init__(self) -> None:
         self.cached = bytearray()
         self.durable = bytearray()
-        self.unsynced: list[tuple[int, bytes | None]] = []  # offset and content; None cuts the file off there
+        # offset and content of each write; None truncates the file there
+        self.unsynced: list[tuple[int, bytes | None]] = []
 
     def write(self, offset: int, content: bytes) -> None:
         _put(self.cached, offset, content)
@@ -37,6 +40,7 @@ class File:
         self.unsynced.clear()
 
     def cut_power(self, rng: random.Random) -> None:
+        """Give each unsynced sector a random fate: written, zeroed, garbled or not written."""
         for offset, content in self.unsynced:
             if content is None:
                 if rng.random() < 0.5:
@@ -44,40 +48,43 @@ class File:
                 continue
             for start in range(offset // SECTOR * SECTOR, offset + len(content), SECTOR):
                 begin, end = max(start, offset), min(start + SECTOR, offset + len(content))
-                there = content[begin - offset : end - offset]
+                written = content[begin - offset : end - offset]
                 fate = rng.choice(("there", "there", "zero", "garbled", "absent"))
-                if fate == "absent" or self.durable[begin:end] == there:  # what is written over itself stays
+                # A sector that is overwritten with itself stays intact.
+                if fate == "absent" or self.durable[begin:end] == written:
                     continue
                 _put(
                     self.durable,
                     begin,
-                    {"zero": bytes(end - begin), "garbled": rng.randbytes(end - begin)}.get(fate, there),
+                    {"zero": bytes(end - begin), "garbled": rng.randbytes(end - begin)}.get(fate, written),
                 )
         self.unsynced.clear()
         self.cached = bytearray(self.durable)
 
 
 class Drive:
-    """The machine's disk; it survives its processes. What was written and not synced stays after a kill. After a power
-    cut each such sector is there, zero, garbled or absent, and only the first few creations and renames of files
-    remain.
+    """A Drive is a machine's disk, which outlives its processes.
 
-    slow_s   the longest time that a sync takes, for a while; the machine stands still meanwhile
-    full     writes of new data are refused, half done
-    breaks   the next sync fails, and the kernel forgets what was not synced
+    Unsynced data survives a kill. After a power cut, each unsynced sector is written, zeroed, garbled or missing, and
+    only the first few unsynced creations and renames of files remain. These attributes inject faults:
+
+      slow_s   Until `slow_until_s`, a sync takes up to this long. The machine is blocked meanwhile.
+      full     A write of new data fails after half of it.
+      breaks   The next sync fails, and the kernel forgets the unsynced data.
     """
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
-        self.slow_s, self.slow_until_s = SYNC_S, 0.0
-        self.longest_s = 0.0  # that a turn of the machine may have stood still for syncs so far: a few of the slowest
+        self.slow_s = SYNC_S
+        self.slow_until_s = 0.0
+        self.longest_s = 0.0  # the longest that syncs may have blocked one turn so far, which is a few of the slowest
         self.full = self.breaks = False
-        self.dies_in: int | None = None  # the process is killed, or the power cut, at this many system calls from now
+        self.dies_in: int | None = None  # The process dies after so many more system calls.
         self.names: dict[str, File] = {}
         self.spend: Callable[[float], None] = lambda seconds: None
         self.now_s: Callable[[], float] = lambda: 0.0
         self._durable: dict[str, File] = {}
-        self._unsynced: list[tuple[str, str | None, File]] = []  # old name or None, new name or None to unlink
+        self._unsynced: list[tuple[str, str | None, File]] = []  # the old name, and the new name or None for an unlink
 
     def file(self, name: str) -> File | None:
         return self.names.get(name)
@@ -112,7 +119,7 @@ class Drive:
         self._unsynced.clear()
 
     def damage(self, name: str) -> bool:
-        """Turn one bit, in what is on the disk and in what the kernel has of it."""
+        """Flip one bit of a file, both on the disk and in the page cache."""
         file = self.names.get(name)
         if file is None or not file.durable:
             return False
@@ -131,7 +138,7 @@ class Drive:
 
 
 class SimDisk(Disk):
-    """The real one's methods, and its bookkeeping of what failed, over a platter instead of the system's calls."""
+    """A SimDisk is a Disk on a simulated drive. It keeps the real class's bookkeeping of failures."""
 
     def __init__(self, drive: Drive, where: str) -> None:
         self.path = Path(where)
@@ -142,11 +149,11 @@ class SimDisk(Disk):
 
     @property
     def sync_failed(self) -> bool:
-        """A sync has failed in this life."""
+        """Return whether a sync has failed in this process."""
         return self._sync_failed
 
     def cut_off(self) -> None:
-        """The process has ended: whatever its cleanup code tries has no effect."""
+        """Note that the process has ended, so that its cleanup code can have no effect."""
         self._gone = True
 
     def read(self, name: str) -> bytes | None:
@@ -174,14 +181,14 @@ class SimDisk(Disk):
         with self._translating_errors(name, fatal=True):
             self._sync(name)
 
-    def begin(self, name: str) -> None:
+    def start_replacement(self, name: str) -> None:
         self.abort_replacement(name)
         self._call()
         with self._translating_errors(name, marks_unhealthy=False):
             _refuse_if(self._drive.full, errno.ENOSPC)
             self._drive.create(f"{name}.new")
 
-    def extend(self, name: str, content: bytes) -> None:
+    def append_to_replacement(self, name: str, content: bytes) -> None:
         aside = f"{name}.new"
         with self._translating_errors(name, marks_unhealthy=False):
             self._call()
@@ -189,7 +196,7 @@ class SimDisk(Disk):
             self._call()
             self._sync(aside)
 
-    def finish(self, name: str) -> None:
+    def commit_replacement(self, name: str) -> None:
         self._call()
         with self._translating_errors(name):
             self._drive.rename(f"{name}.new", name)
@@ -214,7 +221,7 @@ class SimDisk(Disk):
         self.cut_off()
 
     def _call(self) -> None:
-        """A system call begins. The process may end right before it."""
+        """Count one system call. The process may die right before it."""
         if self._gone:
             raise Died
         if self._drive.dies_in is not None:

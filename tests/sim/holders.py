@@ -1,10 +1,8 @@
-"""Who answers for floating addresses, by true time.
+"""Checks that two machines never answer for one floating address at the same true time.
 
-The kernel of a machine answers until the time that gale-lb told it last, by the machine's own clock. It goes on when
-gale-lb is paused or killed, and ends with the machine's power.
-
-    never two       at no true time do two machines answer for one address
-    soon one again  after the faults each address is answered for, and stays where it is
+A machine's kernel answers until the deadline that gale-lb gave it last, by the machine's own clock. It goes on when
+gale-lb is paused or killed, and stops when the machine loses power. After the faults, the run also requires that each
+address has a holder again, and stays there.
 """
 
 from collections import defaultdict
@@ -17,15 +15,20 @@ if TYPE_CHECKING:
 
 
 class Holders:
+    """Holders tracks until when each machine answers for each floating address."""
+
     def __init__(self, trace: Trace, count: int) -> None:
         self.changes = 0
         self._count = count
         self.trace = trace
-        self._until_s: dict[int, dict[str, float]] = defaultdict(dict)  # address -> machine -> end, in true time
+        # the deadline in true time, by address and machine
+        self._until_s: dict[int, dict[str, float]] = defaultdict(dict)
         self._last: dict[int, str] = {}
 
     def serve(self, machine: "Machine", number: int, until_ms: int, now_s: float) -> None:
-        """gale-lb tells the kernel of this machine until when it answers."""
+        """Record the deadline that gale-lb gives this machine's kernel. Raises Violation if another machine answers
+        too.
+        """
         until_s = machine.clock.true_s(until_ms) if until_ms else now_s
         known = self._until_s[number]
         if until_s > now_s:
@@ -46,7 +49,7 @@ class Holders:
             known.pop(machine.address, None)
 
     def holders(self, now_s: float) -> list[str]:
-        """Who answers for each address; empty where nobody does."""
+        """Return the machine that answers for each address, or an empty string where none does."""
         return [
             next((machine for machine, end_s in self._until_s[number].items() if end_s > now_s), "")
             for number in range(self._count)

@@ -1,4 +1,4 @@
-"""Checks gale's promises while the simulation runs."""
+"""Checks the invariants of Raft and of the replicated state while the simulation runs."""
 
 from collections import Counter
 from typing import Any
@@ -21,28 +21,29 @@ PROPOSAL_S = consensus.PROPOSAL_S + 0.15
 
 
 class InvariantChecker:
-    """Sees every applied entry, message and proposal, and looks at a machine after each of its turns. It knows only
-    this of Raft:
+    """An InvariantChecker sees every applied entry, message and proposal, and inspects a machine after each turn.
 
-    by index   the entry (term and command) and the state after it are the same on every replica, in every life, by log
-               or by snapshot, and each replica applies each index once and in order
-    by term    at most one leader, and it holds all that was committed before; nobody votes twice, not even after a
-               power cut, and no term that was spoken of is forgotten
-    by origin  a proposal takes effect at most once; one with a known result has taken effect; each ends in time
-    leaders    one without contact to a majority for 0.7 s of its own time does not say that it leads
-    views      no slot names a node that is not routing or draining
+    It knows nothing about Raft except these rules:
+
+    - At each index, the entry and the state after it are the same on every replica, also after a restart or a snapshot.
+      Each replica applies each index once, and in order.
+    - A term has at most one leader, which has everything that was committed before. No replica votes twice in a term or
+      forgets a term that it has announced, even after a power cut.
+    - A proposal takes effect at most once, has taken effect if it was acknowledged, and ends in time.
+    - A replica that has had no contact with a majority for 0.7 s of its own running time does not claim to lead.
+    - No slot names a node that is neither routing nor draining.
     """
 
     def __init__(self, network: Network, trace: Trace, machines: dict[str, Machine]) -> None:
         self.entries: dict[int, tuple[int, bytes]] = {}
         self.states: dict[int, ClusterState] = {1: ClusterState()}
         self.leaders: dict[int, str] = {}
-        self.spoken: Counter[str] = Counter()  # the highest term that a machine has spoken of
+        self.spoken: Counter[str] = Counter()  # the highest term in any message of each machine
         self.votes: dict[tuple[str, int], str] = {}
         self.acknowledged: Counter[Command] = Counter()
         self.proposed: Counter[Command] = Counter()
         self.effective: Counter[Command] = Counter()
-        self.first: dict[Command, tuple[int, float]] = {}  # at which index it took effect, and when
+        self.first: dict[Command, tuple[int, float]] = {}  # the index at which each command took effect, and the time
         self.acked = 0
         self._origins: set[Any] = set()
         self._open: dict[Process, dict[int, tuple[float, Command]]] = {}
@@ -57,7 +58,7 @@ class InvariantChecker:
     def newest(self) -> ClusterState:
         return self.states[max(self.states)]
 
-    # called while a machine runs
+    # Called while a machine runs.
 
     def applied(self, machine: Machine, replica: Replica, before: ClusterState, entry: bytes, outcome: Any) -> None:
         process, index = machine.process, replica.raftLastApplied + 1
@@ -94,14 +95,15 @@ class InvariantChecker:
         return key
 
     def proposal_ends(self, machine: Machine, key: int, outcome: Outcome | None) -> None:
-        """`outcome` is None when it ended with an error."""
+        """Note the end of a proposal. `outcome` is None if it ended with an error."""
         if machine.process and (proposal := self._open.get(machine.process, {}).pop(key, None)) and outcome is not None:
             self.acknowledged[proposal[1]] += 1
             self.acked += 1
 
-    # called between turns
+    # Called between turns.
 
     def check_after_turn(self, machine: Machine, loop: VirtualLoop) -> None:
+        """Check the machine whose loop has just had a turn."""
         process, replica = machine.process, machine.replica
         if loop.failures:
             raise Violation(f"{machine.address}: {loop.failures[0]}")
@@ -134,9 +136,10 @@ class InvariantChecker:
             if self.proposed[command] and count > self.proposed[command]:
                 raise Violation(f"proposed {self.proposed[command]} times, took effect {count} times: {command}")
 
-    # the rules
+    # The rules.
 
     def _first(self, index: int, state: ClusterState, entry: bytes, outcome: Any, now_s: float) -> None:
+        """Record and check an entry that is applied for the first time on any replica."""
         self.states[index] = state
         self._check_slots(state)
         if entry[0] == COMMAND:
@@ -166,7 +169,7 @@ class InvariantChecker:
             raise Violation(f"{machine.address} holds another state at index {index}: {_difference(applied, state)}")
 
     def _booted(self, machine: Machine, replica: Replica) -> None:
-        """The replica is there again: its disk must know what it has said, unless it was lost."""
+        """Check that a restarted replica remembers its term and its vote, unless its disk was damaged."""
         if machine.lost:
             return
         if replica.term < self.spoken[machine.address]:
@@ -192,7 +195,7 @@ class InvariantChecker:
             raise Violation(f"{machine.address} says that it leads and has been cut off for more than {LEADER_S} s")
 
     def _is_complete(self, machine: Machine, replica: Replica) -> None:
-        """Leader completeness: all that was committed in the terms before is in its log."""
+        """Check leader completeness: everything that was committed in previous terms is in the new leader's log."""
         journal = replica.journal
         first, last = journal[0][1], journal[-1][1]
         for index, (term, command) in self.entries.items():
@@ -206,11 +209,14 @@ class InvariantChecker:
                 )
 
     def _out_of_touch_s(self, machine: Machine, process: Process) -> float:
-        """For how long, of its own time, it has not been in touch with enough peers for a majority: heard of late, and
-        where nothing reaches the peer any more, by what may still answer what did."""
+        """Return for how long, in its own running time, a machine has had no contact with a majority.
+
+        Contact with a peer is the last message from it. If the link to the peer is blocked, contact ends at the latest
+        when the peer could have replied to the last message that reached it.
+        """
         replica = machine.replica
         if machine.members == (machine.address,) or (replica and replica.state.members == (machine.address,)):
-            return 0.0  # it needs nobody
+            return 0.0  # It needs no peers.
         touched_s = []
         for peer in self._machines.values():
             if peer is not machine:
@@ -228,8 +234,8 @@ class InvariantChecker:
         }
         view = state.view()
         for service in view.slots:
-            if stray := view.owners(service) - forwarding:
-                raise Violation(f"slots of {service} name nodes {sorted(stray)}, which neither route nor drain")
+            if unexpected := view.owners(service) - forwarding:
+                raise Violation(f"slots of {service} name nodes {sorted(unexpected)}, which neither route nor drain")
         for service, table in state.tables.items():
             if table.numbers - state.weights(service).keys() or bool(table.numbers) != bool(state.weights(service)):
                 raise Violation(f"the slots of {service} were not rebalanced")
@@ -246,7 +252,7 @@ class InvariantChecker:
             )
 
 
-def _difference(one: ClusterState, other: ClusterState) -> str:
-    names = [name for name in ClusterState.__slots__ if getattr(one, name) != getattr(other, name)]
+def _difference(expected: ClusterState, actual: ClusterState) -> str:
+    names = [name for name in ClusterState.__slots__ if getattr(expected, name) != getattr(actual, name)]
     first = names[0]
-    return f"{first}: {str(getattr(one, first))[:300]} and {str(getattr(other, first))[:300]}"
+    return f"{first}: {str(getattr(expected, first))[:300]} and {str(getattr(actual, first))[:300]}"

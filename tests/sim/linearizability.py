@@ -1,4 +1,7 @@
-"""Checks whether a recorded history is linearizable: Wing and Gong's search with Lowe's memory, for one register."""
+"""Checks whether the recorded history of one register is linearizable.
+
+The algorithm is Wing and Gong's search, with Lowe's memoisation.
+"""
 
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
@@ -8,9 +11,11 @@ NEVER_S = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """`returned_s` is NEVER_S when the outcome is not known. `value`: what was written, or what a read got.
-    `order_hint`:
-    its place in an order that should do."""
+    """An Operation is one read or write of the register.
+
+    `returned_s` is NEVER_S if the outcome is unknown. `value` is what was written or read. `order_hint` is its position
+    in an order that is expected to be valid.
+    """
 
     called_s: float
     returned_s: float
@@ -20,12 +25,11 @@ class Operation:
 
 
 def linearizable(history: Iterable[Operation], initial: Hashable, steps_max: int = 200_000) -> bool:
-    """Also False when it is not found out in so many steps, which only happens where the order by places is wrong.
+    """Return whether the operations can be ordered so that each read returns the last written value.
 
-    An operation of unknown result may have happened at any time after its call, or never. The search is exponential at
-    worst, where many operations overlap. So `order_hint` can give an order that should do, from a log. It is tried
-    first,
-    and proves itself.
+    An operation with an unknown outcome may have happened at any time after its call, or never. The search is
+    exponential at worst, when many operations overlap. So the order of the hints, which come from the log, is checked
+    first. The result is also False if that order is invalid and the search has found none after `steps_max` steps.
     """
     history = list(history)
     return _is_right(sorted(history, key=lambda operation: operation.order_hint), initial) or _search(
@@ -34,8 +38,8 @@ def linearizable(history: Iterable[Operation], initial: Hashable, steps_max: int
 
 
 def _is_right(order: list[Operation], value: Hashable) -> bool:
-    """Whether the operations can have happened in this order."""
-    earliest_s = 0.0  # the next may not have returned before
+    """Return whether the operations can have happened in this order."""
+    earliest_s = 0.0  # The next operation must not have returned before this time.
     for operation in order:
         earliest_s = max(earliest_s, operation.called_s)
         if operation.returned_s < earliest_s:
@@ -48,13 +52,14 @@ def _is_right(order: list[Operation], value: Hashable) -> bool:
 
 
 def _search(history: list[Operation], initial: Hashable, steps_max: int) -> bool:
+    """Search depth first for a valid order. Each entry of the path has a bit for every operation that is done."""
     operations = sorted(
         (operation for operation in history if operation.writes or operation.returned_s != NEVER_S),
         key=lambda operation: operation.called_s,
     )
     certain = frozenset(n for n, operation in enumerate(operations) if operation.returned_s != NEVER_S)
     tried: set[tuple[int, Hashable]] = set()
-    path = [(0, initial, _open(operations, 0))]  # what is done (a bit each), what the register holds, what may be next
+    path = [(0, initial, _open(operations, 0))]  # the operations done, the register's value, and the candidates
     wanted = sum(1 << n for n in certain)
     while path and len(tried) < steps_max:
         done, value, choices = path[-1]
@@ -75,7 +80,10 @@ def _search(history: list[Operation], initial: Hashable, steps_max: int) -> bool
 
 
 def _open(operations: list[Operation], done: int) -> list[int]:
-    """What may be next: not done, and called before everything else that is not done has returned. Best one last."""
+    """Return the operations that may come next, with the most promising one last.
+
+    A candidate is not done yet, and was called before any other pending operation returned.
+    """
     order: list[int] = []
     first_return_s = NEVER_S
     for n, operation in enumerate(operations):

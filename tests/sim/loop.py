@@ -1,4 +1,4 @@
-"""Virtual time: one asyncio event loop for each simulated machine, and the world that runs them by turns."""
+"""Provides virtual time: one asyncio event loop for each simulated machine, and a world that runs them in turns."""
 
 import asyncio
 import heapq
@@ -10,15 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-TURN_S = 0.000_02  # what a turn costs; also what keeps two machines from waking each other for ever at the same time
+TURN_S = 0.000_02  # The cost of a turn. It keeps two machines from waking each other forever at one instant.
 
 
 class Died(SystemExit):
-    """This machine's process ends here."""
+    """Died is raised where a machine's process ends abruptly."""
 
 
 class VirtualLoop(asyncio.base_events.BaseEventLoop):
-    """`ran_s`: how long this machine has run, pauses and standstills left out."""
+    """A VirtualLoop is the event loop of one machine. `ran_s` is its running time, without pauses and long blocks."""
 
     def __init__(self, world: "World", name: str) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
         self.dead = False
         self.ran_s = 0.0
         self.busy_until_s = 0.0
-        self._works_until_s = 0.0  # the part of that which is no pause
+        self._works_until_s = 0.0  # like `busy_until_s`, but without pauses
         self.failures: list[str] = []
         self._world = world
         self._spent_s = 0.0
@@ -38,7 +38,7 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
         return self._world.now_s + self._spent_s
 
     def spend(self, seconds: float) -> None:
-        """The machine does nothing else for so long: a system call that takes its time."""
+        """Block this machine for so long, as a slow system call does."""
         self._spent_s += seconds
 
     def pause(self, until_s: float) -> None:
@@ -49,7 +49,7 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
         self.busy_until_s = self._works_until_s
 
     def due_s(self) -> float:
-        """When the next turn is due; infinity when nothing is."""
+        """Return when the next turn is due, or infinity if nothing is scheduled."""
         if self._ready:  # type: ignore[attr-defined]
             return self.busy_until_s
         timers = self._timers
@@ -74,10 +74,11 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
             events._set_running_loop(None)
             self._works_until_s = now_s + self._spent_s + TURN_S
             self.busy_until_s = max(self.busy_until_s, self._works_until_s)
-            self._spent_s, self._turned_s = 0.0, now_s
+            self._spent_s = 0.0
+            self._turned_s = now_s
 
     def ask(self, question: Callable[[], Any]) -> Any:
-        """Call something between turns, as if on this machine."""
+        """Call a function between turns, as if it ran on this machine."""
         asking = events._get_running_loop()
         events._set_running_loop(self)
         try:
@@ -86,7 +87,7 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
             events._set_running_loop(asking)
 
     def kill(self) -> None:
-        """Never run again. What outlives the process (disk, network) must have been cut off from it before."""
+        """Stop the loop for good. The disk and the network must have been disconnected from the process before."""
         self.dead = True
         for task in asyncio.all_tasks(self):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -96,7 +97,7 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
         self._timers.clear()
         self.close()
 
-    def call_at(  # type: ignore[override]  # what it takes is the same, said with fewer words
+    def call_at(  # type: ignore[override]  # The signature is the same, with simpler types.
         self, when: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, callback, args, self, context)
@@ -117,14 +118,14 @@ class VirtualLoop(asyncio.base_events.BaseEventLoop):
 
 
 class World:
-    """All loops, and the time. `after_turn` is called after each turn of any loop, with that loop; `died` when the
-    process of that machine has ended in the middle of it.
+    """A World holds all loops and the true time.
 
-    It always runs the loop whose next callback is due first, and sets the time to that. So equal seeds give equal runs.
-    Time stands still within a turn, except for a sync: then that machine alone is later.
+    It always runs the loop whose next callback is due first, and sets the time to that moment, so equal seeds give
+    equal runs. Time stands still within a turn, except that a sync delays its own machine. `after_turn` is called with
+    the loop after each turn, and `died` if the machine's process ended in the middle of it.
 
-    pause    the loop does not run until later, and finds its timers overdue: SIGSTOP, or a stolen processor
-    killed   the loop never runs again. Its coroutines are closed so that their cleanup code has no effect
+    A paused loop runs again later and finds its timers overdue, as after SIGSTOP or on an overloaded host. A killed
+    loop never runs again, and its coroutines are closed so that their cleanup code has no effect.
     """
 
     def __init__(self) -> None:
@@ -163,5 +164,5 @@ class World:
 
 
 def monotonic_s() -> float:
-    """The time of the machine that is running now."""
+    """Return the time of the machine that is running now."""
     return asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""One simulated load balancer: the real consensus, transport, journal and controller on virtual hardware."""
+"""Simulates one load balancer, with the real consensus, transport, journal and controller on virtual hardware."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -37,8 +37,11 @@ EPOCH_MS = 1_800_000_000_000
 
 
 class SimClock:
-    """The machine's clocks. The wall clock is off by `offset_ms`, which outlives the process. The monotonic clock
-    begins when the machine is switched on, and runs at `speed`."""
+    """A SimClock has a machine's two clocks.
+
+    The wall clock is wrong by `offset_ms`, which outlives the process. The monotonic clock starts when the machine is
+    switched on, and runs at `speed`.
+    """
 
     def __init__(self, world: World) -> None:
         self.loop: VirtualLoop | None = None
@@ -61,7 +64,7 @@ class SimClock:
 
 
 class SimDataplane(MemoryDataplane):
-    """Its maps are gone with a life. Floating addresses are answered for by the kernel, which lives on."""
+    """A SimDataplane loses its maps with the process. The kernel, which serves floating addresses, lives on."""
 
     def __init__(self, machine: "Machine") -> None:
         super().__init__()
@@ -74,14 +77,14 @@ class SimDataplane(MemoryDataplane):
                 holders.serve(self._machine, number, until_ms, loop.time())
 
     def find_holders(self) -> set[int]:
-        """Clients' wire passes everything."""
+        """Return the addresses that other machines answer for. The clients' network never loses packets."""
         holders, loop = self._machine.holders, self._machine.clock.loop
         held = holders.holders(loop.time()) if holders and loop else []
         return {number for number, name in enumerate(held) if name not in ("", self._machine.address)}
 
 
 class Process:
-    """From one boot to the next end. What is in here is gone with it."""
+    """A Process is one run of gale-lb on a machine, with everything that is lost when it ends."""
 
     def __init__(self, loop: VirtualLoop, host: Host, disk: SimDisk, dataplane: MemoryDataplane) -> None:
         self.loop = loop
@@ -91,21 +94,24 @@ class Process:
         self.controller: Controller | None = None
         self.configurator: Configurator | None = None
         self.dataplane = dataplane
-        self.refused = ""  # why it would not start
+        self.refused = ""  # why it refused to start
         self.stopping = False
         self.boot_checked = False
-        self.applied_index = 1  # what the witness has seen of this life
+        self.applied_index = 1  # This and the next three fields are what the checker has seen of this process.
         self.commit_index = 1
         self.state: ClusterState | None = None
         self.led_term = 0
-        self.because_of_disk = False  # which is full, or broke
-        self.refusal_handled = False  # that it was refused
-        self.ended = False  # the process has stopped as it was told to
+        self.because_of_disk = False  # It refused to start because the disk is full or broken.
+        self.refusal_handled = False  # The simulated operator has reacted to the refusal.
+        self.ended = False  # The process has finished a planned stop.
 
 
 class Machine:
-    """It has lives. Each begins with `boot` from what the disk kept. It ends with `kill` (the kernel still has what was
-    written), `cut_power` (only synced data is safe) or `stop` (as SIGTERM, which hands leadership over)."""
+    """A Machine runs one gale-lb process after another, each of which `boot` starts from the data on the disk.
+
+    A process ends by `kill`, after which the kernel still has all written data; by `cut_power`, after which only synced
+    data is safe; or by `stop`, which hands leadership over as SIGTERM does.
+    """
 
     def __init__(self, world: World, network: Network, drive: Drive, address: str, members: tuple[str, ...]) -> None:
         self.world = world
@@ -116,8 +122,8 @@ class Machine:
         self.members = members
         self.shared = SharedConfig()
         self.enforces = False
-        self.configures = False  # else the leader's file stays in force, as beside older versions
-        self.loaded = LoadedFiles()  # it survives a life, but not a wiped disk
+        self.configures = False  # If not, the leader's file stays in force, as it does beside older versions.
+        self.loaded = LoadedFiles()  # It survives a restart, but not a wiped disk.
         self.clock = SimClock(world)
         self.entries_before_snapshot: int | None = None
         self.append_bytes: int | None = None
@@ -125,7 +131,7 @@ class Machine:
         self.holders: Holders | None = None
         self.servers: Servers | None = None  # They answer the probes. Without them, no probes are scheduled.
         self.takes_over_without_quorum = False
-        self.lost = False  # its disk lost what it had promised
+        self.lost = False  # Its disk has lost synced data.
 
     @property
     def replica(self) -> Replica | None:
@@ -133,13 +139,13 @@ class Machine:
 
     @property
     def consensus(self) -> RaftConsensus:
-        """Of a machine that runs."""
+        """Return the consensus of the running process."""
         if self.process is None or self.process.consensus is None:
             raise RuntimeError(f"{self.address} does not run")
         return self.process.consensus
 
     def status(self) -> ConsensusStatus:
-        """Of a machine that runs."""
+        """Return the status of the running process."""
         consensus = self.consensus
         assert self.process
         status: ConsensusStatus = self.process.loop.ask(consensus.status)
@@ -151,7 +157,8 @@ class Machine:
         loop = self.world.make_loop(self.address)
         host = self.network.attach(self.address, loop)
         host.listed = self.members
-        self.drive.spend, self.drive.now_s = loop.spend, loop.time
+        self.drive.spend = loop.spend
+        self.drive.now_s = loop.time
         self.clock.loop = loop
         if not self.drive.names:
             self.loaded = LoadedFiles()
@@ -170,7 +177,7 @@ class Machine:
                 self.clock.on_s = self.world.now_s
 
     def stop(self) -> None:
-        """As SIGTERM does; the process ends when it is done."""
+        """Start a planned stop, as SIGTERM does. The process ends when it is finished."""
         if self.process and self.process.consensus and not self.process.stopping:
             self.process.stopping = True
             self.spawn(self._stop(self.process, self.process.consensus))
@@ -183,7 +190,7 @@ class Machine:
             work.close()
 
     def receive_heartbeat(self, info: NodeInfo, serving: bool) -> None:
-        """A node's check arrives."""
+        """Deliver a node's heartbeat, if gale-lb runs."""
         if self.process and self.process.controller:
             HeartbeatReceiver(self.process.controller).check(info, serving)
 
@@ -203,6 +210,7 @@ class Machine:
         return True
 
     async def _run_process(self, process: Process) -> None:
+        """Build the parts of gale-lb, and run its controller."""
         hello = Hello(self.address, self.members, self.shared, self.enforces)
         me = Announce(
             time_ms=0,
@@ -234,7 +242,8 @@ class Machine:
                 self.spawn(checks.run())
             await consensus.start(changed=process.controller.wake)
         except GaleError as error:
-            process.refused, process.because_of_disk = str(error), isinstance(error, DiskError)
+            process.refused = str(error)
+            process.because_of_disk = isinstance(error, DiskError)
             return
         await process.controller.run()
 

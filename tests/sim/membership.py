@@ -1,4 +1,4 @@
-"""Operators who change the list of load balancers while other things go wrong."""
+"""Simulates operators who change the list of load balancers while other faults happen."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,11 +14,14 @@ LEAST, MOST = 2, 7
 
 
 class MembershipChanges(Nemesis):
-    """`newest`: the newest state that any machine has had. `listed`: in the end, the machines that make the cluster.
+    """MembershipChanges is a nemesis that also restarts machines with other lists of load balancers.
 
-    A machine gets any list that gale allows: the one in force, or one that differs by one entry. No list has one entry,
-    because a load balancer that is alone on its list decides alone (gale/core/membership.py), and two of those would be
-    two clusters.
+    `newest` returns the newest state that any machine has had. After `end`, `listed` has the machines that form the
+    cluster.
+
+    A machine gets any list that gale allows: the one in force, or one that differs from it by one entry. No list has
+    only one entry, because a load balancer that is alone on its list decides alone (gale/core/membership.py), and two
+    of those would be two clusters.
     """
 
     def __init__(self, *arguments: Any, newest: Callable[[], ClusterState]) -> None:
@@ -28,7 +31,7 @@ class MembershipChanges(Nemesis):
         self._grown: tuple[str, ...] = ()
 
     def end(self) -> None:
-        """All get the list that is in force then, and who is not on it is stopped."""
+        """Give all machines the list that is in force, and stop those that are not on it."""
         members = self._grown or self._in_force()
         self.listed = [machine for machine in self._machines if machine.address in members]
         for machine in self._machines:
@@ -39,8 +42,11 @@ class MembershipChanges(Nemesis):
         super().end()
 
     def refused(self, machine: Machine) -> None:
-        """Its list is not one that may follow what it has for the list in force: it slept through several changes, and
-        is started without a log."""
+        """Repair a machine that refuses to start because its list cannot follow the one in its log.
+
+        If it has the current list, it has missed several changes and is started without a log. Otherwise it gets that
+        list.
+        """
         machine.kill()
         if machine.members == self._in_force():
             machine.lost = True
@@ -50,14 +56,14 @@ class MembershipChanges(Nemesis):
         self.ended(machine)
 
     async def _relist(self) -> None:
-        """One machine is started with another list."""
-        one = self._rng.choice(self._machines)
-        lists = [members for members in self._allowed() if one.address in members]
+        """Restart one machine with another list."""
+        machine = self._rng.choice(self._machines)
+        lists = [members for members in self._allowed() if machine.address in members]
         if lists:
-            await self._restart(one, self._rng.choice(lists))
+            await self._restart(machine, self._rng.choice(lists))
 
     async def _roll(self) -> None:
-        """One list is given to all, one after the other, unless the operator gives up."""
+        """Give one list to all of its machines in turn. Sometimes the operator gives up halfway."""
         members = self._rng.choice(self._allowed())
         self._trace.add(f"roll out {_short(members)}")
         machines = [machine for machine in self._machines if machine.address in members]
@@ -68,27 +74,32 @@ class MembershipChanges(Nemesis):
             await asyncio.sleep(self._rng.uniform(0.1, 0.6))
 
     async def _apart(self) -> None:
-        """Two operators take away one machine each: the one that the other has just given a new list. From an even list
-        the majorities of the two need not meet. Then leadership is handed to both at once, and votes split."""
+        """Let two operators each remove the machine to which the other has just given a new list.
+
+        With an even number of machines, the majorities of the two new lists need not overlap. Leadership is then handed
+        to both machines at once, so that the votes split.
+        """
         members = self._in_force()
         if len(members) % 2 or len(members) <= LEAST:
             return
-        one, other = self._rng.sample([machine for machine in self._machines if machine.address in members], 2)
-        for machine, without in ((one, other), (other, one)):
+        first, second = self._rng.sample([machine for machine in self._machines if machine.address in members], 2)
+        for machine, without in ((first, second), (second, first)):
             self._trace_fault(f"a list without {without.ip} for", machine)
             machine.kill()
             machine.members = tuple(address for address in members if address != without.address)
             machine.boot()
-        rest = [machine for machine in self._machines if machine.address in members and machine not in (one, other)]
+        rest = [machine for machine in self._machines if machine.address in members and machine not in (first, second)]
         for _ in range(12):
             await asyncio.sleep(self._rng.uniform(0.1, 0.4))
             if leader := self._leader():
-                for machine in (one, other) if leader in rest else (self._rng.choice(rest),):
+                for machine in (first, second) if leader in rest else (self._rng.choice(rest),):
                     self._hand_over(leader, machine)
 
     async def _grow(self) -> None:
-        """One machine has the log. It and one or two new ones get a list of all, in any order, and are killed in
-        between: not the first while there are two that have nothing, because those may begin without it."""
+        """Grow a single load balancer to two or three, which get the new list in any order and are killed in between.
+
+        The first machine is not killed while two others have no log, because those might then start one without it.
+        """
         if self._grown:
             return
         first = next(machine for machine in self._machines if machine.process)
@@ -99,15 +110,18 @@ class MembershipChanges(Nemesis):
             await self._restart(machine, members)
             await asyncio.sleep(self._rng.uniform(0.5, 1.0))
             if first.members == members and self._rng.random() < 0.7:
-                one = self._rng.choice([first, *(other for other in new if other.process)])
-                self._trace_fault("kill", one)
-                one.kill() if self._rng.random() < 0.5 else one.cut_power()
+                victim = self._rng.choice([first, *(other for other in new if other.process)])
+                self._trace_fault("kill", victim)
+                if self._rng.random() < 0.5:
+                    victim.kill()
+                else:
+                    victim.cut_power()
                 await asyncio.sleep(self._rng.uniform(0.02, 0.5))
-                one.boot()
+                victim.boot()
         self._grown = members
 
     def _hand_over(self, leader: Machine, to: Machine) -> None:
-        """As an operator orders it."""
+        """Transfer leadership, as an operator's command does."""
         if leader.process and leader.replica:
             self._trace_fault("hand over", leader, to)
             hand_over: Callable[[Node], None] = leader.replica.transferLeadership  # type: ignore[assignment]

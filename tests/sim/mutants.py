@@ -1,4 +1,7 @@
-"""Mutants: gale without one of its rules, and how soon the simulation must notice."""
+"""Defines the mutants. Each is gale with one rule broken, and the simulation must notice it within some runs.
+
+The numbered rules are those of gale/raft/append_entries.py.
+"""
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
@@ -48,9 +51,9 @@ Patches = Iterable[AbstractContextManager[Any]]
 
 @dataclass(frozen=True)
 class Mutant:
-    """`runs`: a violation is found within so many.
+    """A Mutant is a set of patches, and a setting in which they must cause a violation within `runs` seeds.
 
-    It changes only the process that runs it.
+    The patches affect only the process that runs the simulation.
     """
 
     what: str
@@ -60,12 +63,12 @@ class Mutant:
 
 
 def late_answers() -> Patches:
-    """Rule 1: an answer to an append of an earlier leadership counts."""
+    """Break rule 1, so that a reply to an append of a previous leadership counts."""
     yield mock.patch.object(gale.raft.transport, "accepts_reply", lambda message, progress, log: log.leads)
 
 
 def back_and_forth() -> Patches:
-    """Rule 2: a back-off that is old news, or a success, moves the next index backwards."""
+    """Break rule 2, so that an outdated back-off, or a success, moves the next index backwards."""
 
     def accepts_reply(message: Message, progress: PeerProgress, log: Log) -> bool:
         return log.leads and message["answers"][1] == log.term
@@ -80,7 +83,7 @@ def back_and_forth() -> Patches:
 
 
 def cutting_what_matches() -> Patches:
-    """Rule 3: the library gets to see entries the follower has, and cuts its log before them; it backs off by one."""
+    """Break rule 3, so that the library truncates entries that match, and backs off by one entry at a time."""
 
     def incoming_append(message: Message, progress: PeerProgress, log: Log) -> tuple[Message, Message | None]:
         progress.replying_to = (message["sequence"], message["term"])
@@ -107,17 +110,17 @@ def _raising_the_commit_index(kind: str) -> Patches:
 
 
 def commit_by_snapshot() -> Patches:
-    """Rule 4: a part of a snapshot raises the commit index over entries that were not compared."""
+    """Break rule 4, so that a part of a snapshot raises the commit index over entries that were not compared."""
     return _raising_the_commit_index("snapshot")
 
 
 def commit_by_heartbeat() -> Patches:
-    """Rule 4: a bare heartbeat does."""
+    """Break rule 4, so that an empty append raises the commit index over entries that were not compared."""
     return _raising_the_commit_index("heartbeat")
 
 
 def forgotten_vote() -> Patches:
-    """Term and vote are written and not synced before the answer leaves."""
+    """Send replies before the term and the vote are synced."""
 
     def store_meta(journal: Journal) -> None:
         with mock.patch.object(SimDisk, "_sync"), mock.patch.object(SimDisk, "sync_directory"):
@@ -128,12 +131,12 @@ def forgotten_vote() -> Patches:
 
 
 def hasty_acknowledgement() -> Patches:
-    """Entries are acknowledged before they are on the disk."""
+    """Acknowledge entries before they are on the disk."""
     yield mock.patch.object(Journal, "barrier", Journal._store_vote_if_changed)
 
 
 def applied_twice() -> Patches:
-    """Whoever proposed a command fails to take its outcome, and nobody catches that."""
+    """Let the callback of a proposal raise an error that nothing catches."""
 
     def guarded(ended: Callable[[Outcome | None, int], None]) -> Callable[[Outcome | None, int], None]:
         def end(outcome: Outcome | None, reason: int) -> None:
@@ -146,7 +149,7 @@ def applied_twice() -> Patches:
 
 
 def vote_counted_twice() -> Patches:
-    """Of five, three must vote; here two are enough."""
+    """Count each vote twice, so that two of five replicas are enough."""
     yield mock.patch.object(gale.raft.voting, "decides", lambda yes, in_force, configured: len(yes) > 1)
     original = PeerTransport._deliver
 
@@ -159,7 +162,7 @@ def vote_counted_twice() -> Patches:
 
 
 def one_list() -> Patches:
-    """Only the configured list of load balancers counts, though another one is in force."""
+    """Count only the configured list of load balancers, although another one is in force."""
 
     def decides(yes: Set[str], in_force: Collection[str], configured: Collection[str]) -> bool:
         return agreed(yes, (), configured)
@@ -169,49 +172,49 @@ def one_list() -> Patches:
 
 
 def beginning_beside_a_log() -> Patches:
-    """Two new load balancers begin a log of their own, though a third one has a log."""
+    """Let two new load balancers start a log of their own, although a third one has a log."""
     yield mock.patch.object(Bootstrap, "allows", return_value=True)
 
 
 def clock_in_apply() -> Patches:
-    """What is applied depends on the wall clock of the machine that applies it."""
+    """Make the effect of an entry depend on the wall clock of the machine that applies it."""
     original = gale.core.apply.apply_in_steps
 
-    def apply(state: ClusterState, proposal: Proposal, *place: Any) -> Steps[tuple[ClusterState, Outcome]]:
+    def apply(state: ClusterState, proposal: Proposal, *position: Any) -> Steps[tuple[ClusterState, Outcome]]:
         now_ms = asyncio.get_running_loop().machine.clock.wall_ms()  # type: ignore[attr-defined]
-        return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), *place)
+        return original(state, replace(proposal, command=replace(proposal.command, time_ms=now_ms)), *position)
 
     yield mock.patch.object(gale.raft.replica, "apply_in_steps", apply)
 
 
 def slots_in_set_order() -> Patches:
-    """Who of two equal nodes gets which slots depends on the order of a set, which every process has its own of."""
+    """Distribute slots differently on different machines, as iterating over a set would."""
 
     def in_set_order(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
         table = rebalance(table, weights)
         address = asyncio.get_running_loop().machine.address  # type: ignore[attr-defined]
         if len(weights) < 2 or crc32(address.encode()) % 2:
             return table
-        one, other, *_ = weights
-        owners = [{one: other, other: one}.get(owner, owner) for owner in memoryview(table.owners).cast("H")]
+        first, second, *_ = weights
+        owners = [{first: second, second: first}.get(owner, owner) for owner in memoryview(table.owners).cast("H")]
         return replace(table, owners=b"".join(owner.to_bytes(2, "little") for owner in owners))
 
     yield mock.patch.object(gale.core.apply, "rebalance", in_set_order)
 
 
 def configuration_unchecked() -> Patches:
-    """A load balancer with another configuration is talked to, though a single one is enforced."""
+    """Exchange messages with a load balancer that has another configuration, although a single one is enforced."""
     yield mock.patch.object(gale.raft.transport, "compare_hellos", return_value=HandshakeResult())
 
 
 def voting_without_a_log() -> Patches:
-    """A replica that has lost its log votes at once."""
+    """Let a replica that has lost its log vote at once."""
     yield mock.patch.object(Replica, "learner", property(lambda replica: False))
     yield mock.patch.object(Journal, "learner", property(lambda journal: False))
 
 
 def leading_alone() -> Patches:
-    """A leader that hears from nobody goes on leading."""
+    """Let a leader that gets no replies go on leading."""
     original = Replica.__init__
 
     def init(replica: Replica, *arguments: Any, **named: Any) -> None:
@@ -222,7 +225,7 @@ def leading_alone() -> Patches:
 
 
 def leaders_file() -> Patches:
-    """A new leader puts its own file in force."""
+    """Let a new leader put its own file in force."""
 
     def is_due(state: ClusterState, me: str, file: Any, *, leads: bool) -> bool:
         return state.files.get(me) != file.digest or (leads and state.file.hash != file.hash)
@@ -232,7 +235,7 @@ def leaders_file() -> Patches:
 
 
 def whole_file() -> Patches:
-    """An edited file replaces all entries of lb.toml, also those that were changed elsewhere."""
+    """Let an edited file replace all entries of lb.toml, even those that were changed elsewhere."""
     original = gale.core.services.file_edits.merge_in_steps
 
     def merge_in_steps(bases: Any, file: Any, cluster: Any, *rest: Any) -> Any:
@@ -242,18 +245,18 @@ def whole_file() -> Patches:
 
 
 def outdated_merge() -> Patches:
-    """The log accepts an edit that was merged with an earlier revision."""
+    """Let the log accept an edit that was merged with a previous revision."""
     yield mock.patch.object(gale.core.services.owners, "_outdated", return_value="")
 
 
 def any_owner() -> Patches:
-    """An owner may take the name of another one's service."""
+    """Let an owner take the name of another owner's service."""
     yield mock.patch.object(gale.core.services.owners, "require")
     yield mock.patch.object(gale.core.services.owners, "validate_config", return_value=())
 
 
 def last_part() -> Patches:
-    """Of a change in parts only the last one counts."""
+    """Apply only the last part of a change that has several."""
     yield mock.patch.object(gale.core.services.owners, "joined", lambda parts: parts[-1])
 
 
@@ -261,12 +264,12 @@ SERVICES = Setting({"stop": 1, "kill": 1}, seconds=2.0, clients_pause_s=3.0, ser
 
 
 def repeated_commands() -> Patches:
-    """A proposal that is handed in again takes effect again."""
+    """Let a proposal that is submitted again take effect again."""
     yield mock.patch.object(gale.core.apply, "stale", return_value=None)
 
 
 def lease_from_arrival() -> Patches:
-    """A lease counts from the arrival of the grant."""
+    """Count a lease from the arrival of its grant, instead of from the request."""
     original = HeldLeases.take
 
     def take(leases: HeldLeases, grant: LeaseGrant, now_ms: int) -> bool:
@@ -276,7 +279,7 @@ def lease_from_arrival() -> Patches:
 
 
 def lease_without_index() -> Patches:
-    """A grant is for all that the receiver's log says, however old that is."""
+    """Apply a grant to all assignments in the receiver's log, however old they are."""
     original = HeldLeases.take
 
     def take(leases: HeldLeases, grant: LeaseGrant, now_ms: int) -> bool:
@@ -287,7 +290,7 @@ def lease_without_index() -> Patches:
 
 
 def lease_of_any_age() -> Patches:
-    """A leader that has lost its majority goes on granting whole leases."""
+    """Let a leader that has lost its majority go on granting full leases."""
     original = LeaseGranter.grant
 
     def grant(
@@ -299,22 +302,22 @@ def lease_of_any_age() -> Patches:
 
 
 def lease_before_own_entry() -> Patches:
-    """A new leader grants leases before it has applied an entry of its own term."""
+    """Let a new leader grant leases before it has applied an entry of its own term."""
     yield mock.patch.object(Replica, "settled", True)
 
 
 def lease_while_taken_away() -> Patches:
-    """A leader grants leases on an address that it is taking away."""
+    """Let a leader grant leases on an address that it is taking away."""
     yield mock.patch.object(LeaseGranter, "withhold")
 
 
 def hasty_assignment() -> Patches:
-    """An address is taken away before its lease ends."""
+    """Take an address away before its lease ends."""
     yield mock.patch.object(gale.core.floating.lease, "ENDED_MS", 240)
 
 
 def hasty_leader() -> Patches:
-    """A new leader does not wait for the leases of the last one."""
+    """Let a new leader take addresses without waiting for the leases that its predecessor granted."""
     original = LeaseGranter.update
 
     def update(lender: LeaseGranter, state: ClusterState, now_ms: int) -> None:
@@ -328,7 +331,7 @@ def hasty_leader() -> Patches:
 
 
 def late_assignment() -> Patches:
-    """An assignment has an effect in any term."""
+    """Let an assignment take effect in any term."""
 
     def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
         return gale.core.floating.assignment.assign(draft, command, command.term)
@@ -337,17 +340,17 @@ def late_assignment() -> Patches:
 
 
 def release_while_answering() -> Patches:
-    """A holder releases an address, and answers until its lease ends."""
+    """Let a holder release an address, but answer for it until its lease ends."""
     yield mock.patch.object(FloatingAddresses, "_stop_serving")
 
 
 def no_assignment() -> Patches:
-    """An address stays with a holder that is gone."""
+    """Leave an address with a holder that is gone."""
     yield mock.patch.object(gale.core.floating.assignment, "_replace_holder", return_value=None)
 
 
 def local_reads() -> Patches:
-    """A strong read does not go through the log."""
+    """Serve a strong read without going through the log."""
     original = RaftConsensus.propose
 
     async def propose(consensus: RaftConsensus, command: Command) -> Outcome:
@@ -421,7 +424,7 @@ BUSY = Setting(
 
 
 def lent(**weights: float) -> Setting:
-    """With floating addresses, and these faults only."""
+    """Return a setting with floating addresses and only these faults."""
     return replace(FLOATING, weights=weights, seconds=5.0, faults_a_second=3.0, latency_max_s=0.01)
 
 

@@ -1,4 +1,8 @@
-"""Faults by seed. A profile says how likely each is; several can happen at once."""
+"""Injects random faults into the simulated cluster. A profile says how likely each is, and faults can overlap.
+
+Each key of a profile names a method of Nemesis. The profile "all" sorts those names, so renaming one changes what a
+seed does.
+"""
 
 import asyncio
 import itertools
@@ -16,7 +20,7 @@ from tests.sim.workload import submit_burst
 HOLDERS = ("wakes_alone", "leader_goes", "slow_commit", "inherit")
 SCENARIOS = ("squeeze", "tail", "forget", "late_answers", "roll", "apart", "grow", *HOLDERS)
 LISTS = {"relist", "roll", "apart", "grow"}
-"""What operators do to the list of load balancers (membership.py)."""
+"""These faults change the list of load balancers (membership.py)."""
 Weights = Mapping[str, float]
 
 PROFILES: dict[str, Weights] = {
@@ -52,7 +56,7 @@ PROFILES["all"] = {
 }
 
 BY_SEED = (*PROFILES, "all", "all")
-"""What a seed chooses from. Others are run by name, so that old seeds go on to mean what they meant."""
+"""A seed chooses among these profiles. The others are run by name, so that known seeds keep their meaning."""
 PROFILES["lists"] = {
     "relist": 4,
     "roll": 3,
@@ -77,16 +81,16 @@ PROFILES["floating"] = {
     "power": 2,
     "stop": 2,
     "lossy": 1,
-    "strew": 1,
+    "duplicate": 1,
     "slow_link": 2,
     "flap": 1,
 }
 
 
 class Nemesis:
-    """Runs on the loop that stands for the rest of the world. `rate`: faults a second.
+    """A Nemesis starts `rate` faults a second. It runs on the loop that stands for the rest of the world.
 
-    Two limits keep gale's promises possible. At most a minority of the machines loses data that its disk had promised,
+    Two limits make it possible for gale to keep its guarantees. At most a minority of the machines loses synced data,
     once in a run. And all faults end some time before the run does.
     """
 
@@ -122,7 +126,7 @@ class Nemesis:
                 self.do(self._rng.choices(self._faults, self._weights)[0])
 
     def do(self, fault: str) -> None:
-        """Stories are told one at a time."""
+        """Start a fault. Only one of the scenarios runs at a time."""
         if fault in SCENARIOS:
             if self._scenario and not self._scenario.done():
                 return
@@ -133,16 +137,17 @@ class Nemesis:
         task.add_done_callback(self._tasks.discard)
 
     def end(self) -> None:
-        """All faults end: links pass, disks are well, everything runs."""
+        """End all faults: heal the links, repair the disks, and start every machine."""
         self._over = True
         for task in [*self._tasks, *([self._scenario] if self._scenario else [])]:
             task.cancel()
         self._network.heal()
         for machine in self._machines:
             drive = machine.drive
-            sick = machine.process and machine.process.disk.sync_failed
-            drive.full, drive.breaks, drive.dies_in = False, False, None
-            if sick or (machine.process and (machine.process.refused or machine.process.stopping)):
+            needs_restart = machine.process and machine.process.disk.sync_failed
+            drive.full = drive.breaks = False
+            drive.dies_in = None
+            if needs_restart or (machine.process and (machine.process.refused or machine.process.stopping)):
                 machine.kill()
             if machine.process:
                 machine.process.loop.resume()
@@ -151,60 +156,61 @@ class Nemesis:
         self._trace_fault("all faults end")
 
     def ended(self, machine: Machine) -> None:
-        """A machine's process has ended by itself, or must: an operator sees to it."""
+        """Start a machine whose process has ended again after a while, as an operator would."""
         self._later(self._rng.uniform(0.1, 1.0), machine.boot)
 
-    # links
+    # Faults of links.
 
     async def _flap(self) -> None:
-        one, other = self._pair()
-        self._trace_fault("flap", one, other)
-        self._network.flap(one.ip, other.ip)
+        first, second = self._pair()
+        self._trace_fault("flap", first, second)
+        self._network.flap(first.ip, second.ip)
 
     async def _storm(self) -> None:
-        """A link that does not hold."""
-        one, other = self._pair()
-        self._trace_fault("storm", one, other)
+        """Reset the connections of one link several times."""
+        first, second = self._pair()
+        self._trace_fault("storm", first, second)
         for _ in range(self._rng.randint(3, 8)):
-            self._network.flap(one.ip, other.ip)
+            self._network.flap(first.ip, second.ip)
             await asyncio.sleep(self._rng.uniform(0.05, 0.4))
 
     async def _cut(self) -> None:
-        one, other = self._pair()
-        await self._block("cut", links_between(one, [other]))
+        first, second = self._pair()
+        await self._block("cut", links_between(first, [second]))
 
     async def _cut_one_way(self) -> None:
-        one, other = self._pair()
-        await self._block("cut one way", links_between(one, [other])[:1])
+        first, second = self._pair()
+        await self._block("cut one way", links_between(first, [second])[:1])
 
     async def _isolate(self) -> None:
-        one = self._pick_machine()
-        await self._block("isolate", links_between(one, self._others(one)))
+        victim = self._pick_machine()
+        await self._block("isolate", links_between(victim, self._others(victim)))
 
     async def _isolate_one_way(self) -> None:
-        one, way = self._pick_machine(), self._rng.randint(0, 1)
-        await self._block("isolate one way", links_between(one, self._others(one))[way::2])
+        victim = self._pick_machine()
+        direction = self._rng.randint(0, 1)
+        await self._block("isolate one way", links_between(victim, self._others(victim))[direction::2])
 
     async def _slow_link(self) -> None:
-        one, other = self._pair()
-        self._trace_fault("slow", one, other)
-        self._network.slow((one.ip, other.ip), self._rng.uniform(0.02, 0.4))
+        first, second = self._pair()
+        self._trace_fault("slow", first, second)
+        self._network.slow((first.ip, second.ip), self._rng.uniform(0.02, 0.4))
         await asyncio.sleep(self._rng.uniform(0.3, 3.0))
-        self._network.slow((one.ip, other.ip), 0.0)
+        self._network.slow((first.ip, second.ip), 0.0)
 
     async def _lossy(self) -> None:
-        """Packets are lost, on all links."""
+        """Lose a share of the packets on all links."""
         share = self._rng.uniform(0.05, 0.4)
         self._trace_fault(f"{share:.0%} are lost")
-        links = [(one.ip, other.ip) for one, other in itertools.permutations(self._machines, 2)]
+        links = [(source.ip, destination.ip) for source, destination in itertools.permutations(self._machines, 2)]
         for link in links:
             self._network.lose(link, share)
         await asyncio.sleep(self._rng.uniform(0.3, 3.0))
         for link in links:
             self._network.lose(link, 0.0)
 
-    async def _strew(self) -> None:
-        """Datagrams arrive twice, the second time late."""
+    async def _duplicate(self) -> None:
+        """Deliver some datagrams twice, the second time late."""
         self._trace_fault("datagrams arrive twice")
         self._network.duplicated = 0.3
         await asyncio.sleep(self._rng.uniform(1.0, 3.0))
@@ -217,7 +223,7 @@ class Nemesis:
         self._network.unblock(*links)
         self._trace.add(f"{what} ends")
 
-    # machines
+    # Faults of machines.
 
     async def _kill(self) -> None:
         await self._stop_and_reboot("kill", [self._pick_machine()], Machine.kill)
@@ -232,16 +238,16 @@ class Nemesis:
         await self._stop_and_reboot("power cut", self._machines, Machine.cut_power)
 
     async def _stop(self) -> None:
-        one = self._pick_machine()
-        self._trace_fault("stop", one)
-        one.stop()
+        victim = self._pick_machine()
+        self._trace_fault("stop", victim)
+        victim.stop()
 
     async def _dies_writing(self) -> None:
-        """In the middle of what it does with its disk."""
-        one = self._pick_machine()
-        if one.process:
-            self._trace_fault("dies soon", one)
-            one.drive.dies_in = self._rng.randint(1, 12)
+        """Let a process die in the middle of its next disk operations."""
+        victim = self._pick_machine()
+        if victim.process:
+            self._trace_fault("dies soon", victim)
+            victim.drive.dies_in = self._rng.randint(1, 12)
 
     async def _pause(self) -> None:
         self._pause_machines([self._pick_machine()])
@@ -250,9 +256,9 @@ class Nemesis:
         self._pause_machines(self._machines)
 
     async def _jump_clock(self) -> None:
-        one = self._pick_machine()
-        one.clock.offset_ms = self._rng.randint(-300_000, 300_000)
-        self._trace_fault(f"clock off by {one.clock.offset_ms} ms", one)
+        victim = self._pick_machine()
+        victim.clock.offset_ms = self._rng.randint(-300_000, 300_000)
+        self._trace_fault(f"clock off by {victim.clock.offset_ms} ms", victim)
 
     def _pause_machines(self, machines: list[Machine]) -> None:
         for machine in machines:
@@ -268,47 +274,49 @@ class Nemesis:
         for machine in machines:
             self._later(self._rng.uniform(0.05, 1.5), machine.boot)
 
-    # disks
+    # Faults of disks.
 
     async def _slow_disk(self) -> None:
-        one = self._pick_machine()
-        one.drive.slow_s = self._rng.choice((0.02, 0.1, 0.4))
-        self._trace_fault(f"slow disk {one.drive.slow_s}", one)
+        victim = self._pick_machine()
+        victim.drive.slow_s = self._rng.choice((0.02, 0.1, 0.4))
+        self._trace_fault(f"slow disk {victim.drive.slow_s}", victim)
         until_s = asyncio.get_running_loop().time() + self._rng.uniform(0.3, 2.0)
-        one.drive.slow_until_s = min(until_s, self._ends_s)
+        victim.drive.slow_until_s = min(until_s, self._ends_s)
 
     async def _full_disk(self) -> None:
-        one = self._pick_machine()
-        self._trace_fault("disk full", one)
-        one.drive.full = True
+        victim = self._pick_machine()
+        self._trace_fault("disk full", victim)
+        victim.drive.full = True
         await asyncio.sleep(self._rng.uniform(0.2, 2.0))
-        one.drive.full = False
-        self._trace_fault("disk no longer full", one)
+        victim.drive.full = False
+        self._trace_fault("disk no longer full", victim)
 
     async def _broken_disk(self) -> None:
-        """A sync fails, once. The process goes on without a disk until somebody starts it again."""
-        one = self._pick_machine()
-        self._trace_fault("a sync fails", one)
-        one.drive.breaks = True
+        """Fail one sync. The process goes on without a disk until it is restarted."""
+        victim = self._pick_machine()
+        self._trace_fault("a sync fails", victim)
+        victim.drive.breaks = True
         await asyncio.sleep(self._rng.uniform(0.5, 1.5))
-        one.drive.breaks = False
-        if one.process and one.process.disk.sync_failed:
-            one.kill()
-            one.boot()
+        victim.drive.breaks = False
+        if victim.process and victim.process.disk.sync_failed:
+            victim.kill()
+            victim.boot()
 
     async def _damage(self) -> None:
-        """What the disk had promised is gone or wrong, on one machine of the run."""
+        """Remove or corrupt synced data, on at most one machine in a run."""
         if self.damaged:
             return
-        one = self._pick_machine()
-        self._lose(one, self._rng.choice(("snapshot", "snapshot", "directory", "journal", "meta")))
-        self._later(self._rng.uniform(0.05, 1.0), one.boot)
+        victim = self._pick_machine()
+        self._lose(victim, self._rng.choice(("snapshot", "snapshot", "directory", "journal", "meta")))
+        self._later(self._rng.uniform(0.05, 1.0), victim.boot)
 
-    # stories: rare by chance, and worth telling often
+    # Scenarios. These sequences of faults would be rare by chance, but are worth testing often.
 
     async def _squeeze(self) -> None:
-        """One follower is behind, the link to the other flaps, and then the leader is lost: what that other follower
-        acknowledged must still be there."""
+        """Let one follower fall behind, flap the link to the other, and then lose the leader.
+
+        What that other follower has acknowledged must survive.
+        """
         leader = self._leader()
         if leader is None:
             return
@@ -327,8 +335,7 @@ class Nemesis:
         self._network.unblock(*lost)
 
     async def _tail(self) -> None:
-        """A leader is cut off in the middle of a flood, and what of it went nowhere must give way to what others decide
-        meanwhile."""
+        """Cut a leader off during a burst, so that its uncommitted entries must give way to the next leader's."""
         leader = self._leader()
         if leader is None:
             return
@@ -343,8 +350,10 @@ class Nemesis:
         self._network.unblock(*cut)
 
     async def _forget(self) -> None:
-        """One follower is behind, the other loses its directory, and then the leader is lost: the two that are left
-        must not elect one of them, because what was committed is with the leader alone."""
+        """Let one follower fall behind, wipe the other's disk, and then lose the leader.
+
+        The two followers must not elect a leader, because only the lost leader has all committed entries.
+        """
         leader = self._leader()
         if leader is None or self.damaged:
             return
@@ -362,8 +371,11 @@ class Nemesis:
         self._network.unblock(*lost)
 
     async def _late_answers(self) -> None:
-        """Of five: a leader is cut off with one follower, whose answers are late. Others elect another one, which cuts
-        that follower's log; the first leads again, and now the late answers arrive. With them it must not count."""
+        """Deliver a follower's replies so late that they belong to a previous leadership. This needs five machines.
+
+        A leader is cut off with one follower, whose replies are delayed. The others elect a new leader, which truncates
+        that follower's log. Then the first one leads again, and the late replies arrive. It must not count them.
+        """
         leader = self._leader()
         if leader is None or len(self._machines) < 5:
             return
@@ -385,10 +397,12 @@ class Nemesis:
         self._network.slow((slow.ip, leader.ip), 0.0)
 
     def _pause_holder(self) -> tuple[Machine, Machine] | None:
-        """A holder of floating addresses stands still for about as long as its lease. Returns the leader, and it."""
+        """Pause a holder of floating addresses for about as long as its lease. Return the leader and that holder."""
         now_s = asyncio.get_running_loop().time()
         names, leader = self.holders.holders(now_s) if self.holders else [], self._leader()
-        holder = next((one for one in self._machines if one.address in names and one is not leader), None)
+        holder = next(
+            (machine for machine in self._machines if machine.address in names and machine is not leader), None
+        )
         if leader is None or holder is None or holder.process is None:
             return None
         self._trace_fault("pause the holder", holder)
@@ -396,7 +410,7 @@ class Nemesis:
         return leader, holder
 
     async def _wakes_alone(self) -> None:
-        """What the holder finds when it wakes is old, and it hears nothing new."""
+        """Cut a paused holder off, so that it wakes up with only old messages."""
         if paused := self._pause_holder():
             _, holder = paused
             lost = links_between(holder, self._others(holder))
@@ -406,7 +420,10 @@ class Nemesis:
             self._network.unblock(*lost)
 
     async def _leader_goes(self) -> None:
-        """The next leader finds the assignment of this one in its log, or it comes late. The holder has an old log."""
+        """Lose the leader while it reassigns a paused holder's address.
+
+        The next leader finds the assignment in its log, or the assignment arrives late. The holder has an outdated log.
+        """
         if paused := self._pause_holder():
             leader, holder = paused
             await asyncio.sleep(self._rng.uniform(0.5, 0.6))
@@ -420,18 +437,21 @@ class Nemesis:
             self._network.end_stall(*stalled)
 
     async def _inherit(self) -> None:
-        """Of three: the assignment reaches the third one and is not committed. That one leads then, together with the
-        holder, and commits it late. The holder does not hear of it."""
+        """Let a new leader commit its predecessor's assignment late. This needs three machines.
+
+        The assignment reaches the third machine, but is not committed. That machine then leads with the holder's vote
+        and commits it, while the holder does not learn of it.
+        """
         if len(self._machines) != 3 or not (paused := self._pause_holder()):
             return
         leader, holder = paused
-        heir = next(one for one in self._machines if one not in paused)
-        unheard, lost = (heir.ip, leader.ip), links_between(leader, self._others(leader))
+        heir = next(machine for machine in self._machines if machine not in paused)
+        reply_link, lost = (heir.ip, leader.ip), links_between(leader, self._others(leader))
         await asyncio.sleep(0.4)
-        self._network.block(unheard)
+        self._network.block(reply_link)
         await asyncio.sleep(0.25)
         self._network.block(*lost)
-        self._network.unblock(unheard)
+        self._network.unblock(reply_link)
         if await self._wait_for(lambda: heir if _leads(heir) else None, 1.0):
             self._trace_fault("inherits", heir)
             there, back = links_between(heir, [holder])
@@ -443,20 +463,21 @@ class Nemesis:
         self._network.unblock(*lost)
 
     async def _slow_commit(self) -> None:
-        """The holder is back before the leader's assignment is committed, and hears of it late."""
+        """Let the holder resume before the leader's assignment is committed, and learn of it late."""
         if paused := self._pause_holder():
             leader, holder = paused
             stalled = links_between(leader, [holder])
             self._network.stall(*stalled)
-            for one in self._others(leader):
-                if one is not holder:
-                    self._trace_fault("slow disk", one)
-                    one.drive.slow_s, one.drive.slow_until_s = 0.4, asyncio.get_running_loop().time() + 1.2
+            for follower in self._others(leader):
+                if follower is not holder:
+                    self._trace_fault("slow disk", follower)
+                    follower.drive.slow_s = 0.4
+                    follower.drive.slow_until_s = asyncio.get_running_loop().time() + 1.2
             await asyncio.sleep(1.5)
             self._network.end_stall(*stalled)
 
     def _moves(self, leader: Machine, to: Machine) -> Machine | None:
-        """Hand leadership over, as a stop does; tried until it has come to pass."""
+        """Try to hand leadership over, as a stop does. Return `to` once it leads, and otherwise None."""
         if leader.process and leader.replica and leader.replica._isLeader():
             hand_over: Callable[[Node], None] = leader.replica.transferLeadership  # type: ignore[assignment]
             leader.process.loop.call_soon(hand_over, Node(to.address))
@@ -478,28 +499,30 @@ class Nemesis:
     def _leader(self) -> Machine | None:
         return next((machine for machine in self._machines if _leads(machine)), None)
 
-    def _lose(self, one: Machine, what: str) -> None:
-        self._trace_fault(f"damage of {what}", one)
-        self.damaged, one.lost = one, True
-        one.kill()
+    def _lose(self, victim: Machine, what: str) -> None:
+        """Kill a machine, and corrupt one of its files or remove its whole state directory."""
+        self._trace_fault(f"damage of {what}", victim)
+        self.damaged = victim
+        victim.lost = True
+        victim.kill()
         if what == "directory":
-            one.drive.wipe()
+            victim.drive.wipe()
         else:
-            one.drive.damage(what)
+            victim.drive.damage(what)
 
-    # whom it meets
+    # Choosing victims.
 
     def _pick_machine(self) -> Machine:
-        """The leader more often than not."""
+        """Return a random machine, which is the leader more often than not."""
         leaders = [machine for machine in self._machines if machine.replica and machine.replica._isLeader()]
         return self._rng.choice(leaders if leaders and self._rng.random() < 0.5 else self._machines)
 
-    def _others(self, one: Machine) -> list[Machine]:
-        return [machine for machine in self._machines if machine is not one]
+    def _others(self, excluded: Machine) -> list[Machine]:
+        return [machine for machine in self._machines if machine is not excluded]
 
     def _pair(self) -> tuple[Machine, Machine]:
-        one = self._pick_machine()
-        return one, self._rng.choice(self._others(one))
+        first = self._pick_machine()
+        return first, self._rng.choice(self._others(first))
 
     def _later(self, seconds: float, do: Callable[[], object]) -> None:
         asyncio.get_running_loop().call_later(seconds, do)
@@ -512,6 +535,6 @@ def _leads(machine: Machine) -> bool:
     return machine.replica is not None and machine.replica._isLeader()
 
 
-def links_between(one: Machine, others: list[Machine]) -> list[tuple[str, str]]:
-    """The links between them, in both directions: to, from, to, from, ..."""
-    return [link for other in others for link in ((one.ip, other.ip), (other.ip, one.ip))]
+def links_between(machine: Machine, others: list[Machine]) -> list[tuple[str, str]]:
+    """Return the links between a machine and each of the others, alternating between outgoing and incoming."""
+    return [link for other in others for link in ((machine.ip, other.ip), (other.ip, machine.ip))]

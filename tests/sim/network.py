@@ -1,4 +1,4 @@
-"""A network between simulated machines, by seed: gale.raft.connection.Streams without a kernel."""
+"""Simulates the network between the machines, as an implementation of gale.raft.connection.Streams."""
 
 import asyncio
 import random
@@ -19,7 +19,7 @@ Accepted = Callable[[Stream], Coroutine[Any, Any, None]]
 
 
 class End:
-    """One end of a connection: a gale.raft.connection.Stream."""
+    """An End is one end of a connection, and implements gale.raft.connection.Stream."""
 
     def __init__(self, network: "Network", host: "Host", source: str) -> None:
         self.source = source
@@ -32,7 +32,7 @@ class End:
         self._network = network
         self._buffer = bytearray()
         self._waiting: asyncio.Future[None] | None = None
-        self._last_s = 0.0  # arrival of what was sent last: order is kept
+        self._last_s = 0.0  # when the last segment arrives; later ones must not overtake it
 
     async def read(self, size: int) -> bytes:
         while True:
@@ -59,17 +59,17 @@ class End:
             self.reset()
 
     def reset(self) -> None:
-        """Tell the other end that there is no connection."""
+        """Send a reset to the other end."""
         self._send(RESET)
 
     def end(self) -> None:
-        """It has ended, as this end sees it."""
+        """Mark the connection as ended on this side."""
         self.ended = True
         if self._waiting and not self._waiting.done():
             self._waiting.set_result(None)
 
     def flush(self) -> None:
-        """The block has ended: what waited is sent again."""
+        """Retransmit the segments that waited for a block to end."""
         wait_s = self._network.rng.uniform(0.0, RESEND_S)
         while self.held:
             self._launch(self.held.popleft(), wait_s)
@@ -84,14 +84,15 @@ class End:
 
     def _launch(self, segment: bytes, wait_s: float) -> None:
         latency_s = self._network.latency_s(self.host.ip, self.source) + wait_s
-        if self._last_s <= self._network.now_s(self.host):  # else it comes along with what stands still
+        # Otherwise it travels with the segments that are still in flight.
+        if self._last_s <= self._network.now_s(self.host):
             latency_s += self._network.retransmit_delay_s(self.host.ip, self.source)
         self._last_s = max(self._last_s, self._network.now_s(self.host) + latency_s) + self._network.takes_s(segment)
         if self.peer.host.up:
             self.peer.host.loop.call_at(self._last_s, self._arrive, segment)
 
     def _arrive(self, segment: bytes) -> None:
-        """Runs on the other machine."""
+        """Deliver a segment. This runs on the receiving machine."""
         peer = self.peer
         self.host.reached_ran_s[self.source] = self.host.loop.ran_s
         peer.host.received_ran_s[self.host.ip] = peer.host.loop.ran_s
@@ -108,7 +109,7 @@ class End:
 
 
 class Host:
-    """One life of a machine on the network: its gale.raft.connection.Streams."""
+    """A Host is one process's access to the network, and implements gale.raft.connection.Streams."""
 
     def __init__(self, network: "Network", address: str, loop: VirtualLoop) -> None:
         self.ip = address.rpartition(":")[0]
@@ -119,8 +120,9 @@ class Host:
         self.on_datagram: Callable[[str, bytes], None] = lambda address, datagram: None
         self.listed: tuple[str, ...] = ()
         self.ends: list[End] = []
-        self.received_ran_s: dict[str, float] = {}  # peer -> when something from it, to it, last arrived, in this
-        self.reached_ran_s: dict[str, float] = {}  # machine's running time
+        # When the last packet from each peer, and to each peer, arrived. Both are in this machine's running time.
+        self.received_ran_s: dict[str, float] = {}
+        self.reached_ran_s: dict[str, float] = {}
         self._network = network
 
     async def serve(
@@ -141,12 +143,13 @@ class Host:
                 other.loop.call_at(at_s + network.rng.uniform(0.0, LATE_S), self._arrive, other, datagram)
 
     def _arrive(self, other: "Host", datagram: bytes) -> None:
-        """Runs on the other machine."""
+        """Deliver a datagram. This runs on the receiving machine."""
         self.reached_ran_s[other.ip] = self.loop.ran_s
         other.received_ran_s[self.ip] = other.loop.ran_s
         other.on_datagram(self.address, datagram)
 
     async def dial(self, address: str) -> Stream:
+        """Open a connection, or fail as TCP would."""
         network, ip = self._network, address.rpartition(":")[0]
         answered: asyncio.Future[Host] = self.loop.create_future()
         there_s = self.loop.time() + network.latency_s(self.ip, ip)
@@ -161,7 +164,7 @@ class Host:
         if answer.accepted is None:
             raise ConnectionRefusedError(f"{address} refused the connection")
         if self.address not in answer.listed:
-            raise ConnectionResetError(f"{address} turns away who is not on its list")
+            raise ConnectionResetError(f"{address} rejects peers that are not on its list")
         here, there = End(network, self, ip), End(network, answer, self.ip)
         here.peer, there.peer = there, here
         self.ends.append(here)
@@ -176,24 +179,26 @@ class Host:
 
 
 class Network:
-    """Each direction of a connection keeps its order and has its own latency. A link from one address to another can be
+    """A Network connects the hosts. Each direction of a connection keeps its order, and has its own latency.
 
-    blocked  nothing passes and nobody is told. Data waits, as TCP would send it again. A dial gets no answer.
-    stalled  passing datagrams only
-    slow     with more latency
-    lossy    losing a share of the packets. A datagram is gone; a stream waits, longer each time, as TCP does.
-    flapped  connections over it are reset at both ends
+    A link from one address to another can have these faults:
 
-    A killed process resets its connections. A machine without power says nothing, and resets old connections when it is
-    back.
+      blocked  Nothing passes, and nobody is notified. Data waits, as TCP would retransmit it. A dial times out.
+      stalled  Only datagrams pass.
+      slow     It has more latency.
+      lossy    It loses a share of the packets. A datagram is gone, and a stream backs off exponentially.
+      flapped  The connections over it are reset at both ends.
+
+    A killed process resets its connections. A machine without power is silent, and resets its old connections when it
+    is back.
     """
 
     def __init__(self, world: World, rng: random.Random, latency_max_s: float, bytes_a_second: float) -> None:
         self.rng = rng
         self.identified = False
         self.hosts: dict[str, Host] = {}
-        self.duplicated = 0.0  # share of datagrams that arrive a second time, up to LATE_S later
-        self.slowest_s = 0.0  # of all that was slow so far
+        self.duplicated = 0.0  # the share of datagrams that arrive a second time, up to LATE_S later
+        self.slowest_s = 0.0  # the greatest extra latency so far
         self._world = world
         self._latency_max_s = latency_max_s
         self._bytes_a_second = bytes_a_second
@@ -206,7 +211,7 @@ class Network:
         return host.loop.time() if asyncio._get_running_loop() is host.loop else self._world.now_s
 
     def attach(self, address: str, loop: VirtualLoop) -> Host:
-        """A machine starts. Whoever still has a connection to its life before learns that there is none."""
+        """Connect a starting process. Peers that still have a connection to the previous process get a reset."""
         host = Host(self, address, loop)
         before = self.hosts.get(host.ip)
         self.hosts[host.ip] = host
@@ -218,7 +223,7 @@ class Network:
         return host
 
     def detach(self, host: Host, silently: bool) -> None:
-        """A machine ends, by a power cut (silently) or because its process was killed."""
+        """Disconnect a process that was killed, or whose machine lost power (`silently`)."""
         if silently:
             host.powered = False
             for end in host.ends:
@@ -249,7 +254,6 @@ class Network:
         self._stalls.update(links)
 
     def end_stall(self, *links: tuple[str, str]) -> None:
-        """End a stall."""
         self._lift(self._stalls, links)
 
     def _lift(self, faults: Counter[tuple[str, str]], links: Iterable[tuple[str, str]]) -> None:
@@ -264,28 +268,28 @@ class Network:
         self.slowest_s = max(self.slowest_s, seconds)
 
     def lose(self, link: tuple[str, str], share: float) -> None:
-        """`share`: of its packets, 0 to 1."""
+        """Let a link lose this share of its packets, from 0 to 1."""
         self._lost[link] = share
 
     def loses(self, source: str, to: str) -> bool:
-        """Whether the next packet is lost."""
+        """Draw whether the next packet on this link is lost."""
         share = self._lost.get((source, to), 0.0)
         return bool(share) and self.rng.random() < share
 
     def retransmit_delay_s(self, source: str, to: str) -> float:
-        """How long it takes until a segment, or its acknowledgement, is lost no more."""
+        """Draw how long it takes until a segment and its acknowledgement both get through."""
         resends = 0
         while resends < RESENDS_MAX and (self.loses(source, to) or self.loses(to, source)):
             resends += 1
         return float(RESEND_S * (2**resends - 1))
 
-    def flap(self, one: str, other: str) -> None:
-        for end in [*self._ends(one, other), *self._ends(other, one)]:
+    def flap(self, first: str, second: str) -> None:
+        for end in [*self._ends(first, second), *self._ends(second, first)]:
             if end.host.up:
                 end.host.loop.call_soon(end.end)
 
     def heal(self) -> None:
-        """Everything passes again, at its usual pace."""
+        """End all faults of all links."""
         self._slow_s.clear()
         self._lost.clear()
         self.duplicated = 0.0
@@ -293,7 +297,7 @@ class Network:
             self._lift(faults, list(faults.elements()))
 
     def _ends(self, source: str, to: str) -> list[End]:
-        """The ends that are open on the machine `source`, of connections to `to`."""
+        """Return the open ends on the machine `source` of its connections to `to`."""
         host = self.hosts.get(source)
         if host is None:
             return []

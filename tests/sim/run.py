@@ -1,5 +1,6 @@
-"""Runs the simulation by seed, in worker processes with a fixed PYTHONHASHSEED.
-Without it, Python's order of sets differs from process to process, and with it the run.
+"""Runs the simulation for given seeds, in worker processes with a fixed PYTHONHASHSEED.
+
+Without that, the order of sets would differ from process to process, and so would the run.
 """
 
 import faulthandler
@@ -19,14 +20,16 @@ from tests.sim.mutants import MUTANTS
 from tests.sim.trace import Violation
 
 ROOT = Path(__file__).parents[2]
-HANGS_S = 300.0  # a run takes about a second, and waits for its turn at idle priority
-SEEDS_PER_WORKER = 25  # seeds a worker takes before a fresh one goes on
+HANGS_S = 300.0  # A run takes about a second, but may have to wait for the CPU at idle priority.
+SEEDS_PER_WORKER = 25  # After these, a fresh worker takes over.
 
 
 @dataclass(frozen=True)
 class Result:
+    """A Result summarises one run. After a violation, `last` has the last lines of its trace."""
+
     seed: int
-    violation: str  # empty when all promises held
+    violation: str  # It is empty if all invariants held.
     hash: str
     commits: int
     acknowledged: int
@@ -35,7 +38,7 @@ class Result:
 
 
 def run_one(seed: int, profile: str | None = None, mutant: str | None = None, unmutated: bool = False) -> Result:
-    """In this process. `unmutated`: in the mutant's setting, without the mutant."""
+    """Run one seed in this process. With `unmutated`, use the mutant's setting without its patches."""
     started_s = time.monotonic()
     chosen = MUTANTS[mutant] if mutant else None
     cluster = Cluster(seed, chosen.setting if chosen else Setting.by(random.Random(f"{seed} setting"), profile))
@@ -61,14 +64,14 @@ def run_one(seed: int, profile: str | None = None, mutant: str | None = None, un
 def run_many(
     seeds: Iterable[int], profile: str | None = None, jobs: int = 2, mutant: str | None = None, unmutated: bool = False
 ) -> Generator[Result, None, None]:
-    """In workers. Results come in the order of the seeds."""
+    """Run the seeds in worker processes, and yield the results in the order of the seeds."""
     waiting = list(seeds)
     running: list[subprocess.Popen[str]] = []
     try:
         while waiting or running:
             while waiting and len(running) < jobs:
-                mine, waiting = waiting[:SEEDS_PER_WORKER], waiting[SEEDS_PER_WORKER:]
-                running.append(_worker(mine, profile, mutant, unmutated))
+                batch, waiting = waiting[:SEEDS_PER_WORKER], waiting[SEEDS_PER_WORKER:]
+                running.append(_worker(batch, profile, mutant, unmutated))
             worker = running[0]
             assert worker.stdout
             for line in worker.stdout:
@@ -78,19 +81,19 @@ def run_many(
             worker.stdout.close()
             running.pop(0)
     finally:
-        for worker in running:  # whoever asked has heard enough
+        for worker in running:  # The caller has stopped reading.
             worker.kill()
             worker.communicate()
 
 
 def command(result: Result, profile: str | None = None, mutant: str | None = None) -> str:
-    """What repeats a run."""
+    """Return the shell command that repeats a run."""
     chosen = (f" --profile '{profile}'" if profile else "") + (f" --mutant {mutant}" if mutant else "")
     return f"python -m tests.sim --seed {result.seed} --runs 1{chosen}"
 
 
 def work(seeds: list[int], profile: str | None, mutant: str | None, unmutated: bool) -> None:
-    """What a worker does."""
+    """Run these seeds as a worker, and print each result as a line of JSON."""
     for seed in seeds:
         faulthandler.dump_traceback_later(HANGS_S, exit=True)
         print(json.dumps(asdict(run_one(seed, profile, mutant, unmutated))), flush=True)

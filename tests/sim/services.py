@@ -1,11 +1,11 @@
-"""Operators who change services at random, by files and by commands, and what must hold meanwhile.
+"""Simulates operators who change services at random, by files and by commands, and checks the outcome.
 
-owners     an entry of the log changes the entries of one owner at most, and no service passes to another
-edits      an edit of a file takes effect whole, changes no key that it leaves alone, and overwrites no other change
-restarts   each edit of a file takes effect once at most: restarts, elections and old files change nothing
-answers    a change that was answered as taken is in the log, and a refused one is not
-ranges     addresses come and go with their services, and their floating address keeps its holder
-at last    every machine's file was seen by the log, or the machine says why it is refused
+- A log entry changes the configuration of at most one owner, and no service passes to another owner.
+- An edit of a file takes effect as a whole, changes no key that it leaves alone, and overwrites no other change.
+- Each edit of a file takes effect at most once. Restarts, elections and old files change nothing.
+- A change that was reported as accepted is in the log, and a refused one is not.
+- Addresses come and go with their services, while their floating address keeps its holder.
+- In the end, the log has seen every machine's file, or the machine says why its file is refused.
 """
 
 import asyncio
@@ -35,13 +35,13 @@ from tests.sim.invariants import InvariantChecker
 from tests.sim.machine import Machine
 from tests.sim.trace import Violation
 
-NAMES = "abcdefghijkl"  # few names and ports, so that owners meet
+NAMES = "abcdefghijkl"  # There are few names and ports, so that owners collide.
 MEMBERS = ("n1", "n2", "n3", "n1:81", "n2:82", "10.2.0.3:83")
 
 
 @contextmanager
 def in_small_steps() -> Iterator[None]:
-    """Changes come in many parts, and every step of a computation lets others run."""
+    """Split changes into many parts, and yield to the event loop after every step of a computation."""
     with (
         mock.patch.object(gale.codec.changes, "PART_BYTES", 120),
         mock.patch.object(gale.runner, "SLICE_S", 0),
@@ -51,13 +51,16 @@ def in_small_steps() -> Iterator[None]:
 
 
 class Editors:
+    """Editors makes the random changes, remembers them, and finally compares them with the log."""
+
     def __init__(self, machines: list[Machine], rng: random.Random) -> None:
         self.running = True
-        self._machines, self._rng = machines, rng
+        self._machines = machines
+        self._rng = rng
         self._first = machines[0].shared
         self._files = {self._first.digest: self._first}
-        self._edits = Counter[tuple[str, str]]()  # machine, digest
-        self._taken, self._refused = set[str](), set[str]()  # the reasons of commands, which differ
+        self._edits = Counter[tuple[str, str]]()  # by machine and digest of the file
+        self._taken, self._refused = set[str](), set[str]()  # Each command is identified by its unique audit reason.
         self._count = 0
 
     async def run(self) -> None:
@@ -87,16 +90,15 @@ class Editors:
         """Edit a machine's file, which usually lags behind. The file is reloaded, or waits for the next start."""
         controller = machine.process.controller if machine.process else None
         file, rng = machine.shared, self._rng
-        if controller and "configuration" in problems_by_code(
-            controller.conditions
-        ):  # its last edit was refused, and is taken back
+        if controller and "configuration" in problems_by_code(controller.conditions):
+            # Its last edit was refused, so the operator reverts it.
             file = self._files.get(controller.state.files.get(machine.address, ""), file)
         if rng.random() < 0.15:
             file = rng.choice(self._machines).shared
-        services = {each.name: each for each in file.services}
+        services = {service.name: service for service in file.services}
         chosen, fate = rng.choice(file.services), rng.random()
         if fate < 0.45:
-            services |= {each.name: each for each in self._services(3)}
+            services |= {service.name: service for service in self._services(3)}
         elif fate < 0.6 and chosen.name in NAMES:
             del services[chosen.name]
         elif fate < 0.8:
@@ -130,24 +132,26 @@ class Editors:
 
     async def _report(self, machine: Machine) -> None:
         state, results = machine.consensus.state, ("up", "up", "up", "drain", "down", "down")
-        duties = sorted(checks_to_run(state, machine.shared).items())
-        seen = {(name, key): self._rng.choice(results) for name, duty in duties for key in duty.members}
+        plans = sorted(checks_to_run(state, machine.shared).items())
+        seen = {(name, key): self._rng.choice(results) for name, plan in plans for key in plan.members}
         if report := next_report(state, machine.address, seen, machine.clock.wall_ms()):
             with suppress(ConsensusError):
                 await machine.consensus.propose(report)
 
     def files_are_seen(self) -> bool:
+        """Return whether the log has seen every machine's file, or the machine reports a problem with it."""
         controllers = [machine.process.controller for machine in self._machines if machine.process]
         return all(
-            each
+            controller
             and (
-                each.state.files.get(each.address) == each.me.shared.digest
-                or "configuration" in problems_by_code(each.conditions)
+                controller.state.files.get(controller.address) == controller.me.shared.digest
+                or "configuration" in problems_by_code(controller.conditions)
             )
-            for each in controllers
+            for controller in controllers
         )
 
     def check_log(self, checker: InvariantChecker) -> None:
+        """Raise Violation if any committed entry breaks one of the rules at the top of this module."""
         logged = set[str]()
         for index, (_, entry) in sorted(checker.entries.items()):
             before, after = checker.states[index - 1], checker.states[index]
@@ -163,7 +167,7 @@ class Editors:
                 owner = owner_of(before, name)
                 if owner != command.change.owner and after.shared.entries.get(name) != before.shared.entries[name]:
                     raise Violation(f"index {index}: {command.change.owner} changes {name} of {owner}")
-            if sum(len(each.entries) for each in after.owners.values()) != len(after.shared.entries):
+            if sum(len(owned.entries) for owned in after.owners.values()) != len(after.shared.entries):
                 raise Violation(f"index {index}: an entry has two owners")
             _require_distinct(after.shared)
             if before.floating != after.floating:
@@ -182,9 +186,9 @@ def _require_only_edits(
     index: int, old: SharedConfig, new: SharedConfig, before: ClusterState, after: ClusterState
 ) -> None:
     """Compare an edit from `old` to `new` with its effect on the cluster, key by key."""
-    versions = [_keys(each, before) for each in (old, new, before.file, after.file)]
+    versions = [_keys(version, before) for version in (old, new, before.file, after.file)]
     for key in sorted(set().union(*versions)):
-        was, edited, had, has = (each.get(key) for each in versions)
+        was, edited, had, has = (version.get(key) for version in versions)
         if was == edited and has != had:
             raise Violation(f"index {index}: an unrelated edit changes {key} from {had} to {has}")
         if was != edited and has != edited:
@@ -200,6 +204,6 @@ def _keys(shared: SharedConfig, state: ClusterState) -> dict[tuple[str, str], st
 
 
 def _require_distinct(shared: SharedConfig) -> None:
-    places = [place for each in shared.services for place in product(each.addresses or ("",), [each.port])]
-    if len(set(places)) < len(places):
-        raise Violation(f"two services have one address and port: {sorted(places)}")
+    endpoints = [pair for service in shared.services for pair in product(service.addresses or ("",), [service.port])]
+    if len(set(endpoints)) < len(endpoints):
+        raise Violation(f"two services have one address and port: {sorted(endpoints)}")

@@ -1,4 +1,4 @@
-"""Services take and leave addresses inside ranges, while the holders of these fail."""
+"""Tests services that take and leave addresses inside floating ranges, while the holders of those ranges fail."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from tests.sim.cluster import FLOATING, Cluster
 
 @pytest.mark.thorough("simulated clusters")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_no_two_answer_for_a_range_while_its_addresses_change(seed: int) -> None:
+def test_a_range_never_has_two_holders_while_its_addresses_change(seed: int) -> None:
     cluster = Cluster(seed, replace(FLOATING, services=True))
     cluster.run()
     assert len({tuple(state.shared.ranged) for state in cluster.checker.states.values()}) > 1

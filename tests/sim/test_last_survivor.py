@@ -1,4 +1,4 @@
-"""The last load balancer of three answers for all floating addresses, until there is a majority again."""
+"""Tests that the last of three load balancers answers for all floating addresses until a majority is back."""
 
 from dataclasses import replace
 
@@ -9,12 +9,12 @@ from tests.sim.cluster import FLOATING, Cluster
 
 BEGIN_S, AWAY_S = 5.0, 10.0
 NOTICED_S = 0.7
-"""After that, a load balancer knows that there is no quorum."""
+"""After this time, a load balancer knows that there is no quorum."""
 QUIET = replace(FLOATING, weights={"flap": 1}, faults_a_second=1e-9, seconds=BEGIN_S + AWAY_S + 2.0)
 
 
 @pytest.mark.parametrize("last", [0, 2])
-def test_the_last_one_answers_for_all_addresses(last: int) -> None:
+def test_the_last_load_balancer_answers_for_all_addresses(last: int) -> None:
     cluster = Cluster(1, QUIET)
     machines = list(cluster.machines.values())
     held: list[list[str]] = []
@@ -32,7 +32,7 @@ def test_the_last_one_answers_for_all_addresses(last: int) -> None:
 
 @pytest.mark.thorough("two more simulated clusters")
 @pytest.mark.parametrize("takes", [True, False], ids=["take", "release"])
-def test_one_boots_alone_after_a_power_cut(takes: bool) -> None:
+def test_a_load_balancer_boots_alone_after_a_power_cut(takes: bool) -> None:
     cluster = Cluster(1, QUIET)
     first, *_ = machines = list(cluster.machines.values())
     held: list[list[str]] = []

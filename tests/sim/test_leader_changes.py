@@ -1,4 +1,4 @@
-"""How soon leaders change, in virtual time: the machine that runs the test has no part in it."""
+"""Tests how soon leaders change. The times are virtual, so the speed of the test machine does not matter."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.parametrize("seed", [1, 2, 3])
 
 
 def play(cluster: Cluster, scene: Callable[[Machine, list[Machine]], Awaitable[None]]) -> None:
-    """`scene` gets the leader and the followers."""
+    """Run the cluster, and call `scene` with the leader and the followers once it has settled."""
 
     async def later() -> None:
         await asyncio.sleep(BEGIN_S)

@@ -1,4 +1,4 @@
-"""The checker of histories, on histories whose answer is known, and against trying every order."""
+"""Tests the linearizability checker on histories with known answers, and against a brute-force search."""
 
 import itertools
 import random
@@ -55,7 +55,7 @@ def test_bad_histories(name: str) -> None:
 
 
 def by_trying_all(history: list[Operation]) -> bool:
-    """Every order of every choice of the unknown writes."""
+    """Try every order of the operations, with every subset of the writes whose outcome is unknown."""
     known = [operation for operation in history if operation.returned_s != NEVER_S]
     unknown = [operation for operation in history if operation.returned_s == NEVER_S and operation.writes]
     for count in range(len(unknown) + 1):
@@ -92,7 +92,7 @@ def test_it_agrees_with_trying_every_order() -> None:
     assert answers == {True, False}
 
 
-def test_the_order_by_places_is_not_believed() -> None:
+def test_the_order_hints_are_verified() -> None:
     right = [Operation(0, 1, True, 1, order_hint=1), Operation(2, 3, False, 1, order_hint=2)]
     assert linearizable(right, 0, steps_max=0)
     assert not linearizable([right[0], Operation(2, 3, False, 0, order_hint=0)], 0), (
@@ -101,7 +101,7 @@ def test_the_order_by_places_is_not_believed() -> None:
     assert not linearizable([right[0], Operation(2, 3, False, 7, order_hint=2)], 0), "nobody wrote that"
 
 
-def test_a_long_history_takes_no_long_time() -> None:
+def test_a_long_history_is_checked_quickly() -> None:
     rng = random.Random(2)
     history, value = [], 0
     for n in range(400):

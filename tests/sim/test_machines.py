@@ -1,4 +1,4 @@
-"""The parts of the simulation: virtual time, a disk that loses power, a network that loses links."""
+"""Tests the parts of the simulator: virtual time, a disk that loses power, and a network that loses links."""
 
 import asyncio
 import random
@@ -12,19 +12,19 @@ from tests.sim.network import Host, Network
 
 
 def times(world: World, loop: VirtualLoop, every_s: float, count: int) -> list[float]:
-    """When a timer of this machine rang."""
-    rang: list[float] = []
+    """Start a repeating timer, and return the list in which it records when it fired."""
+    fired: list[float] = []
 
     async def ring() -> None:
         for _ in range(count):
             await asyncio.sleep(every_s)
-            rang.append(loop.time())
+            fired.append(loop.time())
 
     loop.create_task(ring())
-    return rang
+    return fired
 
 
-def test_time_passes_without_taking_any() -> None:
+def test_virtual_time_passes_instantly() -> None:
     world = World()
     loop = world.make_loop("a")
     rang = times(world, loop, 100.0, 3)
@@ -49,7 +49,7 @@ def test_a_paused_machine_finds_its_timers_overdue() -> None:
     other.kill()
 
 
-def test_what_takes_time_holds_up_its_machine_only() -> None:
+def test_a_slow_call_delays_only_its_own_machine() -> None:
     world = World()
     loop, other = world.make_loop("a"), world.make_loop("b")
     seen: list[float] = []
@@ -101,13 +101,13 @@ def test_a_power_cut_keeps_what_was_synced_and_a_kill_what_was_written() -> None
 
 
 def test_a_name_that_was_not_synced_may_be_lost() -> None:
-    found = set()
+    outcomes = set()
     for seed in range(20):
         drive = Drive(random.Random(seed))
         drive.create("journal").write(0, b"x")
         drive.cut_power()
-        found.add(drive.file("journal") is None)
-    assert found == {True, False}
+        outcomes.add(drive.file("journal") is None)
+    assert outcomes == {True, False}
 
 
 def test_a_full_disk_refuses_and_a_broken_sync_is_not_forgotten() -> None:
@@ -125,7 +125,7 @@ def test_a_full_disk_refuses_and_a_broken_sync_is_not_forgotten() -> None:
 
 
 class Pair:
-    """Two machines with a connection, and what the second one got."""
+    """A Pair is two machines with a connection. `got` records what the second one received."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -133,11 +133,11 @@ class Pair:
         self.a, self.b = (self.network.attach(f"10.0.0.{n}:1", self.world.make_loop(str(n))) for n in (1, 2))
         self.b.listed = (self.a.address,)
         self.got: list[object] = []
-        self.b.loop.create_task(self.b.serve(self._take, self._hear))
+        self.b.loop.create_task(self.b.serve(self._take, self._on_datagram))
         self.a.loop.create_task(self._dial())
         self.world.run_until(0.1)
 
-    def _hear(self, address: str, datagram: bytes) -> None:
+    def _on_datagram(self, address: str, datagram: bytes) -> None:
         self.got.append((address, datagram))
 
     async def _take(self, stream: object) -> None:
@@ -159,7 +159,7 @@ class Pair:
             host.loop.kill()
 
 
-def test_a_block_holds_back_and_loses_nothing() -> None:
+def test_a_blocked_link_delays_data_and_loses_none() -> None:
     pair = Pair()
     pair.say(b"one.")
     pair.network.block(("10.0.0.1", "10.0.0.2"))
@@ -174,8 +174,8 @@ def test_a_block_holds_back_and_loses_nothing() -> None:
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_a_machine_that_ends(silently: bool) -> None:
-    """Killed, it resets its connections; without power it says nothing, until it is back."""
+def test_how_peers_notice_a_kill_and_a_power_cut(silently: bool) -> None:
+    """A killed process resets its connections. A machine without power is silent until it is back."""
     pair = Pair()
     pair.say(b"one.")
     pair.network.detach(pair.a, silently)
@@ -187,7 +187,7 @@ def test_a_machine_that_ends(silently: bool) -> None:
     pair.end()
 
 
-def test_nobody_answers_behind_a_block_and_nobody_listens_is_refused() -> None:
+def test_dialling_times_out_behind_a_block_and_is_refused_without_a_listener() -> None:
     pair = Pair()
     errors: list[object] = []
 

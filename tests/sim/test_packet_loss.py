@@ -1,4 +1,4 @@
-"""A network that loses packets: leaders stay, and decisions go on."""
+"""Tests that leaders stay and commits go on in a network that loses packets."""
 
 import itertools
 from contextlib import ExitStack
@@ -18,14 +18,14 @@ NO_FAULTS = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=FOR_S)
 
 
 def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
-    """Leader changes while three of ten packets are lost on every link, and what was committed meanwhile."""
+    """Return the number of leader changes and of commits while every link loses 30 % of its packets."""
     cluster = Cluster(seed, NO_FAULTS)
     before: list[int] = []
 
     def lose() -> None:
         before.extend((len(cluster.checker.leaders), cluster.checker.acked))
-        for one, other in itertools.permutations(cluster.machines.values(), 2):
-            cluster.network.lose((one.ip, other.ip), SHARE)
+        for source, destination in itertools.permutations(cluster.machines.values(), 2):
+            cluster.network.lose((source.ip, destination.ip), SHARE)
 
     cluster.outside.call_at(3.0, lose)
     with ExitStack() as stack:
@@ -36,11 +36,11 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
 
 
 def test_a_leader_is_not_deposed_because_packets_are_lost() -> None:
-    found = [changes(seed) for seed in SEEDS]
-    assert sum(changed for changed, _ in found) <= 1, found
-    assert all(commits > FOR_S for _, commits in found), found
+    results = [changes(seed) for seed in SEEDS]
+    assert sum(changed for changed, _ in results) <= 1, results
+    assert all(commits > FOR_S for _, commits in results), results
 
 
-def test_by_the_streams_alone_it_would_be() -> None:
-    """The network of the simulation is as bad as it must be for the test above to say something."""
+def test_without_udp_heartbeats_leaders_would_be_deposed() -> None:
+    """This shows that the simulated network is bad enough for the test above to mean something."""
     assert sum(changes(seed, datagrams=False)[0] for seed in SEEDS) > 3 * len(SEEDS)

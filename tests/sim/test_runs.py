@@ -1,6 +1,6 @@
-"""The simulation itself: the same seeds every time, and in `scripts/test all` some that were never run before.
+"""Runs the simulation with the same seeds every time, and in `scripts/test all` also with new ones.
 
-A seed that breaks a promise is printed as the command that repeats it.
+A seed that violates an invariant is printed with the command that repeats it.
 """
 
 import random
@@ -11,14 +11,16 @@ from tests.sim.run import command, run_many
 
 RUNS = 50
 FIXED, FRESH = 6, 2
-"""How often so many seeds are run: a part is a test of one process, and other tests run beside it."""
+"""These are the numbers of batches of RUNS seeds. Each batch is a test with one process, so others run beside it."""
 FEW = 6
-"""Seeds in a short run of the tests."""
+"""The quick tests run so many seeds."""
 LISTS_RUNS = 6
 FEW_FLOATING = 4
 REGRESSION_SEEDS = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
-"""Seeds that have found a fault of gale: a snapshot half received, a sync a message, an epoch twice, a late answer,
-a leader of a term that its full disk had not taken, a stream that stood still in one direction."""
+"""Each of these seeds has found a defect in gale. Among them were a half-received snapshot, one sync for each message,
+a reused epoch, a late reply, a leader of a term that its full disk had not stored, and a stream that stalled in one
+direction.
+"""
 
 
 thorough = pytest.mark.thorough("many seeds")
@@ -76,7 +78,7 @@ def test_no_promise_is_broken_while_lists_change(part: str) -> None:
 
 @thorough
 def test_one_load_balancer_becomes_two_or_three() -> None:
-    """In any order, and with kills in between; in the end all are on the list in force."""
+    """The machines start in any order and are killed in between. In the end, all are on the list in force."""
     broken = [
         f"{r.violation}\n  {command(r, 'growth')}" for r in run_many(range(1, 6), "growth", jobs=1) if r.violation
     ]
@@ -84,14 +86,14 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
 
 
 @thorough
-def test_a_seed_does_the_same_twice() -> None:
+def test_a_seed_gives_the_same_run_twice() -> None:
     once, again = (list(run_many(range(10, 16), jobs=jobs)) for jobs in (1, 2))
     assert [result.hash for result in once] == [result.hash for result in again]
     assert len({result.hash for result in once}) == len(once)
 
 
 @thorough
-def test_what_was_found_once_stays_mended() -> None:
+def test_seeds_that_once_found_defects_pass() -> None:
     broken = [f"{r.violation}\n  {command(r)}" for r in run_many(REGRESSION_SEEDS) if r.violation]
     assert not broken, "\n".join(broken)
 

@@ -1,5 +1,7 @@
-"""What happened in a run, line by line: the last lines explain a violation, and a hash of all of them is how two runs
-of one seed are known to be the same. What gale and the library log goes in here too."""
+"""Records what happens in a run, including the log lines of gale and of the Raft library.
+
+The last lines explain a violation. A hash of all lines shows that two runs of one seed were the same.
+"""
 
 import asyncio
 import logging
@@ -15,10 +17,12 @@ KEPT = 400
 
 
 class Violation(Exception):
-    """Something that gale promises does not hold."""
+    """A Violation says that one of gale's guarantees does not hold."""
 
 
 class Trace(logging.Handler):
+    """A Trace collects the lines of one run, and its first deferred violation."""
+
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self.last: deque[str] = deque(maxlen=KEPT)
@@ -45,7 +49,7 @@ class Trace(logging.Handler):
 
     @contextmanager
     def deferring_violations(self) -> Iterator[None]:
-        """Keep a violation for the end of the turn: inside of gale it could be caught."""
+        """Keep a violation until the end of the turn, because gale's own code might catch the exception."""
         try:
             yield
         except Violation as violation:

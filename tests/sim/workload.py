@@ -1,4 +1,4 @@
-"""The work of the simulated cluster while things go wrong."""
+"""Generates the work that the simulated cluster does while faults happen."""
 
 import asyncio
 import random
@@ -26,15 +26,17 @@ from tests.sim.machine import Machine
 
 CHECK_S = 0.25
 REGISTERS = 2
-Register = tuple[str, str]  # what, of which node
+Register = tuple[str, str]  # the name of a property, and the name of a node
 
 
 class Workload:
-    """nodes      check in with every load balancer, fail, come back, say goodbye
-    operators  drain and undrain them
-    clients    write and read registers through each load balancer, whose history must be linearizable. A register is a
-               node's weight, or whether it is drained. Nothing else changes the nodes that carry registers.
-    floods     many proposals at once: a log with a long tail that is not committed
+    """A Workload has four kinds of actors.
+
+    - Nodes send heartbeats to every load balancer, fail, come back and say goodbye.
+    - Operators drain and undrain these nodes.
+    - Clients write and read registers through each load balancer, and their history must be linearizable. A register is
+      a node's weight, or whether it is drained. Nothing else changes the nodes that carry registers.
+    - Floods are bursts of proposals, which give a log a long tail of uncommitted entries.
     """
 
     def __init__(self, machines: list[Machine], rng: random.Random, clients_pause_s: float, flood: int) -> None:
@@ -55,10 +57,10 @@ class Workload:
         ]
         self._serving = {agent.id: True for agent in self._agents}
 
-    # on the loop that stands for the rest of the world
+    # These methods run on the loop that stands for the rest of the world.
 
     async def prepare(self) -> None:
-        """Every register gets its first value."""
+        """Give every register its first value."""
         await asyncio.sleep(0.1)
         for number in range(REGISTERS):
             while self._read(("weight", f"r{number}")) is None:
@@ -82,8 +84,11 @@ class Workload:
         self.running = False
 
     def finished_history(self, applied: Mapping[Command, tuple[int, float]]) -> dict[Register, list[Operation]]:
-        """`applied`: at which index a command took effect, and when it was first applied by anybody. What returned
-        with an error, or never, has happened by then; what is not in the log never happens."""
+        """Return the history of each register. `applied` has the index and the time at which each command took effect.
+
+        A write that returned an error, or never returned, has happened by that time. One that is not in the log never
+        happens.
+        """
         for command, (register, operation) in self._unknown.items():
             if command in applied:
                 self._written[register, command] = replace(operation, returned_s=applied[command][1])
@@ -93,11 +98,11 @@ class Workload:
         return self.history
 
     async def _agent(self, agent: NodeInfo) -> None:
-        """One node; it goes on checking in when the clients are done."""
+        """Simulate one node. It keeps sending heartbeats after the clients have stopped."""
         while True:
             fate = self._rng.random()
             if self.running and fate < 0.02:
-                await asyncio.sleep(self._rng.uniform(0.5, 2.0))  # it is down
+                await asyncio.sleep(self._rng.uniform(0.5, 2.0))  # It is down.
             elif self.running and fate < 0.03:
                 self._send(lambda machine: machine.receive_goodbye(agent))
                 await asyncio.sleep(self._rng.uniform(0.2, 1.0))
@@ -118,11 +123,11 @@ class Workload:
         while self.running:
             await asyncio.sleep(self._rng.expovariate(1.0))
             machine, agent = self._rng.choice(self._machines), self._rng.choice(self._agents)
-            order = Drain(machine.clock.wall_ms(), agent.id, self._rng.random() < 0.5)
-            machine.spawn(self._settle(machine, order))
+            command = Drain(machine.clock.wall_ms(), agent.id, self._rng.random() < 0.5)
+            machine.spawn(self._settle(machine, command))
 
     async def _mover(self) -> None:
-        """Moves floating addresses, and drains one load balancer for a while."""
+        """Move floating addresses, and drain one load balancer from time to time."""
         drained = self._machines[0]
         while self.running:
             await asyncio.sleep(self._rng.expovariate(1.0))
@@ -130,10 +135,10 @@ class Workload:
                 return
             machine, to = self._rng.choice(self._machines), self._rng.choice(self._machines)
             (public,) = self._rng.choice(machine.shared.floating).public
-            order: Command = MoveAddress(machine.clock.wall_ms(), public, to.address)
+            command: Command = MoveAddress(machine.clock.wall_ms(), public, to.address)
             if self._rng.random() < 0.3:
-                order = DrainLoadBalancer(machine.clock.wall_ms(), drained.address, self._rng.random() < 0.5)
-            machine.spawn(self._settle(machine, order))
+                command = DrainLoadBalancer(machine.clock.wall_ms(), drained.address, self._rng.random() < 0.5)
+            machine.spawn(self._settle(machine, command))
 
     async def _client(self, machine: Machine, ask: Callable[[Machine], None]) -> None:
         while self.running:
@@ -148,21 +153,21 @@ class Workload:
             self.floods += 1
             machine.spawn(submit_burst(machine, f"flood {self.floods}", self._rng.randint(1, self._flood), self._rng))
 
-    # on the machine
+    # These methods run on a machine.
 
     def _write_weight(self, machine: Machine) -> None:
         number = self._rng.randrange(REGISTERS)
         self._weight += 1
-        order = self._weigh(machine, number, self._weight)
-        machine.spawn(self._write(machine, ("weight", f"r{number}"), self._weight, order))
+        command = self._weigh(machine, number, self._weight)
+        machine.spawn(self._write(machine, ("weight", f"r{number}"), self._weight, command))
 
     def _write_drained(self, machine: Machine) -> None:
         name, on = f"r{self._rng.randrange(REGISTERS)}", self._rng.random() < 0.5
-        order = Drain(machine.clock.wall_ms(), name, on)
-        while order in self._drains:  # each is to be found again in the log
-            order = replace(order, time_ms=order.time_ms + 1)
-        self._drains.add(order)
-        machine.spawn(self._write(machine, ("drained", name), on, order))
+        command = Drain(machine.clock.wall_ms(), name, on)
+        while command in self._drains:  # Each must be unique, so that it can be found in the log.
+            command = replace(command, time_ms=command.time_ms + 1)
+        self._drains.add(command)
+        machine.spawn(self._write(machine, ("drained", name), on, command))
 
     def _read_some(self, machine: Machine) -> None:
         what, name = self._rng.choice(("weight", "drained")), f"r{self._rng.randrange(REGISTERS)}"
@@ -199,7 +204,7 @@ class Workload:
             await machine.consensus.propose(command)
 
     def _read(self, register: Register) -> object:
-        """For preparing: None until every machine has it."""
+        """Return a register's value during the preparation, or None until every machine has it."""
         values = [self._value(machine.consensus.state, register) for machine in self._machines]
         return None if None in values else values[0]
 
@@ -212,12 +217,12 @@ class Workload:
 
 
 async def submit_burst(machine: Machine, name: str, count: int, rng: random.Random) -> None:
-    """Many proposals at once, from a proposer of their own."""
+    """Submit many proposals at once, under a proposer name of their own."""
     replica = machine.replica
     if replica is None:
         return
     for sequence in range(1, count + 1):
-        node = "x" * rng.choice((1, 60))  # nobody's name: the command is rejected, and is an entry all the same
+        node = "x" * rng.choice((1, 60))  # No node has this name, so the command is rejected. It is still a log entry.
         proposal = Proposal(ProposalId(name, 1, sequence), Drain(machine.clock.wall_ms(), node, True))
         replica.submit(proposal, lambda outcome, reason: None)
     replica.wake()

@@ -1,4 +1,4 @@
-"""Runs one load balancer's checks, from its file to its slots. Time is simulated, and so are the nodes' answers."""
+"""Runs one load balancer's health checks, from its file to its slot tables, with simulated time and nodes."""
 
 import asyncio
 import selectors
@@ -41,7 +41,7 @@ FAIL_OPEN = "node_health.fail_open = true\n"
 
 
 class Skipping(selectors.SelectSelector):
-    """Sets the clock forward instead of waiting."""
+    """Skipping is a selector that sets the clock forward instead of waiting."""
 
     clock: SetClock
 
@@ -51,7 +51,7 @@ class Skipping(selectors.SelectSelector):
 
 
 class WatchedConsensus(MemoryConsensus):
-    """Notes whether any state of the log has ended open connections, however briefly."""
+    """A WatchedConsensus notes whether any state of the log has ended open connections, however briefly."""
 
     cut = False
 
@@ -63,6 +63,8 @@ class WatchedConsensus(MemoryConsensus):
 
 
 class Rig:
+    """A Rig is one load balancer. `answer` decides how each node responds to each check."""
+
     def __init__(self) -> None:
         selector = Skipping()
         selector.clock = self.clock = SetClock()
@@ -84,12 +86,12 @@ class Rig:
         return {ME: 0 if self.flows_ended else 1}
 
     def load(self, text: str, wait_s: float = 1) -> None:
-        """A start, or a reload."""
+        """Start the load balancer with this lb.toml, or reload it."""
         file = tomllib.loads(text)
         health = file.get("node_health", {})
         usual = {"check": health.pop("check")} if "check" in health else {}
-        nodes = tuple(from_table(ListedNode, usual | each) for each in file.get("node", ()))
-        services = tuple(from_table(Service, each) for each in file["service"])
+        nodes = tuple(from_table(ListedNode, usual | table) for table in file.get("node", ()))
+        services = tuple(from_table(Service, table) for table in file["service"])
         shared = SharedConfig(from_table(HealthPolicy, health), services, nodes=nodes)
         if not self.tasks:
             me = Announce(0, ME, "", gale.__version__, shared, False, False, (ME,))
@@ -112,26 +114,26 @@ class Rig:
             task.result()
 
     def serving(self, service: str = "web") -> set[str]:
-        """The addresses that get new flows."""
+        """Return the addresses that get new flows."""
         view = self.dataplane.view
         return {view.nodes[number].address for number in set(memoryview(view.slots[service]).cast("H")) - {0}}
 
     def open_flows(self, service: str = "web") -> set[str]:
-        """The addresses at which the service's open connections go on."""
+        """Return the addresses at which the service's open connections go on."""
         view = self.dataplane.view
         failed = self.lb.state.view().failed.get(service, ())
-        return {each.address for number, each in view.nodes.items() if number not in failed}
+        return {node.address for number, node in view.nodes.items() if number not in failed}
 
     @property
     def cut(self) -> bool:
-        """Whether open connections were ever ended."""
+        """Return whether open connections were ever ended."""
         return self.consensus.cut or any(isinstance(write, ClearNode) for write in self.dataplane.writes)
 
     def phases(self) -> dict[str, str]:
         return {name: node.phase for name, node in nodes_to_show(self.lb.state).items()}
 
     def failures(self) -> list[str]:
-        return [each.subject for each in self.lb.state.transitions if each.after == "failed"]
+        return [event.subject for event in self.lb.state.transitions if event.after == "failed"]
 
 
 @pytest.fixture(name="rig")

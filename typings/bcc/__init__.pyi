@@ -1,4 +1,4 @@
-"""What gale calls of BCC's Python binding (python3-bpfcc 0.26 to 0.29), and no more."""
+"""Declares the types of the parts of BCC's Python binding (python3-bpfcc 0.26 to 0.29) that gale calls."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any

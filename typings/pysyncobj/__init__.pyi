@@ -1,4 +1,4 @@
-"""What gale/raft/ calls of PySyncObj 0.3.17, and nothing more."""
+"""Declares the types of the parts of PySyncObj 0.3.17 that gale/raft/ calls."""
 
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -12,7 +12,11 @@ _CAUSES = (
 
 
 def cause_of(reason: str) -> str:
-    """Name the cause in a few fixed words. `reason` is what gale/net/probe.py says, possibly within a longer text."""
+    """Name the cause in a few fixed words.
+
+    `reason` is a problem from gale/net/probe.py, possibly within a longer text. It has to be parsed, because the
+    reasons of gale-node and those in the log are only text.
+    """
     if status := re.search(r"the answer is (\d{3})", reason):
         return f"status {status[1]}"
     return next((cause for cause, pattern in _CAUSES if re.search(pattern, reason)), "check failed")

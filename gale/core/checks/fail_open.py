@@ -1,4 +1,4 @@
-"""Implements `node_health.fail_open`: while all members of a service fail, those that accept connections stay in use.
+"""Keeps the members that accept connections in use while all members of a service fail (`node_health.fail_open`).
 
 Failures with a common cause do not arrive together, and the first one would reset its node's connections. So each
 failure is held back for a moment, and then for as long as all other members fail too. Each load balancer decides this

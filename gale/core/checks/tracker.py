@@ -359,6 +359,7 @@ class HealthTracker:
             self._second_check_passed.discard(info.id)
 
     def _record_healthy_machine(self, state: ClusterState, node: CheckedNode, now_ms: int, assumed: bool) -> None:
+        """Count a good result of a node without gale-node as its heartbeat, unless its name or address is taken."""
         info = node.info
         known = state.nodes.get(info.id)
         if node.delisted:

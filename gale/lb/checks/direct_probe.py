@@ -1,6 +1,7 @@
-"""Asks a node of l2 or l3 for a connection to the service's own address, as clients' packets do.
+"""Probes an l2 or l3 node at the service's own address, which is where the packets of clients go.
 
-The kernel cannot do that: the address is this machine's too. So the SYN is made here, and its answer read off the wire.
+The kernel cannot make such a connection, because the address belongs to this machine too. So the SYN is built here, and
+its reply is read from a packet socket.
 """
 
 import asyncio
@@ -21,60 +22,71 @@ _RST, _SO_ATTACH_FILTER = 0x04, 26
 
 
 class DirectProbe:
+    """A DirectProbe sends TCP SYNs by raw sockets, and matches the replies by their acknowledgement number."""
+
     def __init__(self) -> None:
-        self._sockets: dict[int, socket.socket] = {}  # by IP version; they stay, as closing one blocks
-        self._waiting: dict[int, asyncio.Future[int]] = {}  # acknowledged number -> the answer's flags
+        self._sockets: dict[int, socket.socket] = {}  # by IP version; they stay open, because closing one blocks
+        self._waiting: dict[int, asyncio.Future[int]] = {}  # for the flags of each reply, by acknowledgement number
 
     def close(self) -> None:
-        for each in self._sockets.values():
-            asyncio.get_running_loop().remove_reader(each)
-            each.close()
+        for packet_socket in self._sockets.values():
+            asyncio.get_running_loop().remove_reader(packet_socket)
+            packet_socket.close()
 
-    async def ask(self, way: CheckTarget, hop: Reached, timeout_s: float) -> Result:
+    async def ask(self, target: CheckTarget, hop: Reached, timeout_s: float) -> Result:
+        """Send a SYN through this next hop, wait for the reply, and reset the connection."""
         sequence = secrets.randbits(31)
-        self._waiting[sequence + 1] = answer = asyncio.get_running_loop().create_future()
+        self._waiting[sequence + 1] = reply = asyncio.get_running_loop().create_future()
         try:
-            self._send(way, hop, sequence, packets.SYN)
+            self._send(target, hop, sequence, packets.SYN)
             try:
                 async with asyncio.timeout(timeout_s):
-                    return Result("" if await answer & packets.SYN else "Connection refused")
+                    return Result("" if await reply & packets.SYN else "Connection refused")
             finally:
-                self._send(way, hop, sequence + 1, _RST)
+                self._send(target, hop, sequence + 1, _RST)
         except OSError as error:
             return Result(error.strerror or f"no answer within {timeout_s:.3g} s")
         finally:
             self._waiting.pop(sequence + 1, None)
 
-    def _send(self, way: CheckTarget, hop: Reached, sequence: int, flags: int) -> None:
-        source, asked = ip_address(way.source), ip_address(way.service_address)
-        segment = packets.segment((PORT, way.check.tcp), sequence, 0, flags)
-        tag = packets.VLAN.pack(packets.TYPE_VLAN, hop.vlan) if hop.vlan and way.mode == "l2" else b""
-        frame = packets.frame(tag, source.packed, asked.packed, packets.PROTOCOL_TCP, segment)
-        wire = self._sockets.get(asked.version) or self._listen(asked.version)
-        if way.mode == "l2":
+    def _send(self, target: CheckTarget, hop: Reached, sequence: int, flags: int) -> None:
+        """Send one segment, to the node's MAC address in l2 or through an IP tunnel in l3."""
+        source, destination = ip_address(target.source), ip_address(target.service_address)
+        segment = packets.segment((PORT, target.check.tcp), sequence, 0, flags)
+        tag = packets.VLAN.pack(packets.TYPE_VLAN, hop.vlan) if hop.vlan and target.mode == "l2" else b""
+        frame = packets.frame(tag, source.packed, destination.packed, packets.PROTOCOL_TCP, segment)
+        packet_socket = self._sockets.get(destination.version) or self._listen(destination.version)
+        if target.mode == "l2":
             mac = bytes.fromhex(hop.mac.replace(":", ""))
-            wire.sendto(frame[2:], (hop.interface, int.from_bytes(frame[:2]), 0, 0, mac))
+            packet_socket.sendto(frame[2:], (hop.interface, int.from_bytes(frame[:2]), 0, 0, mac))
             return
-        family = socket.AF_INET6 if ":" in way.address else socket.AF_INET
-        inner = packets.PROTOCOL_IPV6 if asked.version == 6 else packets.PROTOCOL_IPIP
+        family = socket.AF_INET6 if ":" in target.address else socket.AF_INET
+        inner = packets.PROTOCOL_IPV6 if destination.version == 6 else packets.PROTOCOL_IPIP
         with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, inner) as tunnel:
-            tunnel.sendto(frame[2:], (way.address, 0))
+            tunnel.sendto(frame[2:], (target.address, 0))
 
     def _listen(self, version: int) -> socket.socket:
-        kind, at = (packets.TYPE_IPV6, packets.IPV6.size) if version == 6 else (packets.TYPE_IPV4, packets.IPV4.size)
-        wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, socket.htons(kind))
+        """Open the packet socket that receives the replies of one IP version."""
+        ether_type, tcp_offset = (
+            (packets.TYPE_IPV6, packets.IPV6.size) if version == 6 else (packets.TYPE_IPV4, packets.IPV4.size)
+        )
+        packet_socket = socket.socket(
+            socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, socket.htons(ether_type)
+        )
         # Classic BPF: load the destination port, and take the packet if that is PORT.
-        steps = ((0x28, 0, 0, at + 2), (0x15, 0, 1, PORT), (0x06, 0, 0, 128), (0x06, 0, 0, 0))
+        steps = ((0x28, 0, 0, tcp_offset + 2), (0x15, 0, 1, PORT), (0x06, 0, 0, 128), (0x06, 0, 0, 0))
         code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
-        wire.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(code)))
-        asyncio.get_running_loop().add_reader(wire, self._read, wire, at)
-        self._sockets[version] = wire
-        return wire
+        packet_socket.setsockopt(
+            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(code))
+        )
+        asyncio.get_running_loop().add_reader(packet_socket, self._read, packet_socket, tcp_offset)
+        self._sockets[version] = packet_socket
+        return packet_socket
 
-    def _read(self, wire: socket.socket, at: int) -> None:
+    def _read(self, packet_socket: socket.socket, tcp_offset: int) -> None:
         try:
-            _, _, _, acknowledged, _, flags, *_ = packets.TCP.unpack_from(wire.recv(128), at)
+            _, _, _, acknowledged, _, flags, *_ = packets.TCP.unpack_from(packet_socket.recv(128), tcp_offset)
         except (OSError, struct.error):
             return
-        if (answer := self._waiting.get(acknowledged)) and not answer.done():
-            answer.set_result(flags)
+        if (reply := self._waiting.get(acknowledged)) and not reply.done():
+            reply.set_result(flags)

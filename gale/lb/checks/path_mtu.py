@@ -1,7 +1,8 @@
-"""Finds nodes that only small packets reach: once a minute, each gets a small ping and one as large as its way carries.
+"""Finds path MTU black holes, which are nodes that only small packets reach.
 
-Somebody on the way drops large packets then, and the ICMP errors about them. Connections open, and transfers stand
-still. A firewall that drops large pings looks the same, and does no harm.
+Once a minute, each node gets a small ping and one that is as large as its next hop should carry. If only the small one
+returns, something on the path drops large packets and also the ICMP errors about them. Connections then open, but
+transfers stall. A firewall that drops only large pings looks the same, and does no harm.
 """
 
 import asyncio
@@ -21,11 +22,11 @@ log = structlog.get_logger()
 
 EVERY_S = 60.0
 START_S = 2.0
-"""Until there are nodes."""
+"""This shorter pause applies until there are nodes."""
 REPLY_S = 1.0
 TRIES = 3
-"""The first large ping may teach the kernel that the way carries less. Others may get lost."""
-AT_ONCE = 100
+"""The first large ping may only teach the kernel that the path MTU is lower, and others may get lost."""
+AT_ONCE = 100  # nodes that are pinged without a pause
 PAUSE_S = 0.05
 
 # linux/in.h, icmp.h
@@ -34,11 +35,11 @@ _SOL_RAW, _ICMP_FILTER = 255, 1
 
 
 class PathMtuCheck:
-    """Without the right to send pings (CAP_NET_RAW), it finds nothing."""
+    """A PathMtuCheck pings all nodes in use. Without the capability CAP_NET_RAW, it finds nothing."""
 
     def __init__(self) -> None:
         self.small_only = frozenset[str]()
-        """Addresses of nodes that only small packets reach."""
+        """These are the addresses of the nodes that only small packets reach."""
         self._identifier = int.from_bytes(os.urandom(2))
         self._socket: socket.socket | None = None
         try:
@@ -46,7 +47,7 @@ class PathMtuCheck:
             self._socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_DO)
             self._socket.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", ~(1 << REPLY) & 0xFFFFFFFF))
         except OSError as error:
-            log.warning("the size of packets to nodes is not checked", reason=error.strerror)
+            log.warning("the path MTU to the nodes cannot be checked", reason=error.strerror)
 
     def close(self) -> None:
         if self._socket:
@@ -54,59 +55,59 @@ class PathMtuCheck:
 
     async def run(self, operator: Operator) -> None:
         while True:
-            ways = _ways(operator)
-            self.note(ways, await self.look(ways))
-            await asyncio.sleep(EVERY_S if ways else START_S)
+            mtus = _expected_mtus(operator)
+            self.record(mtus, await self.probe(mtus))
+            await asyncio.sleep(EVERY_S if mtus else START_S)
 
-    def note(self, nodes: Collection[str], arrive: Mapping[str, bool]) -> None:
-        """`arrive`: as `look` returns it. Of nodes that answer no pings, the last result holds."""
-        found = frozenset(node for node in nodes if not arrive.get(node, node not in self.small_only))
-        for address in sorted(found - self.small_only):
+    def record(self, nodes: Collection[str], arrive: Mapping[str, bool]) -> None:
+        """Update `small_only` from a result of `probe`. A node that replies to no ping keeps its last result."""
+        small_only = frozenset(node for node in nodes if not arrive.get(node, node not in self.small_only))
+        for address in sorted(small_only - self.small_only):
             log.warning(
                 "only small packets reach a node: lower the MTU towards it, unless a firewall drops just large pings",
                 address=address,
             )
-        for address in sorted(self.small_only & arrive.keys() - found):
+        for address in sorted(self.small_only & arrive.keys() - small_only):
             log.info("large packets reach the node again", address=address)
-        self.small_only = found
+        self.small_only = small_only
 
-    async def look(self, ways: Mapping[str, int]) -> dict[str, bool]:
-        """`ways`: address -> size of the largest packet. Returns whether such packets arrive, for each address that
-        answers pings."""
-        arrive, heard = dict[str, bool](), set[int]()
-        places = list(enumerate(ways if self._socket else ()))
+    async def probe(self, mtus: Mapping[str, int]) -> dict[str, bool]:
+        """Ping each address with packets of its MTU. Return whether they arrive, for the addresses that reply."""
+        arrive: dict[str, bool] = {}
+        replied = set[int]()  # sequence numbers, which are even for small pings and odd for large ones
+        numbered = list(enumerate(mtus if self._socket else ()))
         for _ in range(TRIES):
-            waiting = [(number, address) for number, address in places if not arrive.get(address)]
+            waiting = [(number, address) for number, address in numbered if not arrive.get(address)]
             if not waiting:
                 break
             for sent, (number, address) in enumerate(waiting, 1):
-                # The small one is last: a firewall that lets only some pings pass drops that one first.
-                if not self._send(address, 2 * number + 1, ways[address]):
+                # The small ping goes last, so that a firewall that limits the rate of pings drops that one first.
+                if not self._send(address, 2 * number + 1, mtus[address]):
                     arrive[address] = True
                 self._send(address, 2 * number, SMALL)
                 if sent % AT_ONCE == 0:
                     await asyncio.sleep(PAUSE_S)
-                    heard.update(self._answers())
+                    replied.update(self._replies())
             await asyncio.sleep(REPLY_S)
-            heard.update(self._answers())
+            replied.update(self._replies())
             for number, address in waiting:
-                if 2 * number + 1 in heard:
+                if 2 * number + 1 in replied:
                     arrive[address] = True
-                elif 2 * number in heard:
+                elif 2 * number in replied:
                     arrive.setdefault(address, False)
         return arrive
 
     def _send(self, address: str, sequence: int, size: int) -> bool:
-        """False if the kernel has learned by an ICMP error that the way carries less: then senders learn it, too."""
+        """Send one ping. Return False if an ICMP error has lowered the path MTU, which other senders then learn too."""
         assert self._socket
         try:
             self._socket.sendto(echo_request(self._identifier, sequence, size), (address, 0))
-        except OSError as error:  # others pass, or the way is gone
+        except OSError as error:  # Other errors are temporary, or mean that the route is gone.
             return error.errno != errno.EMSGSIZE
         return True
 
-    def _answers(self) -> Iterator[int]:
-        """Sequence numbers of the answers to these pings."""
+    def _replies(self) -> Iterator[int]:
+        """Yield the sequence numbers of the replies that have arrived."""
         assert self._socket
         with suppress(BlockingIOError):
             while True:
@@ -116,12 +117,12 @@ class PathMtuCheck:
                     yield sequence
 
 
-def _ways(operator: Operator) -> dict[str, int]:
-    """IPv4 address of each node that gets packets -> size of the largest packet that its way should carry."""
+def _expected_mtus(operator: Operator) -> dict[str, int]:
+    """Return the MTU of the next hop for the IPv4 address of each node that gets packets."""
     return {
-        way.address: way.mtu
+        hop.address: hop.mtu
         for name, node in operator.state.nodes.items()
         if node.phase.forwards
-        for way in operator.reached(name)
-        if way.mtu and not way.trouble and ":" not in way.address
+        for hop in operator.reached(name)
+        if hop.mtu and not hop.trouble and ":" not in hop.address
     }

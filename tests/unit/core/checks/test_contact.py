@@ -1,4 +1,4 @@
-"""Which load balancer says that it reaches no node, and when all of them say it."""
+"""Tests when a load balancer reports that it has no contact with any node."""
 
 import pytest
 
@@ -9,30 +9,30 @@ from gale.core.state import ClusterState
 from tests.unit.minority import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
 from tests.unit.strategies import put
 
-NO_WAY = "private is down"
+NO_ROUTE = "private is down"
 
 
 def missed(*load_balancers: str) -> ClusterState:
-    """They have not heard from any node for too long."""
+    """Return a state in which these load balancers have missed every node."""
     state = routing()
     for load_balancer in load_balancers:
         state, _ = put(state, Report(0, load_balancer, tuple(Missed(info.id) for info in NODES)))
     return state
 
 
-def test_who_reaches_and_hears_the_nodes_is_in_contact() -> None:
+def test_a_load_balancer_that_reaches_the_nodes_is_in_contact() -> None:
     assert not cut_off_condition(routing(), ME, "", quorum=True, isolated=False).text
     assert not cut_off_condition(routing(), ME, "", quorum=False, isolated=False).text
 
 
 @pytest.mark.parametrize("quorum", [True, False])
-def test_without_a_way_to_any_node_there_is_no_contact_whoever_leads(quorum: bool) -> None:
-    assert cut_off_condition(routing(), ME, NO_WAY, quorum, isolated=False).text == (
+def test_without_a_route_to_any_node_there_is_no_contact(quorum: bool) -> None:
+    assert cut_off_condition(routing(), ME, NO_ROUTE, quorum, isolated=False).text == (
         "it cannot reach any healthy node (4 in total): private is down"
     )
 
 
-def test_who_misses_what_the_others_hear_has_no_contact_and_the_others_have() -> None:
+def test_only_the_load_balancer_that_misses_all_nodes_has_no_contact() -> None:
     state = missed(ME)
     assert "the other load balancers do" in cut_off_condition(state, ME, "", quorum=True, isolated=True).text
     assert not cut_off_condition(state, OTHER, "", quorum=True, isolated=False).text
@@ -41,21 +41,23 @@ def test_who_misses_what_the_others_hear_has_no_contact_and_the_others_have() ->
     assert cut_off_condition(state, ME, "", quorum=True, isolated=True).text
 
 
-def test_nodes_that_all_load_balancers_miss_take_none_of_these_away() -> None:
+def test_nodes_that_all_load_balancers_miss_cut_none_of_them_off() -> None:
     state = missed(ME, OTHER, THIRD)
-    assert not any(cut_off_condition(state, each, "", quorum=True, isolated=True).text for each in (ME, OTHER, THIRD))
+    assert not any(
+        cut_off_condition(state, address, "", quorum=True, isolated=True).text for address in (ME, OTHER, THIRD)
+    )
 
 
-def test_no_nodes_and_none_that_route_take_no_load_balancer_away() -> None:
+def test_without_routing_nodes_no_load_balancer_is_cut_off() -> None:
     drained = banned = routing()
     for info in NODES:
         drained, _ = put(drained, Drain(0, info.id, on=True))
         banned, _ = put(banned, Ban(0, info.id))
     for state in (ClusterState(), drained, banned):
-        assert not cut_off_condition(state, ME, NO_WAY, quorum=False, isolated=True).text
+        assert not cut_off_condition(state, ME, NO_ROUTE, quorum=False, isolated=True).text
 
 
-def test_without_a_quorum_silence_counts_where_nobody_at_all_is_heard() -> None:
+def test_without_a_quorum_total_silence_means_no_contact() -> None:
     assert (
         "no contact with any node or other load balancer"
         in cut_off_condition(routing(), ME, "", quorum=False, isolated=True).text
@@ -66,7 +68,7 @@ def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> 
     assert not cut_off_condition(routing(), "10.0.0.4:9090", "", quorum=True, isolated=False).text
 
 
-def test_only_who_has_heard_nodes_can_be_deaf() -> None:
+def test_contact_can_be_lost_only_after_a_node_was_seen() -> None:
     detector, state = FailureDetector(ME), routing()
     detector.tick(state, 0)
     assert not detector.has_lost_contact(10 * TIMEOUT_MS)

@@ -1,4 +1,4 @@
-"""What a load balancer reports of what it saw: edges, not beats."""
+"""Tests that the failure detector reports changes to the log, and not every heartbeat."""
 
 from dataclasses import replace
 
@@ -29,7 +29,7 @@ SHARED = SharedConfig(HealthPolicy(3, TIMEOUT_MS, 1, 10_000), (Service("default"
 
 
 class World:
-    """One load balancer whose reports are committed as soon as they are made."""
+    """A World is one load balancer whose reports are committed as soon as they are made."""
 
     def __init__(self) -> None:
         announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=True)
@@ -58,14 +58,14 @@ class World:
         return self
 
 
-def test_each_check_counts_until_three_and_then_nothing_is_said() -> None:
+def test_heartbeats_are_reported_only_until_three_are_counted() -> None:
     world = World()
-    said = []
+    reports = []
     for _ in range(6):
         world.check()
-        said.append(world.report())
+        reports.append(world.report())
         world.elapse(1_000)
-    assert said == [(Passed(WEB, 1),), (Passed(WEB, 2),), (Passed(WEB, 3),), (), (), ()]
+    assert reports == [(Passed(WEB, 1),), (Passed(WEB, 2),), (Passed(WEB, 3),), (), (), ()]
 
 
 def test_silence_for_the_timeout_is_reported_once() -> None:
@@ -102,7 +102,7 @@ def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node() -> 
     assert world.report() == (Missed("web"),)
 
 
-def test_a_node_known_from_the_log_is_missed_though_it_was_never_heard() -> None:
+def test_a_node_that_only_the_log_knows_is_missed_too() -> None:
     world = World().routing()
     world.detector = FailureDetector(ME)
     world.detector.tick(world.state, world.now_ms)
@@ -110,19 +110,19 @@ def test_a_node_known_from_the_log_is_missed_though_it_was_never_heard() -> None
     assert world.report() == (Missed("web"),)
 
 
-def test_goodbye_and_not_serving_are_said_once() -> None:
+def test_goodbye_and_not_serving_are_reported_once() -> None:
     world = World().routing()
     world.check(serving=False)
     assert world.report() == (NotServing("web"),)
     world.state, _ = put(world.state, Report(0, ME, (Passed(WEB, 1),)))
-    assert world.report() == ()  # said once a check, and not of what is past
+    assert world.report() == ()  # Each heartbeat is reported at most once.
     world = World().routing()
     world.detector.goodbye("web")
     assert world.report() == (Goodbye("web"),)
     assert world.report() == ()
 
 
-def test_a_banned_node_is_passed_over_and_counts_from_one_afterwards() -> None:
+def test_a_banned_node_is_ignored_and_counts_from_one_afterwards() -> None:
     world = World().routing()
     world.elapse(TIMEOUT_MS)
     world.report()
@@ -139,12 +139,12 @@ def test_a_report_holds_no_more_than_a_command_may_and_the_rest_follows() -> Non
     infos = [NodeInfo(f"n{i}", f"10.2.{i // 250}.{i % 250}", 1, ("x" * 64,) * 64) for i in range(40)]
     for info in infos:
         world.detector.record(info, True, 0)
-    heard: list[str] = []
+    reported: list[str] = []
     while due := world.detector.due(world.state, world.now_ms):
         proposal = proposed(Report(0, ME, due), 1)
         assert len(encode(proposal)) < ENTRY_MAX
-        heard += [observation.node.id for observation in due if isinstance(observation, Passed)]
-    assert heard == [info.id for info in infos]
+        reported += [observation.node.id for observation in due if isinstance(observation, Passed)]
+    assert reported == [info.id for info in infos]
 
 
 @given(observations)
@@ -153,7 +153,7 @@ def test_no_observation_is_longer_in_the_log_than_it_is_counted(observation: Obs
     assert len(encode(proposed(Report(0, ME, (observation,)), 1))) - empty <= max_encoded_size(observation)
 
 
-def test_strangers_fill_no_memory_and_push_nobody_out() -> None:
+def test_unknown_nodes_neither_fill_the_memory_nor_displace_others() -> None:
     world = World().routing()
     for i in range(MAX_NODES + 10):
         world.detector.record(NodeInfo(f"stranger-{i}", "10.9.0.1"), True, world.now_ms)
@@ -167,7 +167,7 @@ def test_strangers_fill_no_memory_and_push_nobody_out() -> None:
     assert list(world.detector._seen) == ["web"]
 
 
-def test_silence_is_found_however_often_others_are_heard() -> None:
+def test_silence_is_detected_however_often_other_nodes_report() -> None:
     world = World().routing()
     world.detector.record(NodeInfo("db", "10.1.0.2"), True, world.now_ms)
     assert world.report()
@@ -189,18 +189,18 @@ def policy(world: World, timeout_ms: int) -> None:
     world.state, _ = put(world.state, Announce(world.now_ms, ME, "", "0.1.0", shared, enforces=False, leads=True))
 
 
-def test_a_shorter_timeout_waits_for_nodes_that_go_on_as_they_were_told() -> None:
+def test_a_shorter_timeout_waits_for_nodes_that_keep_the_previous_pace() -> None:
     world = World().routing()
     policy(world, 1_000)
-    for _ in range(3):  # a check every third of the old timeout, which is all of the new one
+    for _ in range(3):  # A third of the old timeout is the whole new one.
         world.elapse(TIMEOUT_MS // 3)
         assert not world.report()
         world.check()
-    world.elapse(1_050)  # the old one is over
+    world.elapse(1_050)  # The old timeout has passed by now.
     assert world.report() == (Missed("web"),)
 
 
-def test_a_longer_timeout_holds_at_once() -> None:
+def test_a_longer_timeout_applies_at_once() -> None:
     world = World().routing()
     world.elapse(TIMEOUT_MS - 50)
     policy(world, 2 * TIMEOUT_MS)

@@ -1,4 +1,4 @@
-"""Forwarding without a quorum: what is taken away, what is not, and when it is given back."""
+"""Tests which nodes a load balancer without a quorum removes from its maps, and when it restores them."""
 
 from collections import Counter
 from dataclasses import replace
@@ -17,7 +17,7 @@ from tests.unit.strategies import put
 
 
 class World:
-    """One load balancer without a quorum. `elapse`: these nodes send their checks meanwhile, each at its own moment."""
+    """A World is one load balancer without a quorum."""
 
     def __init__(self, state: ClusterState | None = None) -> None:
         self.state = state or routing()
@@ -25,6 +25,7 @@ class World:
         self.now_ms = 1_000_000
 
     def elapse(self, ms: int, sending: str = "abcd", not_serving: str = "") -> "World":
+        """Let time pass while the nodes in `sending` send heartbeats, each at its own moment."""
         for _ in range(ms // 50):
             self.now_ms += 50
             for position, info in enumerate(NODES):
@@ -41,7 +42,7 @@ class World:
         return self.overlay.view(self.state)
 
 
-def test_a_node_that_falls_silent_is_taken_away_within_the_timeout_and_its_slots_go_to_the_others() -> None:
+def test_a_silent_node_is_removed_within_the_timeout_and_its_slots_go_to_the_others() -> None:
     world = World().elapse(5_000)
     assert (world.removed(), world.view()) == ("", world.state.view())
     world.elapse(TIMEOUT_MS + 50, sending="bcd")
@@ -53,7 +54,7 @@ def test_a_node_that_falls_silent_is_taken_away_within_the_timeout_and_its_slots
     assert after.owners("default") == set(after.nodes)
 
 
-def test_only_the_slots_move_that_must_and_the_node_that_comes_back_finds_its_own() -> None:
+def test_only_a_removed_nodes_slots_move_and_it_gets_them_back() -> None:
     world = World().elapse(5_000)
     gone = [world.state.nodes[name].number for name in "ab"]
     tables = [world.view().slots["default"]]
@@ -67,7 +68,7 @@ def test_only_the_slots_move_that_must_and_the_node_that_comes_back_finds_its_ow
     assert again == full
 
 
-def test_a_word_of_the_node_counts_at_once() -> None:
+def test_a_goodbye_or_not_serving_counts_at_once() -> None:
     world = World().elapse(5_000)
     world.elapse(1_000, not_serving="b")
     assert world.removed() == "b"
@@ -77,7 +78,7 @@ def test_a_word_of_the_node_counts_at_once() -> None:
     assert (world.overlay.removed["b"], world.overlay.removed["c"]) == ("says that it is not serving", "said goodbye")
 
 
-def test_it_is_given_back_by_three_checks_in_a_row() -> None:
+def test_three_consecutive_heartbeats_restore_a_node() -> None:
     world = World().elapse(5_000).elapse(5_000, sending="bcd")
     world.elapse(2_000)
     assert world.removed() == "a"
@@ -87,7 +88,7 @@ def test_it_is_given_back_by_three_checks_in_a_row() -> None:
     assert world.removed() == ""
 
 
-def test_an_own_cable_that_breaks_takes_nobody_away_and_one_that_heals_neither() -> None:
+def test_neither_a_broken_own_link_nor_its_repair_removes_a_node() -> None:
     world = World().elapse(5_000)
     for _ in range(40):
         world.elapse(500, sending="")
@@ -98,12 +99,12 @@ def test_an_own_cable_that_breaks_takes_nobody_away_and_one_that_heals_neither()
     assert world.removed() == "acd"
 
 
-def test_what_was_taken_away_before_the_cable_broke_stays_away() -> None:
+def test_a_node_that_was_removed_before_the_link_broke_stays_removed() -> None:
     world = World().elapse(5_000).elapse(5_000, sending="bcd").elapse(20_000, sending="")
     assert world.removed() == "a"
 
 
-def test_a_node_that_this_load_balancer_had_missed_already_is_taken_away_and_one_it_never_heard_is_not() -> None:
+def test_a_node_missed_earlier_is_removed_but_one_never_seen_is_not() -> None:
     missed, _ = put(routing(), Report(0, ME, (Missed("a"),)))
     assert World(missed).elapse(5_000, sending="bcd").removed() == "a"
     state = routing()
@@ -111,7 +112,7 @@ def test_a_node_that_this_load_balancer_had_missed_already_is_taken_away_and_one
     assert World(replace(state, nodes={**state.nodes, "a": never})).elapse(9_000, sending="bcd").removed() == ""
 
 
-def test_what_forwards_no_more_by_the_log_is_no_longer_the_overlays() -> None:
+def test_a_node_that_the_log_has_removed_leaves_the_overlay() -> None:
     world = World().elapse(5_000).elapse(5_000, sending="bcd")
     world.state, _ = put(world.state, Report(0, OTHER, (Missed("a"),)))
     world.state, _ = put(world.state, Report(0, ME, (Missed("a"),)))
@@ -119,7 +120,7 @@ def test_what_forwards_no_more_by_the_log_is_no_longer_the_overlays() -> None:
     assert (world.removed(), world.view()) == ("", world.state.view())
 
 
-def test_a_draining_node_is_taken_away_too() -> None:
+def test_a_draining_node_is_removed_too() -> None:
     state, _ = put(routing(), Drain(0, "a", True))
     world = World(state).elapse(5_000).elapse(5_000, sending="bcd")
     assert state.nodes["a"].number in state.view().nodes
@@ -129,7 +130,7 @@ def test_a_draining_node_is_taken_away_too() -> None:
 
 @settings(max_examples=40, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.integers(1, 80), st.sets(st.sampled_from("abcd")), st.sets(st.sampled_from("abcd")))))
-def test_an_overlay_only_takes_away_and_leaves_no_slot_without_its_node(
+def test_an_overlay_only_removes_and_leaves_no_slot_without_its_node(
     phases: list[tuple[int, set[str], set[str]]],
 ) -> None:
     world = World().elapse(5_000)

@@ -1,4 +1,4 @@
-"""What draining nodes still have: one count answers all who ask, and tells only of those that get no new flows."""
+"""Tests that one count of the flows serves all callers, and covers only nodes that get no new flows."""
 
 import asyncio
 from dataclasses import replace
@@ -8,14 +8,14 @@ import pytest
 from gale.core.commands import Drain
 from gale.core.state import ClusterState, Floating
 from gale.errors import DataplaneError
-from gale.lb.checks.drain import REST_MS, DrainCounter
+from gale.lb.checks.drain import PAUSE_MIN_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.fakes import MemoryFlows, SetClock
 from tests.unit.states import DB, WEB, applied, node, routing
 
 
 class Table(MemoryFlows):
-    """A count takes until it is let go. `asked`: what was counted."""
+    """In this Table, a count takes until `go` is set. `asked` records what was counted."""
 
     def __init__(self, state: ClusterState) -> None:
         super().__init__()
@@ -35,14 +35,14 @@ class Table(MemoryFlows):
             for n, info in enumerate((WEB, DB, DB))
         ]
         self.asked: list[FlowChoice] = []
-        self.trouble = ""
+        self.failure = ""
         self.go = asyncio.Event()
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
         self.asked.append(choice)
         await self.go.wait()
-        if self.trouble:
-            raise DataplaneError(self.trouble)
+        if self.failure:
+            raise DataplaneError(self.failure)
         return await super().count(choice)
 
 
@@ -51,7 +51,7 @@ async def counted() -> None:
         await asyncio.sleep(0)
 
 
-async def test_one_count_answers_all_who_ask_and_the_next_one_rests_first() -> None:
+async def test_one_count_serves_all_callers_and_a_pause_follows_it() -> None:
     state = applied(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
     table, clock = Table(state), SetClock()
     draining = DrainCounter(lambda: table, clock)
@@ -73,7 +73,7 @@ async def test_one_count_answers_all_who_ask_and_the_next_one_rests_first() -> N
     assert len(table.asked) == 2
 
 
-async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_known_yet() -> None:
+async def test_a_count_covers_neither_later_drains_nor_unsettled_nodes() -> None:
     state = applied(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
@@ -86,7 +86,7 @@ async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_kno
     assert draining.left(state, "web", state.generation) == 1
     again = applied(state, Drain(5_000, "web", False), Drain(9_000, "web", True), Drain(9_000, "db", True))
     assert [draining.left(again, name, again.generation) for name in ("web", "db")] == [None, None]
-    clock.now_ms += REST_MS
+    clock.now_ms += PAUSE_MIN_MS
     table.unsettled = {node(again, DB).number}
     draining.left(again, "web", again.generation)
     await counted()
@@ -94,25 +94,25 @@ async def test_a_count_tells_nothing_of_what_drains_since_nor_of_what_is_not_kno
     assert draining.left(again, "nobody", again.generation) == 0
 
 
-async def test_what_was_counted_holds_for_this_draining_only() -> None:
-    """Two may have begun at the same time: the cluster's clock stands while real time catches up."""
+async def test_a_count_is_valid_for_one_drain_only() -> None:
+    """Two drains can begin at the same time, because the cluster's clock stands still while real time catches up."""
     state = applied(routing(WEB, DB), Drain(1, "web", True))
     table, clock = Table(state), SetClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock)
     draining.left(state, "web", state.generation)
     await counted()
-    draining.heed(state)
+    draining.forget_ended_drains(state)
     assert draining.left(state, "web", state.generation) == 1
-    draining.heed(applied(state, Drain(1, "web", False)))
+    draining.forget_ended_drains(applied(state, Drain(1, "web", False)))
     again = applied(state, Drain(1, "web", False), Drain(1, "web", True))
-    draining.heed(again)
+    draining.forget_ended_drains(again)
     assert node(again, WEB).since_ms == node(state, WEB).since_ms
     assert draining.left(again, "web", again.generation) is None
 
 
 @pytest.mark.parametrize("method", ["settled", "count"])
-async def test_whatever_fails_of_a_count_is_told(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+async def test_every_failure_of_a_count_is_raised(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     state = applied(routing(WEB, DB), Drain(0, "web", True))
     table = Table(state)
 
@@ -132,12 +132,12 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
     table, clock = Table(state), SetClock()
     table.go.set()
     table.all = [replace(flow, state="ended") for flow in table.all]
-    table.trouble = "the table is gone"
+    table.failure = "the table is gone"
     draining = DrainCounter(lambda: table, clock)
     draining.left(state, "web", state.generation)
     await counted()
-    clock.now_ms += REST_MS
-    table.trouble = ""
+    clock.now_ms += PAUSE_MIN_MS
+    table.failure = ""
     with pytest.raises(DataplaneError, match="the table is gone"):
         draining.left(state, "web", state.generation)
     await counted()
@@ -145,14 +145,14 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
 
 
 async def test_a_count_from_before_a_floating_address_came_here_is_not_used() -> None:
-    """It left out the flows of that address, and the former holder no longer counts them."""
+    """That count left out the flows of the address, and the previous holder no longer counts them."""
     state = applied(routing(WEB), Drain(0, "web", True))
     table, clock = Table(applied(routing(WEB, DB))), SetClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock, "here")
 
     async def answers(holder: Floating) -> list[int | None]:
-        clock.now_ms += REST_MS
+        clock.now_ms += PAUSE_MIN_MS
         now = replace(state, floating={"192.0.2.1": holder})
         at_once = draining.left(now, "web", now.generation)
         await counted()

@@ -1,4 +1,4 @@
-"""Many nodes join at once: that costs little, and does no harm to the nodes that route."""
+"""Tests that many nodes can join at once at little cost, and without harm to the nodes that are in use."""
 
 import random
 from collections import Counter
@@ -64,7 +64,7 @@ def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch
     rig.load(WEB + 'node_health.checks_timeout = "60s"\n' + listing(600), 4)
     assert len(rig.serving()) == 600
     assert max(planned.values()) <= 2  # for the edited file, and for the log's copy of it
-    assert sum(isinstance(each.command, Report) for each in rig.consensus.log[entries:]) < 16
+    assert sum(isinstance(entry.command, Report) for entry in rig.consensus.log[entries:]) < 16
 
 
 @pytest.mark.thorough("many random changes")
@@ -73,7 +73,7 @@ def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> 
     rng, own = random.Random(seed), OwnSources("10.0.0.1", "fd00::1")
     members = f'service = [{{ name = "web", port = 80, nodes = ["{A}:81", "agent:82", "10.1.0.3"] }}]\n'
     files = WEB + BOTH, WEB + named(a=B), members, members + '[[node]]\nname = "agent"\ncheck = { tcp = 22 }'
-    planner, duties = CheckPlanner(), CheckPlan()
+    planner, plan = CheckPlanner(), CheckPlan()
     rig.load(files[0])
     for _ in range(40):
         address, rig.flows_ended = rng.choice((A, B, "10.1.0.3")), rng.random() < 0.3
@@ -84,9 +84,9 @@ def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> 
         else:
             HeartbeatReceiver(rig.lb).check(NodeInfo(rng.choice(("agent", address)), address, rng.randint(1, 2)), True)
         rig.wait(rng.choice((0.1, 0.1, 2)))
-        given = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.health.second_checks)
-        before = {name: replace(node) for name, node in duties.nodes.items()}
-        whole = {**before, **at_once(CheckPlanner().plan_changes(*given, duties, 1))}
-        duties.update(at_once(planner.plan_changes(*given, duties, 1)))
-        assert duties.nodes == {name: node for name, node in whole.items() if node}
-        assert set(duties.subjects) == {target for node in duties.nodes.values() for _, target in node.targets()}
+        inputs = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.health.second_checks)
+        before = {name: replace(node) for name, node in plan.nodes.items()}
+        whole = {**before, **at_once(CheckPlanner().plan_changes(*inputs, plan, 1))}
+        plan.update(at_once(planner.plan_changes(*inputs, plan, 1)))
+        assert plan.nodes == {name: node for name, node in whole.items() if node}
+        assert set(plan.subjects) == {target for node in plan.nodes.values() for _, target in node.targets()}

@@ -1,4 +1,4 @@
-"""One load balancer's checks, from its file to its slots."""
+"""Tests one load balancer's health checks, from its file to its slot tables."""
 
 from itertools import cycle
 
@@ -12,7 +12,7 @@ from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PA
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
-def test_a_node_that_was_never_well_is_shown_with_the_reason(rig: Rig) -> None:
+def test_a_node_that_was_never_healthy_is_shown_with_the_reason(rig: Rig) -> None:
     rig.answer = lambda address, _: FAILING if address == B else PASSING
     rig.load(WEB + BOTH + BY_HTTP)
     assert rig.phases() == {A: "routing", B: "joining"}
@@ -23,7 +23,7 @@ def test_a_node_that_was_never_well_is_shown_with_the_reason(rig: Rig) -> None:
     assert len(rig.consensus.log) == entries
 
 
-def test_checks_count_in_a_row(rig: Rig) -> None:
+def test_only_consecutive_checks_count(rig: Rig) -> None:
     answers = {A: cycle((PASSING, PASSING, FAILING)), B: cycle((PASSING, PASSING, PASSING, FAILING))}
     rig.answer = lambda address, _: next(answers[address])
     rig.load(WEB + BOTH, 20)
@@ -69,7 +69,7 @@ def test_the_only_node_serves_until_its_successor_does(rig: Rig, nodes: str, nam
 
 
 @pytest.mark.parametrize("quorum", [True, False])
-def test_a_closed_port_leaves_its_service_alone(rig: Rig, quorum: bool) -> None:
+def test_a_closed_port_affects_only_its_own_service(rig: Rig, quorum: bool) -> None:
     rig.load(MAIL_TOO + BOTH)
     rig.consensus.quorum = quorum
     rig.answer = lambda address, check: FAILING if (address, check.tcp) == (A, 25) else PASSING
@@ -80,7 +80,7 @@ def test_a_closed_port_leaves_its_service_alone(rig: Rig, quorum: bool) -> None:
     assert rig.serving("mail") == {A, B}
 
 
-def test_without_a_quorum_a_broken_cable_removes_nothing(rig: Rig) -> None:
+def test_without_a_quorum_a_broken_link_removes_nothing(rig: Rig) -> None:
     rig.load(MAIL_TOO + BOTH)
     rig.consensus.quorum, rig.answer = False, lambda *_: FAILING
     rig.wait(8)
@@ -136,7 +136,7 @@ def test_fail_open_with_gale_node(rig: Rig, policy: str, reason: str, ill: set[s
 
 
 @pytest.mark.parametrize(("addresses", "left"), [('"2001:db8::1"', set()), ('"2001:db8::1", "192.0.2.1"', {A})])
-def test_a_node_that_is_deaf_to_ipv6_is_named(rig: Rig, addresses: str, left: set[str]) -> None:
+def test_a_node_that_ipv6_does_not_reach_is_named(rig: Rig, addresses: str, left: set[str]) -> None:
     rig.answer = lambda address, _: FAILING if ":" in address else PASSING
     rig.load(WEB.replace("80", f"80, addresses = [{addresses}]") + named(db=A) + 'address6 = "fd00::5"', 12)
     assert "fd00::5 port 80 from fd00::1" in problems_by_code(rig.lb.conditions)["ways to nodes"]

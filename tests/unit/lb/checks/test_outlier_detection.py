@@ -59,6 +59,8 @@ class FakeDataplane:
 
 
 class Rig:
+    """A Rig runs outlier detection on a fake data plane, where every probe gets `result`."""
+
     def __init__(self, state: ClusterState) -> None:
         self.state = state
         self.clock = SetClock()

@@ -1,4 +1,4 @@
-"""The pings by which gale-lb finds ways that carry only small packets."""
+"""Tests the pings with which gale-lb finds paths that carry only small packets."""
 
 from structlog.testing import capture_logs
 
@@ -23,11 +23,11 @@ def test_pings_have_their_size_and_a_right_checksum() -> None:
 def test_a_node_that_stops_answering_pings_stays_as_it_was() -> None:
     check = PathMtuCheck()
     check.close()
-    with capture_logs() as said:
-        for arrive, found in (({}, set()), ({"a": False}, {"a"}), ({}, {"a"}), ({"a": True}, set())):
-            check.note({"a", "b"}, arrive)
-            assert check.small_only == found
-        check.note({"a"}, {"a": False})
-        check.note({"b"}, {})  # the first one gets no packets any more
+    with capture_logs() as lines:
+        for arrive, expected in (({}, set()), ({"a": False}, {"a"}), ({}, {"a"}), ({"a": True}, set())):
+            check.record({"a", "b"}, arrive)
+            assert check.small_only == expected
+        check.record({"a"}, {"a": False})
+        check.record({"b"}, {})  # the first one gets no packets any more
         assert not check.small_only
-    assert [line["log_level"] for line in said] == ["warning", "info", "warning"]
+    assert [line["log_level"] for line in lines] == ["warning", "info", "warning"]
