@@ -156,6 +156,8 @@ def test_arp_replies_end_with_the_lease_while_gale_lb_is_stalled(pair: Pair, fir
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
 def test_the_kernel_answers_pings(pair: Pair, first: BpfDataplane, address: str) -> None:
     """A datagram to a closed port stands in for the ping: the ICMP error shows that the kernel has the address."""
+    with namespace(pair.first.balancer):  # The datagrams of `resolve_mac` may have used up the limit on ICMP errors.
+        (CONF.parent / "icmp_ratelimit").write_text("0")
     with namespace(pair.first.client):
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as out:
