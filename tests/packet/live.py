@@ -90,10 +90,10 @@ def exchange(net: Network, data: bytes, service: str = PUBLIC) -> tuple[bytes, b
     ):
         node, (peer, *_) = listening.accept()
         with node:
-            return (*both_ways(client, node, data), peer)
+            return (*send_both_directions(client, node, data), peer)
 
 
-def both_ways(client: socket.socket, node: socket.socket, data: bytes) -> tuple[bytes, bytes]:
+def send_both_directions(client: socket.socket, node: socket.socket, data: bytes) -> tuple[bytes, bytes]:
     """Send data in both directions at once, and return what the node and the client received."""
     with ThreadPoolExecutor() as threads:
         node.settimeout(WAIT_S)

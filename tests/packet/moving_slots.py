@@ -131,8 +131,8 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
     for service, table in maps.slots.tables.items():
         moves = bytearray(table.moves)
         for slot in table.moved:
-            since, began, earlier = MOVE.unpack_from(moves, MOVE.size * slot)
-            MOVE.pack_into(moves, MOVE.size * slot, since - ticks & STAMP, began - ticks & STAMP, earlier)
+            since, began, previous = MOVE.unpack_from(moves, MOVE.size * slot)
+            MOVE.pack_into(moves, MOVE.size * slot, since - ticks & STAMP, began - ticks & STAMP, previous)
         write_table(maps, service, MovedSlots(table.owners, bytes(moves)))
     for key, value in pinned.items():
         leaf = pinned.Leaf.from_buffer_copy(value)
@@ -140,11 +140,11 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
         pinned.update(key, leaf)
     if previous_dsr_numbers := maps.directory.previous_dsr_numbers():
         entries = maps.directory.entries
-        earlier = {
+        aged = {
             index: replace(entries[index], changed=entries[index].changed - ticks & STAMP)
             for index in previous_dsr_numbers
         }
-        maps.write_directory(replace(maps.directory, entries={**entries, **earlier}))
+        maps.write_directory(replace(maps.directory, entries={**entries, **aged}))
 
 
 def forget_moves(maps: Maps) -> None:

@@ -93,11 +93,13 @@ class Network:
     def ip(self, of: str, *command: str) -> str:
         return run("ip", "-n", of, *command)
 
-    def add_link(self, interface: str, addresses: Sequence[str], host: str, name: str, theirs: Sequence[str]) -> None:
+    def add_link(
+        self, interface: str, addresses: Sequence[str], host: str, name: str, peer_addresses: Sequence[str]
+    ) -> None:
         """Connect an interface of the load balancer to the interface `name` of another host."""
         self.ip(self.balancer, "link", "add", interface, "type", "veth", "peer", "name", name, "netns", host)
         self.address(self.balancer, interface, addresses)
-        self.address(host, name, theirs)
+        self.address(host, name, peer_addresses)
         self.offload(host, "gro", "on", interface=name)  # Without GRO, a veth drops what XDP redirects into its peer.
 
     def bridge(self, name: str, port: str, addresses: Sequence[str]) -> None:

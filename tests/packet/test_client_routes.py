@@ -14,7 +14,7 @@ from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.policy import Prefix
 from tests.packet.balancer import Balancer
-from tests.packet.live import both_ways, reachable, started
+from tests.packet.live import reachable, send_both_directions, started
 from tests.packet.network import CLIENT as CLIENT_HOST
 from tests.packet.network import PUBLIC, Network, eventually, namespace
 from tests.packet.packets import BUILDERS, CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder, builder_id, six
@@ -163,7 +163,7 @@ def test_a_client_that_changes_its_mac_address_gets_its_reply(net: Network) -> N
         with net.listen(8080) as listening, net.connect(80) as client_end:
             node, _ = listening.accept()
             with node, namespace(net.balancer):
-                assert both_ways(client_end, node, b"abc") == (b"abc", b"abc")
+                assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
                 change_mac(net, "02:aa:bb:cc:dd:01")
                 eventually(lambda: "02:aa:bb:cc:dd:01" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
                 reachable(dataplane)
@@ -185,7 +185,7 @@ def test_a_download_continues_through_another_router(net: Network) -> None:
                 client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0))
             node, _ = listening.accept()
         with client_end, node, namespace(net.balancer):
-            assert both_ways(client_end, node, b"abc") == (b"abc", b"abc")
+            assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
             change_mac(net, "02:aa:bb:cc:dd:02")
             eventually(lambda: "02:aa:bb:cc:dd:02" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
             time.sleep(0.2)

@@ -51,6 +51,8 @@ every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "u
 @every_version
 @every_method
 class TestEveryCell:
+    """These tests run for every combination of forwarding method, IP version and protocol."""
+
     def test_a_packet(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         packet = ip(version) / transport(method) / b"data"
         dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))

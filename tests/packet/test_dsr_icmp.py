@@ -83,6 +83,8 @@ def answer(version: int, packet: Packet, mtu: int, *tags: Packet) -> Packet:
 @every_version
 @every_method
 class TestTooBig:
+    """These tests send packets that exceed the MTU towards their node."""
+
     def test_is_answered(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         """The largest packet that fits is forwarded, and one that is a byte longer is answered."""
         dsr.set_owner(LOW_MTU_NODE)
@@ -204,6 +206,8 @@ ERRORS = {
 @every_version
 @every_method
 class TestErrors:
+    """These tests send ICMP errors about packets that a node has sent to a client."""
+
     def test_go_to_the_node_of_the_flow(
         self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
     ) -> None:
@@ -243,10 +247,10 @@ class TestErrors:
 
     def test_about_other_packets(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
         elsewhere = {4: NOT_A_VIP, 6: CLIENT6}[version]
-        mine, kind = answered(version, method, transport), ERRORS[version][0]
-        theirs, cut = mine.copy(), bytes(mine)[: (20 if version == 4 else 40) + 7]
-        theirs.src = elsewhere
-        for quoted in (theirs, swap_addresses(mine), ip(version, dst=elsewhere) / transport(method), cut, b""):
+        served, kind = answered(version, method, transport), ERRORS[version][0]
+        unrelated, cut = served.copy(), bytes(served)[: (20 if version == 4 else 40) + 7]
+        unrelated.src = elsewhere
+        for quoted in (unrelated, swap_addresses(served), ip(version, dst=elsewhere) / transport(method), cut, b""):
             packet = error(version, kind, quoted)
             dsr.public(from_client(packet)).must_be("unrelated_error", from_client(packet))
 

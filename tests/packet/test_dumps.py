@@ -26,12 +26,12 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 @contextmanager
 def kernel(*answers: bytes) -> Iterator[socket.socket]:
     """Provide a socket that returns these datagrams, whatever is sent to it."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs:
-        ours.settimeout(WAIT_S)
+    client, server = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with client, server:
+        client.settimeout(WAIT_S)
         for answer in answers:
-            theirs.send(answer)
-        yield ours
+            server.send(answer)
+        yield client
 
 
 @pytest.mark.parametrize("marked", ["an entry", "the end"])

@@ -9,7 +9,7 @@ from scapy.packet import Packet
 from gale.dataplane.local_addresses import set_macs
 from tests.packet.balancer import Balancer
 from tests.packet.dsr import METHODS, DsrBalancer, Method, from_client, ip, tcp
-from tests.packet.live import both_ways, exchange, reachable, started
+from tests.packet.live import exchange, reachable, send_both_directions, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, eventually, namespace
 from tests.packet.packets import BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.thorough("many networks")
 
 
 VIRTUAL, ANOTHER = "00:00:5e:00:01:33", "02:00:00:00:01:03"
-NOT_OURS = (ANOTHER, "ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01", "33:33:00:00:00:01", "03:bf:c0:00:02:50")
+FOREIGN_MACS = (ANOTHER, "ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01", "33:33:00:00:00:01", "03:bf:c0:00:02:50")
 LO = bytes(6)
 
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
@@ -41,7 +41,7 @@ def known(balancer: Balancer) -> Iterator[Balancer]:
     set_macs(balancer.program.maps, (), ())
 
 
-@pytest.mark.parametrize("address", NOT_OURS)
+@pytest.mark.parametrize("address", FOREIGN_MACS)
 @every_builder
 def test_frames_for_other_hosts_are_passed(known: Balancer, builder: FrameBuilder, address: str) -> None:
     for frame in (to(address, builder.from_client()), to(address, builder.from_client("S", sport=1))):
@@ -71,7 +71,7 @@ def test_nothing_is_bridged_or_tunnelled_for_others(dsr: DsrBalancer, method: Me
     set_macs(dsr.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)])
     try:
         assert dsr.public(frame).verdict == method.verdict
-        for address in NOT_OURS:
+        for address in FOREIGN_MACS:
             dsr.public(to(address, frame)).must_be("other_host", to(address, frame))
     finally:
         set_macs(dsr.maps, (), ())
@@ -90,7 +90,7 @@ def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
                 net.ip(net.node, "neigh", "flush", "dev", "eth0")
                 with namespace(net.balancer):
                     eventually(lambda: reachable(dataplane))
-                assert both_ways(client, node, b"abc" * 1000) == (b"abc" * 1000,) * 2
+                assert send_both_directions(client, node, b"abc" * 1000) == (b"abc" * 1000,) * 2
         assert exchange(net, b"abc") == (b"abc", b"abc", PRIVATE)
     finally:
         dataplane.close()

@@ -45,6 +45,8 @@ OTHER = a_node(12)
 
 
 class Ranged(DsrBalancer):
+    """A Ranged is a load balancer whose directory gale's own code writes, as port ranges require."""
+
     def _fill_directory(self) -> None:
         leaf = self.maps["directory"].Leaf()
         write(assign_numbers(self.settings.listeners, self.settings.services), leaf, {4: SOURCE, 6: SOURCE6})

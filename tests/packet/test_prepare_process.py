@@ -44,7 +44,7 @@ class Gate:
         self.last: tuple[bool, str] | None = None
         self.address6 = ""
         self.services: frozenset[str] = frozenset()
-        self.said_goodbye = False
+        self.has_left = False
 
     def policy(self) -> HealthPolicy:
         return HealthPolicy(3, 1_000)
@@ -56,7 +56,7 @@ class Gate:
         return NodeStatus("routing" if serving else "failed")
 
     async def goodbye(self, info: NodeInfo) -> NodeStatus:
-        self.said_goodbye = True
+        self.has_left = True
         return NodeStatus("left")
 
     @property
@@ -183,7 +183,7 @@ def test_it_prepares_its_machine_and_restores_everything(net: Net, start: Callab
         decapsulated = 'gale_tunnel_packets_total{action="pass",verdict="decapsulated"} 0.0'
         assert (decapsulated in metrics) == (mode == "l3")
         agent.end(signal.SIGTERM)
-        assert gate.said_goodbye
+        assert gate.has_left
     assert agent.process.returncode == 0
     assert net.machine() == before
     assert "service address put on loopback" in agent.log.read_text()

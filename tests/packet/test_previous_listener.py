@@ -187,6 +187,8 @@ both_directions = pytest.mark.parametrize(("first", "second"), [("l2", "l3"), ("
 @both_directions
 @every_tcp
 class TestBetweenL2AndL3:
+    """These tests change a service from the mode `first` to the mode `second`."""
+
     def test_new_connections_use_the_new_mode_throughout(
         self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
     ) -> None:

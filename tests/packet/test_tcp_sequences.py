@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.packet.balancer import Balancer, Table
-from tests.packet.live import WEB, WEB_ON_NODES, both_ways, started
+from tests.packet.live import WEB, WEB_ON_NODES, send_both_directions, started
 from tests.packet.network import NODE, PUBLIC, Network, eventually, namespace
 from tests.packet.oracle.parse import RST
 from tests.packet.packets import FrameBuilder
@@ -105,12 +105,12 @@ def test_between_real_stacks_only_real_resets_end_flows(net: Network) -> None:
             return ["ended" in entry.flags for entry in returns.entries()]
 
         with net.connect(WEB) as client, listening.accept()[0] as server:
-            both_ways(client, server, b"hello")
+            send_both_directions(client, server, b"hello")
             with closing(RawClient(net, PUBLIC, WEB, client.getsockname()[1])) as spoofer:
                 spoofer.send(RST, 12_345)
             time.sleep(0.1)
             assert ended() == [False]
-            assert both_ways(client, server, b"again") == (b"again", b"again")
+            assert send_both_directions(client, server, b"again") == (b"again", b"again")
             server.sendall(bytes(100_000))
             client.recv(1, socket.MSG_PEEK)
             client.close()  # Unread data makes this a reset.
