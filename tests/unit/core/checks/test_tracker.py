@@ -74,6 +74,8 @@ def test_heartbeats_count_only_while_the_second_check_passes() -> None:
     assert (world.phase, world.health) == (Phase.ROUTING, Health(UP, ""))
     world.elapse(TIMEOUT_MS + 500, failing_ports=(22,))
     assert (world.phase, world.health) == (Phase.FAILED, Health(DOWN, "tcp 22: no answer within 1 s"))
+    world.tracker.follow_listed_nodes(replace(world.file, nodes=()))
+    assert not world.tracker.second_checks
 
 
 def test_a_passing_second_check_does_not_replace_heartbeats() -> None:
