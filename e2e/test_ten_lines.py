@@ -85,7 +85,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: P
 
 
 def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
-    """As docs/OPERATING.md says: the first one restarts with the list, then the new ones start."""
+    """As docs/HIGH-AVAILABILITY.md says: the first one restarts with the list, then the new ones start."""
     names = ["lb-1", "lb-2", "lb-3"]
     entries = ", ".join(f'{{ ip = "{lab.topology.instance(name).private}" }}' for name in names)
     alone = ten_lines(lab)

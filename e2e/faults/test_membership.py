@@ -1,4 +1,4 @@
-"""The configured list changes, one load balancer at a time, as docs/OPERATING.md says, under load."""
+"""The configured list changes, one load balancer at a time, as docs/HIGH-AVAILABILITY.md says, under load."""
 
 import time
 from collections.abc import Sequence

@@ -92,7 +92,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(whole: 
 
 
 def test_a_load_balancer_has_lost_its_disk(whole: MeshLab) -> None:
-    """As docs/WIREGUARD.md says."""
+    """As docs/NETWORKS.md says."""
     lost, others = "lb-2", LBS[:2]
     old = whole.key(lost)
     whole.kill(lost)

@@ -1,4 +1,4 @@
-"""The firewalls of a site, as input of nft. They drop everything but the ports of docs/REQUIREMENTS.md, and SSH."""
+"""The firewalls of a site, as input of nft. They drop everything but the ports of docs/NETWORKS.md, and SSH."""
 
 from collections.abc import Iterable
 
