@@ -13,7 +13,7 @@ from bench.about import about
 from bench.packet_rig import FAMILIES, Family, Rig
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.lb.floating.flow_sender import PeerQueue
-from gale.rpc.flow_messages import flow_batch, told_flows
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.types import FlowSyncMessage
 
@@ -50,7 +50,7 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     while (flows := queue.take()).count:
         messages.append(flow_batch(FlowSyncMessage(flows, complete=True)).SerializeToString())
     packed_s = time.thread_time()
-    refused = sum(other.transfer.adopt(told_flows(pb.FlowBatch.FromString(each)).flows) for each in messages)
+    refused = sum(other.transfer.adopt(flows_from_batch(pb.FlowBatch.FromString(each)).flows) for each in messages)
     entered_s = time.thread_time()
     told = sum(part.count for part in changes)
     if told < 0.98 * FLOWS or refused > 0.01 * FLOWS:
