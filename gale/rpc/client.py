@@ -124,11 +124,14 @@ async def follow_flows(server: Server, me: str) -> AsyncGenerator[FlowSyncMessag
 
     Raises RemoteError, or UnknownCallError if the other load balancer's version does not replicate flows.
     """
+    opened_with_tls = _uses_tls(server)
     async with _channel(server, ("grpc.max_receive_message_length", BATCH_MAX)) as channel:
         request = api_pb2.FollowFlowsRequest(load_balancer=me, form=FORM)
         try:
             async for batch in api_pb2_grpc.ManagementServiceStub(channel).FollowFlows(request):
                 yield flows_from_batch(batch)
+                if _uses_tls(server) and not opened_with_tls:
+                    return  # The peer has TLS by now, so the caller must connect again.
         except grpc.aio.AioRpcError as error:
             raise _as_remote_error(server, error) from error
 
@@ -178,10 +181,16 @@ async def _channel(server: Server, *more: tuple[str, int]) -> AsyncIterator[grpc
         yield channel
 
 
+def _uses_tls(server: Server) -> bool:
+    """Return whether calls use TLS. They do if we have a certificate, unless the server is local or has none yet."""
+    if server.credentials is None or server.address.startswith("unix:"):
+        return False
+    return server.address.rpartition(":")[0] not in server.credentials.peers_without_tls
+
+
 def _open(server: Server, target: str, options: Sequence[tuple[str, int | str]]) -> grpc.aio.Channel:
-    """Open a channel to `target`, with TLS unless the server is local or is known to run without it."""
-    host = server.address.rpartition(":")[0]
-    if server.credentials is None or server.address.startswith("unix:") or host in server.credentials.peers_without_tls:
+    """Open a channel to `target`, which is the server's address or a local relay to it."""
+    if server.credentials is None or not _uses_tls(server):
         return grpc.aio.insecure_channel(target, options=options)
     ca, cert, key = server.credentials.pem()
     credentials = grpc.ssl_channel_credentials(ca, key, cert)

@@ -227,6 +227,18 @@ async def test_only_the_certificate_of_the_load_balancer_itself_gets_flows(holde
             await first(own, "127.0.0.1:1")
 
 
+async def test_a_stream_without_tls_ends_when_the_peer_turns_out_to_have_tls(holder: Box, tmp_path: Path) -> None:
+    """While TLS is being turned on, a stream can reconnect before Raft has noticed that the peer has a certificate."""
+    credentials, (address,) = Folder(tmp_path / "tls").load_balancer(), free_addresses(1)
+    credentials.peers_without_tls.add(address.rpartition(":")[0])
+    stream = follow_flows(Server(address, credentials), OTHER)
+    async with api(holder, address), asyncio.timeout(WAIT_S), aclosing(stream) as messages:
+        await anext(messages)
+        await anext(messages)
+        credentials.peers_without_tls.clear()
+        assert await anext(messages, None) is None
+
+
 async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box) -> None:
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(1, 2)
