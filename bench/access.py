@@ -15,8 +15,8 @@ import click
 
 from bench import packet
 from bench.control import DISK
-from bench.field import field, pid_of, usage, wait
-from bench.kernel import held_since_ns
+from bench.kernel_maps import held_since_ns
+from bench.large_lab import field, pid_of, usage, wait
 from bench.packet_rig import Family, Rig
 from bench.services import WITHIN_S, apis, apply, behind, service, wait_answered
 from gale.core.access.bans import split_networks

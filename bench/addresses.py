@@ -14,9 +14,9 @@ from pathlib import Path
 import click
 
 from bench.control import DISK
-from bench.field import field, pid_of, wait
 from bench.figures import report
-from bench.kernel import held_since_ns
+from bench.kernel_maps import held_since_ns
+from bench.large_lab import field, pid_of, wait
 from bench.services import WITHIN_S, Figures, apis, apply, behind, wait_answered
 from gale.errors import LabError
 from gale.lab import netns

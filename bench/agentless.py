@@ -17,10 +17,10 @@ from typing import Any
 import click
 
 from bench.about import about
-from bench.checking import cores_between, tables
+from bench.check_costs import cores_between, tables
 from bench.control import DISK
-from bench.crowd import address_of
-from bench.field import field, pid_of, usage, wait
+from bench.large_lab import field, pid_of, usage, wait
+from bench.node_simulator import address_of
 from gale.errors import GaleError
 from gale.lab import processes, view
 from gale.lab.cluster import Lab

@@ -8,7 +8,7 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
-from bench.stand import WITHIN_S, nginx_head, wait_listening
+from bench.forwarder_lab import WITHIN_S, nginx_head, wait_listening
 from e2e.tools.wrk import parse
 from gale.errors import HostError
 from gale.lab import processes

@@ -10,12 +10,12 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from bench import peers
+from bench import packages
 from bench.about import about
-from bench.acts import HOLDER_DIES, LOAD_BALANCER, Act, Scene, acts, wait_whole
 from bench.contestants import versions
 from bench.proxies import PORT, Proxies
 from bench.records import Record, Records
+from bench.scenarios import HOLDER_DIES, LOAD_BALANCER, Act, Scene, acts, wait_whole
 from bench.traffic import aims_table, table
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import Broken
@@ -181,7 +181,7 @@ def main(quick: bool, rounds: int, only: str, file: Path | None) -> None:
     console = Console(width=140)
     records = Records()
     try:
-        peers.install()
+        packages.install()
         measure(records, 1 if quick else rounds, only, console.print)
         if HOLDER_DIES.name.startswith(only):
             measure_floating(records, 1 if quick else rounds, console.print)

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
-from bench import peers
+from bench import packages
 from bench.about import about
-from bench.asking import moment
 from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
 from bench.flood import Flood
-from bench.stand import FORWARDER, Stand, stand
-from bench.talking import can_be_asked, heard, open_connections, talking_clients, talking_nodes
+from bench.forwarder_lab import FORWARDER, Stand, stand
+from bench.load_generators import moment
+from bench.minimal_endpoints import can_be_asked, heard, open_connections, talking_clients, talking_nodes
 from gale.errors import GaleError
 from gale.lab import netns
 
@@ -30,7 +30,7 @@ FLOOD_S = {True: 2, False: 10}  # by `quick`
 RATE, CPU = "new connections/s", "CPU for each, µs"
 TUNING = (
     "net.ipv4.tcp_syncookies=1",
-    # The nodes of talk.c have no timestamps, without which a proxy cannot reuse a port in TIME-WAIT.
+    # The nodes of minimal_endpoints.c have no timestamps, without which a proxy cannot reuse a port in TIME-WAIT.
     "net.ipv4.tcp_max_tw_buckets=0",
     "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1",
 )
@@ -89,7 +89,7 @@ def measure(box: Stand, quick: bool) -> Iterator[tuple[str, dict[str, float]]]:
 def main(quick: bool, file: Path | None) -> None:
     runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     try:
-        peers.install()
+        packages.install()
         with stand("gale-connections") as box:
             detach_gale(box)
             prepare(box)

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.stand import FORWARDER, MODES, Stand, nginx_head, wait_listening
+from bench.forwarder_lab import FORWARDER, MODES, Stand, nginx_head, wait_listening
 from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.options import iperf_ports

@@ -1,5 +1,6 @@
 """Measures how fast the cluster decides, and what gale-lb costs meanwhile.
-`deciding` runs replicas on loopback (bench/deciding.py). The other parts run a lab with many nodes (bench/checking.py).
+`deciding` runs replicas on loopback (bench/consensus_costs.py). The other parts run a lab with many nodes
+(bench/check_costs.py).
 """
 
 import json
@@ -10,19 +11,19 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from bench import checking, deciding
+from bench import check_costs, consensus_costs
 from bench.about import about
-from bench.deciding import Figures
+from bench.consensus_costs import Figures
 from gale.errors import GaleError
 
 DISK = Path("/var/tmp/gale-bench")
 
 Part = Callable[[Path, bool, bool], dict[str, Figures]]
 PARTS: dict[str, Part] = {
-    "deciding": deciding.measure,
-    "removal": lambda disk, tls, quick: {"removal, checks_timeout 1s": checking.removal(disk, quick)},
-    "quiet": lambda disk, tls, quick: {"quiet log": checking.quiet_log(disk, quick)},
-    "many": lambda disk, tls, quick: checking.many(disk, quick),
+    "deciding": consensus_costs.measure,
+    "removal": lambda disk, tls, quick: {"removal, checks_timeout 1s": check_costs.removal(disk, quick)},
+    "quiet": lambda disk, tls, quick: {"quiet log": check_costs.quiet_log(disk, quick)},
+    "many": lambda disk, tls, quick: check_costs.many(disk, quick),
 }
 TARGETS = {
     ("commit on the leader", "p50_ms"): 1.5,

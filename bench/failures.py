@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from bench import peers
-from bench.acts import LOAD_BALANCER, NODE, Scene, drain, undrain, wait_whole
+from bench import packages
 from bench.figures import report
 from bench.proxies import PORT, Proxies
+from bench.scenarios import LOAD_BALANCER, NODE, Scene, drain, undrain, wait_whole
 from e2e.tools.clients import keep_flows
 from e2e.tools.listed import edit
 from e2e.waiting import until
@@ -96,7 +96,7 @@ def joining_member(scene: Scene) -> Rows:
 
 
 def measure(scale: int) -> Iterator[Rows]:
-    peers.install()
+    packages.install()
     with running(3, agentless=False) as scene:
         yield dead_server(scene, "killed, with gale-node", scene.lab.kill, scale)
     with running(3, agentless=True) as scene:

@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 
 from bench.about import NOT_HERE
+from bench.forwarder_lab import FORWARDER_CORE
 from bench.packet_rig import (
     FAMILIES,
     MACS,
@@ -30,7 +31,6 @@ from bench.packet_rig import (
     node_addresses,
     run_repeatedly,
 )
-from bench.stand import FORWARDER_CORE
 from gale.errors import HostError
 from gale.linux.bpf.syscall import load_program
 from gale.linux.netlink.attach import attach_xdp, detach_xdp

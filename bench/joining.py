@@ -17,9 +17,9 @@ import click
 from bench.about import ROOT, about
 from bench.agentless import services
 from bench.control import DISK
-from bench.crowd import address_of
-from bench.field import field, usage, wait
 from bench.growth import tree_of
+from bench.large_lab import field, usage, wait
+from bench.node_simulator import address_of
 from gale.errors import GaleError, LabError
 from gale.lab import processes
 from gale.lab.cluster import Lab

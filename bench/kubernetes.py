@@ -10,9 +10,9 @@ from pathlib import Path
 
 import click
 
-from bench.field import pid_of
 from bench.figures import report
-from bench.kernel import held_since_ns
+from bench.kernel_maps import held_since_ns
+from bench.large_lab import pid_of
 from e2e.kubernetes.cluster import LBS, Cluster, broken, running_cluster, wait_for
 from e2e.kubernetes.control_plane import not_installed
 from gale.lab.faults import Faults

@@ -3,7 +3,7 @@
 import socket
 import time
 
-from bench.stand import WITHIN_S
+from bench.forwarder_lab import WITHIN_S
 from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.cluster import Lab

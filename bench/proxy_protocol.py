@@ -10,10 +10,10 @@ from pathlib import Path
 from statistics import median
 
 from bench import packet
-from bench.asking import KINDS, requests
 from bench.contestants import Asked, detach_gale
+from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, Stand, nginx_head, stand, wait_listening
+from bench.load_generators import KINDS, requests
 from bench.packet_rig import Family, Rig
-from bench.stand import FORWARDER, FORWARDER_CORE, Stand, nginx_head, stand, wait_listening
 from gale.dataplane.settings import ListenerOption
 from gale.errors import HostError
 from gale.lab import processes

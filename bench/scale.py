@@ -14,9 +14,9 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.about import about
-from bench.checking import SETTLE_S, WITHIN_S, cores_between
+from bench.check_costs import SETTLE_S, WITHIN_S, cores_between
 from bench.control import DISK
-from bench.field import Crowd, field, pid_of, usage
+from bench.large_lab import Crowd, field, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 

@@ -16,11 +16,11 @@ from typing import Any
 import click
 import grpc
 
-from bench.checking import tables
+from bench.check_costs import tables
 from bench.control import DISK
-from bench.field import field, pid_of, usage, wait
 from bench.figures import report
-from bench.kernel import held_since_ns
+from bench.kernel_maps import held_since_ns
+from bench.large_lab import field, pid_of, usage, wait
 from e2e.tools.clients import keep_flows
 from gale.errors import LabError
 from gale.lab import netns

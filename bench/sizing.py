@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from bench.checking import MANY_TIMEOUT_S
+from bench.check_costs import MANY_TIMEOUT_S
 from bench.scale import checks_timeout_s
 from bench.tables import grid, origin, short
 

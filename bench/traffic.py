@@ -10,13 +10,13 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from bench import peers
+from bench import packages
 from bench.about import about
-from bench.asking import Ask, Figures, asked_cases
 from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
+from bench.forwarder_lab import Stand, stand
+from bench.load_generators import Ask, Figures, asked_cases
+from bench.minimal_endpoints import can_be_asked, talk
 from bench.records import Record, Records, rounded, spread
-from bench.stand import Stand, stand
-from bench.talking import can_be_asked, talk
 from gale.errors import GaleError, HostError
 
 ROUNDS, SECONDS = 7, 1
@@ -69,7 +69,8 @@ def measure(
 ) -> None:
     """Requests and bulk, of the cases whose names begin with what is wanted.
 
-    All contestants run in the same lab (stand.py), one after the other, round after round, so that changes of the
+    All contestants run in the same lab (forwarder_lab.py), one after the other, round after round, so that changes of
+    the
     machine's speed concern all alike. Aims are ratios, computed for each round.
     """
     chosen = {case: ask for case, ask in cases().items() if case.startswith(wanted)}
@@ -130,7 +131,7 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
     records = Records()
     rounds = 1 if quick else rounds
     try:
-        peers.install()
+        packages.install()
         measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.about import about
-from bench.stand import serve
+from bench.forwarder_lab import serve
 from gale.core.wireguard.peers import PeerChanges
 from gale.errors import HostError
 from gale.lab.cluster import Lab

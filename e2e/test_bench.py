@@ -4,13 +4,15 @@ import os
 
 import pytest
 
-from bench import asking, contestants, peers
-from bench.stand import FORWARDER_CORE, OTHERS_CORE, Stand, stand
+from bench import contestants, load_generators, packages
+from bench.forwarder_lab import FORWARDER_CORE, OTHERS_CORE, Stand, stand
 from e2e.labs import own_prefix
 
 pytestmark = [
     pytest.mark.thorough("a benchmark"),
-    pytest.mark.skipif(bool(peers.missing()), reason=f"no {', '.join(peers.missing())}: bench.traffic installs it"),
+    pytest.mark.skipif(
+        bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.traffic installs it"
+    ),
     pytest.mark.skipif(
         not {OTHERS_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
     ),
@@ -18,11 +20,11 @@ pytestmark = [
 KEPT = "requests, kept"
 
 
-def asked(box: Stand, name: str) -> dict[str, asking.Figures]:
+def asked(box: Stand, name: str) -> dict[str, load_generators.Figures]:
     """Requests through all that one contestant's turn brings."""
     with contestants.CONTESTANTS[name](box) as found:
         box.wire()
-        return {it.contestant: asking.asked_cases()[KEPT](box, it, 1) for it in found}
+        return {it.contestant: load_generators.asked_cases()[KEPT](box, it, 1) for it in found}
 
 
 def test_gale_and_haproxy_take_turns_in_one_box() -> None:

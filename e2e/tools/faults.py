@@ -5,7 +5,7 @@ from pathlib import Path
 
 from e2e.tools import disks, losses
 from gale.errors import LabError
-from gale.lab import wires
+from gale.lab import switch_ports
 from gale.lab.cluster import Lab
 from gale.lab.faults import Faults
 
@@ -37,12 +37,12 @@ class HostFaults(Faults):
     def unplug(self, name: str, interface: str) -> None:
         """Pull the cable of an interface, which loses its carrier."""
         self._unplugged.append((name, interface))
-        wires.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
+        switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
 
     def mend(self) -> None:
         while self._unplugged:
             name, interface = self._unplugged.pop()
-            wires.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
+            switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
         super().mend()
         self.deliver()
 

@@ -15,7 +15,7 @@ from gale.lab import certificates, netns, network, pins, processes, view, wiregu
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.clients.traffic import ANSWER_TIMEOUT_S, TrafficPlan
 from gale.lab.options import LabOptions, lb_toml, node_toml
-from gale.lab.owned import refuse_taken
+from gale.lab.owned_namespaces import refuse_taken
 from gale.lab.processes import Process
 from gale.lab.programs import PROGRAMMED, programs
 from gale.lab.site import routing

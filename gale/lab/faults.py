@@ -5,7 +5,7 @@ import time
 from functools import partial
 
 from gale.errors import LabError
-from gale.lab import netns, network, processes, wires
+from gale.lab import netns, network, processes, switch_ports
 from gale.lab.cluster import Lab
 from gale.lab.topology import InstanceRole
 
@@ -25,11 +25,11 @@ class Faults:
         """Stop all traffic of an interface. Its link stays up."""
         topology = self._lab.topology
         self._cut.add((name, interface))
-        wires.set_port(topology, topology.instance(name), interface, carries=False)
+        switch_ports.set_port(topology, topology.instance(name), interface, carries=False)
 
     def heal(self, name: str, interface: str = "private") -> None:
         topology = self._lab.topology
-        wires.set_port(topology, topology.instance(name), interface, carries=True)
+        switch_ports.set_port(topology, topology.instance(name), interface, carries=True)
         self._cut.discard((name, interface))
 
     def mend(self) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from gale.errors import LabError
 from gale.lab import mounts, netns
 from gale.lab.options import LabOptions
-from gale.lab.owned import OwnedNamespaces
+from gale.lab.owned_namespaces import OwnedNamespaces
 from gale.lab.processes import Process
 from gale.lab.topology import is_lab_namespace
 

@@ -77,7 +77,7 @@ def test_live_frames_are_forwarded_over_links() -> None:
 
 READS_A_TABLE = """
 import os
-from bench.kernel import NodeTable
+from bench.kernel_maps import NodeTable
 from bench.packet_rig import NODES, Rig
 rig = Rig("l2")
 table = NodeTable(os.getpid())
@@ -87,7 +87,8 @@ print(table.address(1), table.address(NODES), table.address(NODES + 1), table.nu
 
 @pytest.mark.usefixtures("bpf")
 def test_a_node_table_is_read_from_outside() -> None:
-    """bench/kernel.py reads the table by the layout in bpf/abi.h. It runs in a process without other tests' maps."""
+    """bench/kernel_maps.py reads the table by the layout in bpf/abi.h. It runs in a process without other tests'
+    maps."""
     printed = subprocess.check_output([sys.executable, "-c", READS_A_TABLE], cwd=ROOT, text=True)
     assert printed.split() == [node_addresses(1)[0], node_addresses(NODES)[0], "0.0.0.0", "7"]
 

@@ -6,7 +6,7 @@ from asyncio.subprocess import PIPE, Process
 
 import pytest
 
-from bench.crowd import Conversation, Node, Tally, address_of
+from bench.node_simulator import Conversation, Node, Tally, address_of
 from gale.node.session import CHECKS_PER_ANSWER
 from tests.patience import WAIT_S
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 from gale.errors import LabError
-from gale.lab import wires
+from gale.lab import switch_ports
 from gale.lab.processes import entering, run_command
 from gale.lab.topology import MANAGEMENT, Instance, InstanceRole, Topology, Wire, network
 
@@ -24,12 +24,12 @@ def set_router(topology: Topology, router: Instance, *, works: bool) -> None:
     if not working:
         raise LabError(f"{router.name} is the last router that works: start the other one first")
     for link in router.links:
-        wires.plug(topology, router, link.interface, plugged=works)
+        switch_ports.plug(topology, router, link.interface, plugged=works)
     _route_by(topology, working)
 
 
 def is_working(topology: Topology, router: Instance) -> bool:
-    return wires.is_plugged(topology, router, topology.layout.front)
+    return switch_ports.is_plugged(topology, router, topology.layout.front)
 
 
 def _route_by(topology: Topology, routers: Sequence[Instance]) -> None:

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from bench import asking, change, frames, talking, traffic
-from bench.acts import HOLDER_DIES, acts
-from bench.asking import Moment
+from bench import change, frames, load_generators, minimal_endpoints, traffic
+from bench.load_generators import Moment
 from bench.records import Records, rounded, spread
+from bench.scenarios import HOLDER_DIES, acts
 from e2e.tools.flows import Broken
 from gale.errors import HostError
 from gale.lab.clients.request_stats import Failure, RequestCounts
@@ -21,12 +21,12 @@ intr 1
 
 
 def test_a_core_is_away_while_idle_waiting_nice_or_stolen() -> None:
-    assert asking.away_s(STAT, 1) == (10 + 2000 + 25 + 4) / asking.TICKS_PER_S
+    assert load_generators.away_s(STAT, 1) == (10 + 2000 + 25 + 4) / load_generators.TICKS_PER_S
 
 
 def test_a_core_that_is_not_there_is_an_error_that_says_so() -> None:
     with pytest.raises(HostError, match="no cpu7"):
-        asking.away_s(STAT, 7)
+        load_generators.away_s(STAT, 7)
 
 
 def test_what_a_core_was_not_away_it_was_busy() -> None:
@@ -36,7 +36,7 @@ def test_what_a_core_was_not_away_it_was_busy() -> None:
 
 def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
     words = '{"requests": 200, "seconds": 2.0, "errors": 0, "p50_us": 500, "p99_us": 1500, "p999_us": 2500}'
-    assert asking.request_figures(asking.last_words(f"Running 2s test\n{words}\n"), busy_s=0.5) == {
+    assert load_generators.request_figures(load_generators.last_words(f"Running 2s test\n{words}\n"), busy_s=0.5) == {
         "requests": ("/s", 100.0),
         "p50": ("ms", 0.5),
         "p99": ("ms", 1.5),
@@ -48,23 +48,23 @@ def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
 @pytest.mark.parametrize("said", ["", "unable to connect to 10.0.0.1:80 Connection refused\n"])
 def test_what_wrk_says_else_is_an_error(said: str) -> None:
     with pytest.raises(HostError, match="wrk: "):
-        asking.last_words(said)
+        load_generators.last_words(said)
 
 
 def test_requests_that_failed_give_no_figure() -> None:
     with pytest.raises(HostError, match="3 of 200 requests failed"):
-        asking.request_figures({"requests": 200, "errors": 3}, busy_s=0.5)
+        load_generators.request_figures({"requests": 200, "errors": 3}, busy_s=0.5)
 
 
 def test_what_arrived_counts_of_iperf3() -> None:
     sums = {"sum_sent": {"bits_per_second": 9e9, "bytes": 9e9}, "sum_received": {"bits_per_second": 4e9, "bytes": 2e9}}
-    figures = asking.bulk_figures(json.loads(json.dumps({"end": sums})), busy_s=0.5)
+    figures = load_generators.bulk_figures(json.loads(json.dumps({"end": sums})), busy_s=0.5)
     assert figures == {"throughput": ("Gbit/s", 4.0), "forwarder's CPU": ("ms per GB", 250.0)}
 
 
 def test_an_error_of_iperf3_is_ours() -> None:
     with pytest.raises(HostError, match="the server is busy"):
-        asking.bulk_figures({"error": "the server is busy"}, busy_s=0.5)
+        load_generators.bulk_figures({"error": "the server is busy"}, busy_s=0.5)
 
 
 def test_every_case_has_a_name_of_its_own() -> None:
@@ -149,7 +149,7 @@ def test_the_checksum_of_a_header_with_it_is_zero() -> None:
 
 
 def test_a_syn_has_the_checksum_that_a_receiver_expects() -> None:
-    header = talking.syn("10.77.1.200", 20_000, "10.77.1.10", 8080)
+    header = minimal_endpoints.syn("10.77.1.200", 20_000, "10.77.1.10", 8080)
     pseudo = bytes([10, 77, 1, 200, 10, 77, 1, 10, 0, 6, 0, len(header)])
     assert frames.checksum(pseudo + header) == 0
-    assert header[13] == talking.SYN
+    assert header[13] == minimal_endpoints.SYN

@@ -11,7 +11,7 @@ import pytest
 from e2e.tools import disks, losses
 from e2e.tools.wrk import WrkResult, parse
 from gale.errors import LabError
-from gale.lab import mounts, netns, network, wires
+from gale.lab import mounts, netns, network, switch_ports
 from gale.lab.options import LabOptions
 from gale.lab.processes import Process
 from gale.lab.store import Notes
@@ -116,14 +116,14 @@ def reaches(source: Instance, target: Instance, tries: int = 600) -> bool:
 @NAMESPACES
 def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topology) -> None:
     lb, other = topology.lbs
-    wires.set_port(topology, lb, "private", carries=False)
+    switch_ports.set_port(topology, lb, "private", carries=False)
     assert not reaches(lb, other, tries=3)
     assert not reaches(other, lb, tries=3)
-    wires.set_port(topology, lb, "private", carries=True)
+    switch_ports.set_port(topology, lb, "private", carries=True)
     assert reaches(lb, other)
     assert reaches(other, lb)
     with pytest.raises(LabError, match="no public interface"):
-        wires.set_port(topology, topology.node_instances[0], "public", carries=False)
+        switch_ports.set_port(topology, topology.node_instances[0], "public", carries=False)
 
 
 @NAMESPACES

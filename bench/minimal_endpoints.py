@@ -9,10 +9,10 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from bench.asking import Figures, moment
 from bench.contestants import Asked
+from bench.forwarder_lab import Stand
 from bench.frames import checksum
-from bench.stand import Stand
+from bench.load_generators import Figures, moment
 from gale.dataplane.programs.program import Program, load_source
 from gale.errors import HostError
 from gale.lab import netns
@@ -30,7 +30,8 @@ LOST_MOST = 0.02
 def talk(stand: Stand, asked: Asked, seconds: int) -> Figures:
     """Raises HostError when connections cannot be opened.
 
-    wrk and a web server need as much CPU time as a proxy. So here a small program at the TC hook (talk.c) plays both
+    wrk and a web server need as much CPU time as a proxy. So here a small program at the TC hook (minimal_endpoints.c)
+    plays both
     ends of every connection. Each carries one small segment at a time, there and back. This needs a forwarder through
     which the nodes' answers return.
     """
@@ -74,7 +75,7 @@ def talking_clients(stand: Stand, asked: Asked, closes: bool = False) -> Iterato
 
 
 def _program(ours: str, port: int, closes: bool) -> Program:
-    text = Path(__file__).with_name("talk.c").read_bytes()
+    text = Path(__file__).with_name("minimal_endpoints.c").read_bytes()
     return load_source(text, [f"-DOURS={ours}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"})
 
 

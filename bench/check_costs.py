@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.crowd import address_of, name_of
-from bench.deciding import Figures, spread
-from bench.field import Crowd, Usage, field, pid_of, usage, wait
-from bench.kernel import NodeTable
+from bench.consensus_costs import Figures, spread
+from bench.kernel_maps import NodeTable
+from bench.large_lab import Crowd, Usage, field, pid_of, usage, wait
+from bench.node_simulator import address_of, name_of
 from gale.errors import LabError
 from gale.lab import view
 from gale.lab.cluster import Lab

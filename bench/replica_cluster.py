@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.field import wait
+from bench.large_lab import wait
 from gale.errors import LabError
 
 PORT = 21_000

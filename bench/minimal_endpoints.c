@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * Both ends of TCP connections, for bench/talking.py, at the TC hook where frames arrive: whoever hears something says
- * something back, for ever. An end remembers nothing. What it says next follows from what it heard: its sequence number
- * is the other's acknowledgement, its acknowledgement what it heard and no more. So a segment that is sent again is
- * answered again, and a proxy between the two finds TCP that it can talk to.
+ * Both ends of TCP connections, for bench/minimal_endpoints.py, at the TC hook where frames arrive: whoever hears
+ * something says something back, for ever. An end remembers nothing. What it says next follows from what it heard: its
+ * sequence number is the other's acknowledgement, its acknowledgement what it heard and no more. So a segment that is
+ * sent again is answered again, and a proxy between the two finds TCP that it can talk to.
  *
  * The node answers a SYN; the client's SYNs come from outside, and it begins to speak when they are answered.
  *

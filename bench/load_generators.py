@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.contestants import Asked
-from bench.stand import FORWARDER_CORE, Stand
+from bench.forwarder_lab import FORWARDER_CORE, Stand
 from gale.errors import HostError
 
 THREADS, CONNECTIONS = 3, 24

@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from bench.trio import Trio, addresses, trio
+from bench.replica_cluster import Trio, addresses, trio
 from gale.net.certificates import issue, make_ca, write
 from gale.net.tls import Identity, Role
 

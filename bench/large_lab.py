@@ -1,4 +1,5 @@
-"""The lab of a measurement with many nodes: states on a real disk, and routes to the crowd (bench/crowd.py)."""
+"""The lab of a measurement with many nodes: states on a real disk, and routes to the crowd
+(bench/node_simulator.py)."""
 
 import os
 import sys
@@ -64,7 +65,7 @@ class Crowd(Feed):
         self.lines: list[dict[str, Any]] = []
         self._silenced: dict[str, float] = {}
         servers = ",".join(f"{lb.private}:{NODE_PORT}" for lb in lbs)
-        program = [sys.executable, "-P", str(Path(__file__).with_name("crowd.py")), "--servers", servers]
+        program = [sys.executable, "-P", str(Path(__file__).with_name("node_simulator.py")), "--servers", servers]
         arguments = ["--nodes", str(nodes), "--interval", str(interval_s), "--reports-to", str(len(lbs))]
         arguments += ["--first", str(first)]
         super().__init__(lab.topology.switch_namespace, [*program, *arguments], lab.store.log("crowd"), self._receive)
