@@ -46,7 +46,7 @@ def serve() -> None:
 @contextmanager
 def services(lab: Lab) -> Iterator[None]:
     command = [sys.executable, "-m", "bench.agentless", "--serve"]
-    running = subprocess.Popen(processes.entering(lab.topology.switch_namespace, command))
+    running = subprocess.Popen(processes.namespace_command(lab.topology.switch_namespace, command))
     prefer(running.pid)
     try:
         yield

@@ -92,7 +92,7 @@ def applied(lab: Lab) -> int:
     """How far the log is applied, everywhere the same."""
     with lab.watch() as watch:
         servers = lab.topology.api_servers
-        wait(lambda: view.missing_for_level(watch.latest, servers, "applied_index"), 10)
+        wait(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), 10)
         entry = view.own_entry(watch.latest[servers[0]])
         assert entry is not None
         return int(entry["applied_index"])

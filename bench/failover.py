@@ -59,7 +59,7 @@ def measure(lab: Lab, quick: bool) -> Iterator[tuple[str, float, int]]:
         ("two of three load balancers die", lambda name: kill(name, others(lab, name)[0])),
     ]
     for event, cause in events:
-        faults.mend()
+        faults.repair()
         while dead:
             lab.start(dead.pop())
         lab.wait_routing(60)

@@ -12,7 +12,7 @@ from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.cluster import Lab
 from gale.lab.options import IPERF, IPERF_NODE, LabOptions
-from gale.lab.processes import entering
+from gale.lab.processes import namespace_command
 from gale.lab.topology import NODE_HTTP_PORT, Instance
 
 OTHERS_CORE, FORWARDER_CORE = 0, 1
@@ -56,7 +56,7 @@ class Stand:
         """The wires as the module's text has them. To be done again when a program was attached or taken off."""
         # The client's frames have whole checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
-        _run(entering(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
+        _run(namespace_command(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
             _place(self.forwarder.namespace, interface, FORWARDER_CORE, nice)
             _place(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", OTHERS_CORE, nice)
@@ -116,8 +116,8 @@ def serve(lab: Lab, node: Instance) -> None:
         f' server {{ {listens} location / {{ return 200 "{node.name}\\n"; }} }} }}\n'
     )
     started = processes.spawn(node.namespace, ["nginx", "-c", str(file)], lab.store.log(f"{node.name}-nginx"))
-    with lab.noted() as notes:
-        notes.processes[node.name]["server"] = started
+    with lab.edit_record() as record:
+        record.processes[node.name]["server"] = started
     wait_listening(lab, node, NODE_HTTP_PORT, started)
 
 

@@ -46,7 +46,7 @@ def survival(cluster: Cluster) -> Figures:
         yield "all pods are replaced: broken connections, of 100", broken(kept)
         faults.isolate(cluster.wait_shared())
         yield "the holder dies: broken connections, of 100", broken(kept)
-        faults.mend()
+        faults.repair()
 
 
 def many_services(cluster: Cluster) -> Figures:

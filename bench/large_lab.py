@@ -128,6 +128,6 @@ def usage(pid: int) -> Usage:
 
 
 def pid_of(lab: Lab, name: str) -> int:
-    notes = lab.store.read()
-    assert notes is not None
-    return notes.processes[name]["lb"].pid
+    record = lab.store.read()
+    assert record is not None
+    return record.processes[name]["lb"].pid

@@ -48,21 +48,21 @@ def acts() -> list[Act]:
         Act(
             "a node's machine dies",
             lambda scene: scene.faults.isolate(NODE),
-            lambda scene: scene.faults.mend(),
+            lambda scene: scene.faults.repair(),
             dead=NODE,
         ),
         Act("a node is added", _start_node, lambda scene: None, before=_stop_node),
         Act("a node is drained", drain, undrain),
         Act("the load balancer's program dies and starts again", _kill_program, lambda scene: None),
         Act("the load balancer's program is restarted", _restart, lambda scene: scene.proxies.end_old()),
-        Act("the load balancer's machine dies", _lose_machine, lambda scene: scene.faults.mend()),
+        Act("the load balancer's machine dies", _lose_machine, lambda scene: scene.faults.repair()),
     ]
 
 
 HOLDER_DIES = Act(
     "the machine that holds the floating address dies",
     lambda scene: scene.faults.isolate(LOAD_BALANCER),
-    lambda scene: scene.faults.mend(),
+    lambda scene: scene.faults.repair(),
 )
 
 

@@ -61,7 +61,7 @@ def lab(labs: Labs, request: pytest.FixtureRequest) -> Iterator[Lab]:
 def faults(lab: Lab) -> Iterator[HostFaults]:
     faults = HostFaults(lab)
     yield faults
-    faults.mend()
+    faults.repair()
 
 
 @pytest.fixture(scope="session")

@@ -206,7 +206,7 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
         for client, place in ways:
             reaches_all(lab, client, place, alive)
         if not holds:
-            faults.mend()
+            faults.repair()
             lab.start(victim)
             lab.wait_routing(STARTS_WITHIN_S)
 

@@ -116,7 +116,7 @@ def assert_ended(lab: Lab, connections: Sequence[Connection], reason: str) -> No
 
 
 def route_through(lab: Lab, name: str) -> None:
-    route = lab.topology.way_to(lab.topology.lbs[0], lab.topology.instance(name), 4)
+    route = lab.topology.virtual_route(lab.topology.lbs[0], lab.topology.instance(name), 4)
     assert not lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway]).returncode
 
 
@@ -183,7 +183,7 @@ def test_a_server_that_was_unreachable_is_reset_when_it_is_back(lab: Lab, faults
             assert_reset(connection.client)
         until(lambda: None if waiting() else "no connection waits for its server", WAIT_S)
         assert not select([connection.server for connection in connections], [], [], 0)[0]
-        faults.mend()
+        faults.repair()
         for connection in connections:
             assert_reset(connection.server)
         until(lambda: "a connection still waits for its server" if waiting() else None, WAIT_S)

@@ -81,4 +81,4 @@ def test_the_leader_dies_without_one_failed_request_and_is_level_when_it_returns
         lab.start("node-0")
         lab.start(first)
         until(lambda: routing(watch, lab), within_s=STARTS_WITHIN_S)
-        until(lambda: view.missing_for_level(watch.latest, servers, "applied_index"), within_s=10)
+        until(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), within_s=10)

@@ -129,12 +129,12 @@ def _missing_for_level(reports: Sequence[view.StatusReport], asked: Sequence[str
             first.setdefault(report.server, report.status["applied_index"])
     now = {}
     for server in asked:
-        said = last.get(server)
-        if said is None or said.status is None:
+        last_reply = last.get(server)
+        if last_reply is None or last_reply.status is None:
             return f"{server} does not answer"
-        if not said.status["quorum"]:
+        if not last_reply.status["quorum"]:
             return f"{server} sees no quorum"
-        now[server] = said.status["applied_index"]
+        now[server] = last_reply.status["applied_index"]
     goal = max(first[server] for server in asked)
     return f"applied up to {goal}: {now}" if min(now.values()) < goal else None
 
@@ -150,7 +150,7 @@ def answering(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | 
 
 def own(watch: StatusFeed) -> Mapping[str, Any]:
     """What the only one that is asked, on its own machine, said last."""
-    (report,) = watch.said.values()
+    (report,) = watch.last_reply.values()
     assert report.status is not None
     return report.status
 

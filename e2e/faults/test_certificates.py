@@ -16,7 +16,7 @@ from e2e.waiting import until
 from gale.lab import certificates, view
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
-from gale.lab.processes import entering
+from gale.lab.processes import namespace_command
 from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.tls import Identity, Role
 
@@ -85,7 +85,7 @@ def test_wrong_certificates_are_refused_at_every_port(lab: Lab, results: Results
         for kind in ("bytes", "gadgets"):  # plain, where TLS is spoken
             attack = [sys.executable, "-P", str(scenes.ATTACKS), f"--kind={kind}", f"--at={at}"]
             place = lab.topology.instance("lb-1").namespace
-            command = entering(place, [*attack, f"--count={20_000 if long else 300}"])
+            command = namespace_command(place, [*attack, f"--count={20_000 if long else 300}"])
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=300)
     until(lambda: None if refusals(lab) > before else "a line in the log", within_s=10)
     lines, seconds = refusals(lab) - before, time.monotonic() - began_s

@@ -60,7 +60,7 @@ def change(lab: Lab, name: str) -> int:
     with lab.traffic(others, rate=100) as traffic:
         restart(lab, name, checks_timeout="2s")
         with lab.watch(0.05, inside=name, local=True) as alone:
-            until(lambda: None if alone.said else f"{name}'s own word", within_s=STARTS_WITHIN_S)
+            until(lambda: None if alone.last_reply else f"{name}'s own word", within_s=STARTS_WITHIN_S)
         time.sleep(0.5)
     assert traffic.final is not None
     return traffic.final.total.failed
@@ -92,7 +92,7 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
     one, other = scenes.others(lab, first)
     failed = change(lab, one)
     with lab.watch(0.05, inside=one, local=True) as alone:
-        until(lambda: None if alone.said else "its own word", within_s=STARTS_WITHIN_S)
+        until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
         up_s = time.monotonic() - 0.5  # which it has been at least since its first word
         until(lambda: missing_ignored(lab, other, one), within_s=10)
         took_s = time.monotonic() - up_s

@@ -24,7 +24,7 @@ NODE = "node-1"
 
 def seen(lab: Lab, watch: StatusFeed, names: list[str]) -> list[tuple[str, int]]:
     """Phase and fails of the node as each of these load balancers tells them."""
-    reports = [watch.said.get(server) for server in scenes.servers(lab, names)]
+    reports = [watch.last_reply.get(server) for server in scenes.servers(lab, names)]
     statuses = [report.status for report in reports if report and report.status]
     return [(node["phase"], node["fails"]) for status in statuses for node in status["nodes"] if node["id"] == NODE]
 
@@ -45,7 +45,7 @@ def fall(lab: Lab, watch: StatusFeed, names: list[str]) -> float:
 
 def ban_ends(lab: Lab, watch: StatusFeed, names: list[str]) -> set[str]:
     """When its ban ends, as each of these load balancers tells."""
-    reports = [watch.said.get(server) for server in scenes.servers(lab, names)]
+    reports = [watch.last_reply.get(server) for server in scenes.servers(lab, names)]
     statuses = [report.status for report in reports if report and report.status]
     return {node["banned_until"] for status in statuses for node in status["nodes"] if node["id"] == NODE}
 

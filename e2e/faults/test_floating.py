@@ -56,7 +56,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
             until(partial(has_moved, lab, gone), within_s=20)
             time.sleep(SETTLES_S)
         of_its_kind.append(scene)
-        faults.mend()
+        faults.repair()
         lab.start(gone)
         lab.wait_routing(30)
     for scenes_, role, bound_s in ((following, "it was a follower", 1.0), (leading, "it was the leader", 2.0)):
@@ -82,7 +82,7 @@ def test_downloads_go_on_when_the_machine_of_the_holder_dies(
     whole = sum(int(download.communicate()[0]) == DOWNLOAD for download in running)
     how = f"the holder's machine dies: {loads} downloads"
     results.judge("failover", how, "all of them whole", f"{whole} whole", whole == loads)
-    faults.mend()
+    faults.repair()
     lab.start(gone)
     lab.wait_routing(30)
 
@@ -195,7 +195,7 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
             lab.kill(each)
         time.sleep(6.0 + SETTLES_S)
     judge(results, [scene], "two of three die, the holder among them", f"{count} connections", 6.0)
-    faults.mend()
+    faults.repair()
     for each in gone:
         lab.start(each)
     lab.wait_routing(30)

@@ -17,7 +17,7 @@ from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
-from gale.lab.processes import entering
+from gale.lab.processes import namespace_command
 from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
@@ -55,7 +55,9 @@ class Attacker:
         at = f"{self.lab.topology.instance(self.target).private}:{port}"
         options = {"kind": kind, "at": at, "canary": self.canary, **settings}
         arguments = [f"--{key}={value}" for key, value in options.items()]
-        command = entering(namespace, [*nice(self.long), sys.executable, "-P", str(scenes.ATTACKS), *arguments])
+        command = namespace_command(
+            namespace, [*nice(self.long), sys.executable, "-P", str(scenes.ATTACKS), *arguments]
+        )
         self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
 
     def finish(self, within_s: float) -> int:
@@ -90,7 +92,7 @@ def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tupl
     lab.stop("node-2")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
     with lab.watch(0.2, local=True) as watch:
         scenes.until_level(watch, lab.servers, within_s=10)
-        term = max(report.status["term"] for report in watch.said.values() if report.status)
+        term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     with (
         run_operators(lab, ["node-2"], names=[target], interval_s=0.01, keep=True) as orders,
     ):
@@ -107,7 +109,7 @@ def judge(lab: Lab, results: Results, what: str, attacker: Attacker, watched: Wa
     target = attacker.target
     with lab.watch(0.1, local=True) as watch:
         again_s = scenes.until_level(watch, lab.servers, within_s=10)
-        term = max(report.status["term"] for report in watch.said.values() if report.status)
+        term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     growth = scenes.usage(lab, target).resident - watched.before.resident
     took = [order.took_s for order in watched.orders.all if order.began_s >= watched.began_s]
     failed = sum(order.error is not None for order in watched.orders.all)
@@ -188,7 +190,7 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
     attacker = Attacker(lab, "lb-0", tmp_path / "executed", long)
     with lab.watch(0.1, local=True) as watch:
         scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
-        term = max(report.status["term"] for report in watch.said.values() if report.status)
+        term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
         with (
             run_operators(lab, ["node-1"], names=["lb-1"], interval_s=0.02) as orders,
             scenes.under_load(lab, "lb-0", long) as load,
@@ -205,7 +207,7 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
             lab.start("lb-1")
             started_s = time.monotonic()
             until(lambda: scenes.answering(watch, lab.servers, started_s), within_s=STARTS_WITHIN_S)
-        after = max(report.status["term"] for report in watch.said.values() if report.status)
+        after = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     growth = scenes.usage(lab, "lb-0").resident - before.resident
     lab.check_running("lb-0")
     lab.stop("lb-0")  # the next test starts it again, with descriptors enough
@@ -240,7 +242,11 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
         before, began_s = scenes.usage(lab, target), time.monotonic()
         place = lab.topology.instance("node-2").namespace
         flood = subprocess.run(
-            entering(place, [*command, *options]), capture_output=True, text=True, timeout=seconds + WAIT_S, check=True
+            namespace_command(place, [*command, *options]),
+            capture_output=True,
+            text=True,
+            timeout=seconds + WAIT_S,
+            check=True,
         )
         after = scenes.usage(lab, target)
         lost = scenes.fallen(watch, began_s, {"node-0"})

@@ -71,7 +71,7 @@ def falls(lab: Lab, names: list[str]) -> Counter[tuple[str, str]]:
 
 
 def fails(watch: StatusFeed, server: str) -> dict[str, int]:
-    status = watch.said[server].status
+    status = watch.last_reply[server].status
     assert status is not None
     return {node["id"]: node["fails"] for node in status["nodes"]}
 

@@ -98,7 +98,7 @@ def live_through(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple
             end_s = time.monotonic() + for_s
             while time.monotonic() < end_s:
                 troubles[trouble(lab, faults, chance)] += 1
-            faults.mend()
+            faults.repair()
             until(lambda: unstarted(lab, watch), within_s=STARTS_WITHIN_S)
             healed_s = time.monotonic()
             until(lambda: scenes.missing_order(orders, healed_s), within_s=15)

@@ -41,10 +41,10 @@ def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, b
         first = scenes.leader(lab, watch)
         (of_leader,) = scenes.servers(lab, [first])
         follower, other = scenes.others(lab, first)
-        before = watch.said[of_leader].status
+        before = watch.last_reply[of_leader].status
         assert before is not None
         with lab.watch(0.02, inside=follower, local=True) as alone:
-            until(lambda: None if alone.said else "its own word", within_s=STARTS_WITHIN_S)
+            until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
             faults.cut(follower)
             with run_operators(lab, ["node-1"], names=[first, other], interval_s=0.5) as orders:
                 time.sleep(away_s)
@@ -52,7 +52,7 @@ def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, b
             assert not scenes.own(alone)["quorum"]
 
             def behind() -> str | None:
-                theirs, mine = watch.said[of_leader].status, scenes.own(alone)
+                theirs, mine = watch.last_reply[of_leader].status, scenes.own(alone)
                 if not theirs or not mine.get("quorum"):
                     return "it sees no quorum"
                 applied = mine["applied_index"], theirs["applied_index"]
@@ -61,7 +61,7 @@ def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, b
             faults.heal(follower)
             took_s = until(behind, within_s=40)
         time.sleep(0.5)
-        after = watch.said[of_leader].status
+        after = watch.last_reply[of_leader].status
         assert after is not None
         return took_s, (after["leader"], after["term"]) == (before["leader"], before["term"])
 
@@ -101,7 +101,8 @@ def leader_away(lab: Lab, faults: HostFaults) -> StaleLeader:
             run_operators(lab, ["node-1"], inside=first, interval_s=0.02, reads=1.0, clients=4) as reads,
         ):
             until(
-                lambda: None if reads.done() and alone.said else "a read through the leader", within_s=STARTS_WITHIN_S
+                lambda: None if reads.done() and alone.last_reply else "a read through the leader",
+                within_s=STARTS_WITHIN_S,
             )
             faults.cut(first)
             cut_s = time.monotonic()

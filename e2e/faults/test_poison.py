@@ -12,7 +12,7 @@ from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
 from gale.lab.cluster import Lab
-from gale.lab.processes import entering
+from gale.lab.processes import namespace_command
 from tests.patience import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
@@ -38,7 +38,9 @@ def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Re
             place = lab.topology.instance("lb-2").namespace
             began_s = time.monotonic()
             subprocess.run(
-                entering(place, [*command, f"--frames={poison.hex()}", "--seconds=1"]), timeout=WAIT_S, check=True
+                namespace_command(place, [*command, f"--frames={poison.hex()}", "--seconds=1"]),
+                timeout=WAIT_S,
+                check=True,
             )
             until(lambda: None if skipped(lab, "lb-0") and skipped(lab, "lb-1") else "the poison", within_s=10)
             skipped_s = time.monotonic()

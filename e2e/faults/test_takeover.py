@@ -128,7 +128,7 @@ def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, l
     def trouble() -> None:
         for environment in ({"PYTHONPATH": path}, {}):
             lab.kill(LB)
-            with lab.noted() as notes:
+            with lab.edit_record() as notes:
                 notes.environments[LB] = environment
             converted = lab.log(LB).count("table=flows")
             start(lab, LB)

@@ -19,7 +19,7 @@ from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
-from gale.lab.store import Notes
+from gale.lab.store import LabRecord
 from gale.lab.topology import Instance, InstanceRole, Topology
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
@@ -91,7 +91,7 @@ class _BareLab(Lab):
         piece = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
         self.store.config(instance.name).write_text(LB_TOML.format(self.store.state(instance.name)) + in_lab(piece))
 
-    def _start(self, notes: Notes, instance: Instance) -> None:
+    def _start(self, notes: LabRecord, instance: Instance) -> None:
         if instance.role is InstanceRole.LOAD_BALANCER:
             super()._start(notes, instance)
 

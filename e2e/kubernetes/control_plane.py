@@ -46,7 +46,7 @@ class ControlPlane:
         self._env = ["env", "-i", "-C", str(folder), f"PATH={BIN}:{os.environ['PATH']}", f"HOME={folder}"]
 
     def sh(self, machine: str, script: str) -> str:
-        command = processes.entering(f"{self.lab.prefix}-{machine}", [*self._env, "bash", "-ec", script])
+        command = processes.namespace_command(f"{self.lab.prefix}-{machine}", [*self._env, "bash", "-ec", script])
         done = subprocess.run(command, capture_output=True, text=True, timeout=5 * WAIT_S, check=False)
         assert not done.returncode, f"{script}\n{done.stdout}{done.stderr}"
         return done.stdout

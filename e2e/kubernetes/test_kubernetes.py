@@ -243,7 +243,7 @@ def test_connections_survive_new_pods_and_the_death_of_the_holder(cluster: Clust
             assert not broken(kept), [dict(cluster.gale("GetLocalStatus", lb).verdicts) for lb in LBS]
             cluster.wait_pods(address, new)
         finally:
-            faults.mend()
+            faults.repair()
 
 
 def test_deaths_of_controller_and_leader_and_a_lost_log_change_no_address(cluster: Cluster) -> None:
@@ -584,13 +584,13 @@ def test_nothing_is_removed_while_the_api_server_is_frozen_away_or_refusing(clus
             processes.send(cluster.running["api"], signal.SIGSTOP)
             faults.isolate("node-0")
             wait_for(lambda: shares(cluster, "steady") == {"1": 50, "2": 50})
-            faults.mend()
+            faults.repair()
             wait_problem(cluster, "no answer in time")
             cluster.kill("api")
             wait_problem(cluster, "cannot list Services: All connection attempts failed")
             cluster.wait_pods(address, cluster.web)
         finally:
-            faults.mend()
+            faults.repair()
             cluster.kill("api")
             cluster.start_api_server()
         wait_problem(cluster, "cannot list EndpointSlices")

@@ -75,7 +75,7 @@ def test_they_go_on_when_the_holder_of_their_address_dies(lab: Lab, faults: Host
             nodes = {node.name for node in lab.topology.node_instances}
             assert not scenes.fallen(watch, moved_s, nodes), "a node's own connections end with it"
             go_on(kept, time.monotonic() + 0.2)
-            faults.mend()
+            faults.repair()
             lab.start(gone)
             until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
 
@@ -91,6 +91,6 @@ def test_they_go_on_when_a_router_sends_them_to_another_load_balancer(lab: Lab) 
         first, *others = lab.topology.lbs
         for other in others:
             go_on(kept, time.monotonic() + TOLD_S)
-            route = lab.topology.way_to(first, other, 4)
+            route = lab.topology.virtual_route(first, other, 4)
             lab.run("router-0", ["ip", "route", "replace", route.network, "via", route.gateway])
             go_on(kept, time.monotonic() + 0.2)

@@ -19,7 +19,7 @@ Nor are there datagrams, whose flows end by silence only."""
 
 
 def standing(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
-    status = watch.said[lab.topology.api_servers[0]].status
+    status = watch.last_reply[lab.topology.api_servers[0]].status
     assert status is not None
     (node,) = [node for node in status["nodes"] if node["id"] == name]
     return node["phase"], node["fails"]

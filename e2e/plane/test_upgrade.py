@@ -145,7 +145,7 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
         lab.stop(name)
         done = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
         assert done.returncode == 0, done.stderr
-        with lab.noted() as notes:
+        with lab.edit_record() as notes:
             notes.environments[name] = {"PYTHONPATH": release}
         start(lab, name)
         until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)

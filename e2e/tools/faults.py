@@ -21,13 +21,13 @@ class HostFaults(Faults):
         """Drop this percentage of the frames from `source` to `target`. The other direction is not affected."""
         for name in (source, target):
             self._lab.topology.instance(name)
-        with self._lab.noted() as notes:
+        with self._lab.edit_record() as notes:
             notes.losses[source, target] = percent
             losses.set_losses(self._lab.topology, notes.losses)
 
     def part(self, some: Iterable[str], others: Iterable[str]) -> None:
         """Drop all frames between two groups, in both directions."""
-        with self._lab.noted() as notes:
+        with self._lab.edit_record() as notes:
             others = list(others)
             for one in some:
                 for other in others:
@@ -39,16 +39,16 @@ class HostFaults(Faults):
         self._unplugged.append((name, interface))
         switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         while self._unplugged:
             name, interface = self._unplugged.pop()
             switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
-        super().mend()
+        super().repair()
         self.deliver()
 
     def deliver(self) -> None:
         """End all packet loss."""
-        with self._lab.noted() as notes:
+        with self._lab.edit_record() as notes:
             if notes.losses:
                 notes.losses.clear()
                 losses.set_losses(self._lab.topology, {})
@@ -85,7 +85,7 @@ class HostFaults(Faults):
         if not libraries:
             raise LabError("libfaketime is missing: apt-get install libfaketime")
         self.shift_clock(name, 0)
-        with self._lab.noted() as notes:
+        with self._lab.edit_record() as notes:
             notes.environments[name] = {
                 "LD_PRELOAD": str(libraries[0]),
                 "FAKETIME_TIMESTAMP_FILE": str(self._clock(name)),
@@ -101,7 +101,7 @@ class HostFaults(Faults):
 
     def take_clock(self, name: str) -> None:
         """After its next start it uses the host's clock again."""
-        with self._lab.noted() as notes:
+        with self._lab.edit_record() as notes:
             notes.environments.pop(name, None)
 
     def _clock(self, name: str) -> Path:

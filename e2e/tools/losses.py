@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from itertools import product
 
-from gale.lab.processes import entering, run_command
+from gale.lab.processes import namespace_command, run_command
 from gale.lab.topology import Instance, Topology
 
 TABLE = "gale_lab"
@@ -12,7 +12,7 @@ TABLE = "gale_lab"
 def set_losses(topology: Topology, losses: Mapping[tuple[str, str], int]) -> None:
     """Drop these percentages of frames. `losses`: (source, target) -> percent; all other frames pass."""
     rules = ruleset({(topology.instance(a), topology.instance(b)): percent for (a, b), percent in losses.items()})
-    run_command(entering(topology.switch_namespace, ["nft", "-f", "-"]), rules)
+    run_command(namespace_command(topology.switch_namespace, ["nft", "-f", "-"]), rules)
 
 
 def ruleset(losses: Mapping[tuple[Instance, Instance], int]) -> str:

@@ -80,7 +80,7 @@ class MeshLab:
         network.build(self.topology)
         if self._nat:
             router = self.topology.instance("router").namespace
-            processes.run_command(processes.entering(router, ["nft", "-f", "-"]), NAT)
+            processes.run_command(processes.namespace_command(router, ["nft", "-f", "-"]), NAT)
         lbs = self.topology.lbs
         keys = [self.key(lb.name) for lb in lbs]
         members = [(f"{lb.private}:51820", key) for lb, key in zip(lbs, keys, strict=True)]
@@ -158,7 +158,7 @@ class MeshLab:
         if forks.wanted() and forks.is_program(command):
             return forks.run(namespace, command, SERVER, RUNS_WITHIN_S)
         done = subprocess.run(
-            processes.entering(namespace, command),
+            processes.namespace_command(namespace, command),
             capture_output=True,
             text=True,
             timeout=RUNS_WITHIN_S,

@@ -44,16 +44,21 @@ def parse(said: str) -> WrkResult:
 
 
 class Wrk:
-    """One wrk, from its start to `end`. `entering` runs a command line where the client is; `script` is in Lua."""
+    """One wrk, from its start to `end`. `namespace_command` runs a command line where the client is; `script` is in
+    Lua."""
 
     def __init__(
-        self, entering: Sequence[str], endpoint: str, connections: int = CONNECTIONS, script: Path | None = None
+        self,
+        namespace_command: Sequence[str],
+        endpoint: str,
+        connections: int = CONNECTIONS,
+        script: Path | None = None,
     ) -> None:
         if shutil.which("wrk") is None:
             raise LabError("wrk is missing: apt-get install wrk")
         how = [f"-t{THREADS}", f"-c{connections}", f"-d{LONGEST_S}s", *(["-s", str(script)] if script else [])]
         self._process = subprocess.Popen(
-            [*entering, "wrk", *how, f"http://{endpoint}/"],
+            [*namespace_command, "wrk", *how, f"http://{endpoint}/"],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

@@ -15,17 +15,17 @@ from gale.lab import certificates, netns, network, pins, processes, view, wiregu
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.clients.traffic import ANSWER_TIMEOUT_S, TrafficPlan
 from gale.lab.options import LabOptions, lb_toml, node_toml
-from gale.lab.owned_namespaces import refuse_taken
+from gale.lab.owned_namespaces import check_names_are_free
 from gale.lab.processes import Process
-from gale.lab.programs import PROGRAMMED, programs
+from gale.lab.programs import ROLES_WITH_PROGRAMS, programs
 from gale.lab.site import routing
 from gale.lab.site.build import build_site
-from gale.lab.store import Notes, Store
+from gale.lab.store import LabRecord, Store
 from gale.lab.topology import API_PORT, Instance, InstanceRole, Topology, api_server, check_prefix
 from gale.node.drain import NO_NEW_FLOWS
 
 STOP_WITHIN_S = 10.0
-GOODBYE_GRACE_S = 0.3  # from the node's goodbye until the load balancers have taken it out
+REMOVAL_GRACE_S = 0.3  # from the node's goodbye until the load balancers have taken it out
 POLL_S = 0.05
 SWEEPS_MAX = 10
 
@@ -61,7 +61,7 @@ class Lab:
     @property
     def options(self) -> LabOptions:
         """Raises LabError when there is no lab."""
-        return self._notes().options
+        return self._record().options
 
     @property
     def topology(self) -> Topology:
@@ -70,19 +70,19 @@ class Lab:
     @property
     def servers(self) -> tuple[str, ...]:
         """Where gale-ctl asks: the load balancers that were started at some time."""
-        notes = self._notes()
-        lbs = notes.options.topology(self.prefix).lbs
-        return tuple(api_server(lb) for lb in lbs if lb.name in notes.processes)
+        record = self._record()
+        lbs = record.options.topology(self.prefix).lbs
+        return tuple(api_server(lb) for lb in lbs if lb.name in record.processes)
 
     def leftovers(self) -> bool:
         """Whether anything of a lab is there, whole or not."""
         return self.store.exists() or bool(self.store.namespaces())
 
     def status(self) -> list[InstanceStatus]:
-        notes = self._notes()
+        record = self._record()
         return [
-            InstanceStatus(i.name, i.role, i.namespace, self._runs(notes, i), i.public, i.private)
-            for i in notes.options.topology(self.prefix).instances
+            InstanceStatus(i.name, i.role, i.namespace, self._is_running(record, i), i.public, i.private)
+            for i in record.options.topology(self.prefix).instances
         ]
 
     def log(self, name: str) -> str:
@@ -93,9 +93,9 @@ class Lab:
 
     def check_running(self, *names: str) -> None:
         """Raise LabError with the last words of an instance whose programs have ended; of all that were started."""
-        notes = self._notes()
-        for instance in notes.options.topology(self.prefix).instances:
-            if instance.name in (names or notes.processes) and not self._runs(notes, instance):
+        record = self._record()
+        for instance in record.options.topology(self.prefix).instances:
+            if instance.name in (names or record.processes) and not self._is_running(record, instance):
                 words = self.log(instance.name).strip().splitlines()
                 raise LabError(f"{instance.name} has ended: {words[-1] if words else 'it wrote nothing'}")
 
@@ -108,10 +108,10 @@ class Lab:
         with self.store.locked():
             if self.leftovers():
                 raise LabError("a lab is there already: gale-lab down")
-            refuse_taken(topology.namespaces)
-            notes = Notes(options)
+            check_names_are_free(topology.namespaces)
+            record = LabRecord(options)
             try:
-                self.store.create(notes)
+                self.store.create(record)
                 if options.tls:
                     certificates.issue_all(self.store.tls, topology)
                 for lb in topology.lbs:
@@ -124,7 +124,7 @@ class Lab:
                 waiting = topology.lbs[options.members :] if options.members else ()
                 for instance in topology.instances:
                     if instance not in waiting:
-                        self._start(notes, instance)
+                        self._start(record, instance)
             except BaseException:
                 self._remove()
                 raise
@@ -162,27 +162,27 @@ class Lab:
         It is what the lab was asked for, but for the fields of LabOptions that are given here, and for the configured
         list when `members` names the load balancers in it.
         """
-        notes = self._notes()
-        topology = notes.options.topology(self.prefix)
+        record = self._record()
+        topology = record.options.topology(self.prefix)
         listed = [topology.instance(member) for member in members]
-        self._configure(topology, replace(notes.options, **changed), self._program_instance(notes, name), listed)
+        self._configure(topology, replace(record.options, **changed), self._program_instance(record, name), listed)
 
     def started(self, name: str) -> bool:
         """Whether an instance's programs were ever started: that of a load balancer that waits were not."""
-        return name in self._notes().processes
+        return name in self._record().processes
 
     def running(self, name: str) -> dict[str, Process]:
         """What runs of a load balancer ("lb") or a node ("agent", "server", and more where there is iperf3)."""
-        notes = self._notes()
-        return self._running(notes, self._program_instance(notes, name))
+        record = self._record()
+        return self._running(record, self._program_instance(record, name))
 
     def start(self, name: str) -> None:
         """Start what does not run of a load balancer or a node, or a site's router."""
         if self._set_router(name, works=True):
             return
         with self.store.locked():
-            notes = self._notes()
-            self._start(notes, self._program_instance(notes, name))
+            record = self._record()
+            self._start(record, self._program_instance(record, name))
 
     def stop(self, name: str) -> None:
         """End a load balancer's or a node's programs in good order: a node's server when it gets no new flows, and its
@@ -190,17 +190,17 @@ class Lab:
         if self._set_router(name, works=False):
             return
         with self.store.locked():
-            notes = self._notes()
-            instance = self._program_instance(notes, name)
-            running = self._running(notes, instance)
-            earlier_drains, end_s = self.log(name).count(NO_NEW_FLOWS), time.monotonic() + STOP_WITHIN_S
+            record = self._record()
+            instance = self._program_instance(record, name)
+            running = self._running(record, instance)
+            previous_drains, end_s = self.log(name).count(NO_NEW_FLOWS), time.monotonic() + STOP_WITHIN_S
             if agent := running.pop("agent", None):
                 processes.send(agent, signal.SIGTERM)
-                while self.log(name).count(NO_NEW_FLOWS) == earlier_drains and processes.alive(agent):
+                while self.log(name).count(NO_NEW_FLOWS) == previous_drains and processes.alive(agent):
                     if time.monotonic() > end_s:
                         break
                     time.sleep(POLL_S)
-                time.sleep(GOODBYE_GRACE_S)
+                time.sleep(REMOVAL_GRACE_S)
             processes.end(list(running.values()), STOP_WITHIN_S)
             processes.kill(processes.wait_gone([agent] if agent else [], STOP_WITHIN_S))
 
@@ -209,21 +209,21 @@ class Lab:
         if self._set_router(name, works=False):
             return
         with self.store.locked():
-            notes = self._notes()
-            instance = self._program_instance(notes, name)
-            processes.kill(list(self._running(notes, instance).values()))
+            record = self._record()
+            instance = self._program_instance(record, name)
+            processes.kill(list(self._running(record, instance).values()))
 
     # Commands and programs inside
 
     def command(self, name: str, command: Sequence[str]) -> list[str]:
         """The command line that runs `command` in an instance's namespace."""
-        return processes.entering(self.topology.instance(name).namespace, command)
+        return processes.namespace_command(self.topology.instance(name).namespace, command)
 
     @property
     def environment(self) -> dict[str, str]:
         """What makes a gale-ctl that is run inside ask there, and not at the socket of a gale-lb of this machine, which
         namespaces do not hide; and an operator's, in a lab with certificates."""
-        proof = certificates.environment(self.store.tls) if self._notes().options.tls else {}
+        proof = certificates.environment(self.store.tls) if self._record().options.tls else {}
         return {"GALE_SERVER": f"127.0.0.1:{API_PORT}", **proof}
 
     def run(self, name: str, command: Sequence[str], timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
@@ -283,24 +283,24 @@ class Lab:
         network.enable_kernel_routing(topology, topology.instance(name))
 
     @contextmanager
-    def noted(self) -> Iterator[Notes]:
+    def edit_record(self) -> Iterator[LabRecord]:
         """The lab's notes, to be changed: kept when the work is done."""
         with self.store.locked():
-            notes = self._notes()
-            yield notes
-            self.store.write(notes)
+            record = self._record()
+            yield record
+            self.store.write(record)
 
     # Inside
 
-    def _notes(self) -> Notes:
-        notes = self.store.read()
-        if notes is None:
+    def _record(self) -> LabRecord:
+        record = self.store.read()
+        if record is None:
             raise LabError("there is no lab: gale-lab up")
-        return notes
+        return record
 
-    def _program_instance(self, notes: Notes, name: str) -> Instance:
-        instance = notes.options.topology(self.prefix).instance(name)
-        if instance.role not in PROGRAMMED:
+    def _program_instance(self, record: LabRecord, name: str) -> Instance:
+        instance = record.options.topology(self.prefix).instance(name)
+        if instance.role not in ROLES_WITH_PROGRAMS:
             raise LabError(f"{name} runs no program: only load balancers and nodes start and stop")
         return instance
 
@@ -315,17 +315,17 @@ class Lab:
     def _tls(self, options: LabOptions, instance: Instance) -> str:
         return certificates.toml(self.store.tls, instance.name) if options.tls else ""
 
-    def _running(self, notes: Notes, instance: Instance) -> dict[str, Process]:
-        started = notes.processes.get(instance.name, {})
+    def _running(self, record: LabRecord, instance: Instance) -> dict[str, Process]:
+        started = record.processes.get(instance.name, {})
         return {kind: process for kind, process in started.items() if processes.alive(process)}
 
-    def _runs(self, notes: Notes, instance: Instance) -> bool:
-        topology = notes.options.topology(self.prefix)
+    def _is_running(self, record: LabRecord, instance: Instance) -> bool:
+        topology = record.options.topology(self.prefix)
         if instance in topology.routers:
             return routing.is_working(topology, instance)
-        if instance.role not in PROGRAMMED:
+        if instance.role not in ROLES_WITH_PROGRAMS:
             return netns.path(instance.namespace).exists()
-        return self._running(notes, instance).keys() == programs(self.store, notes.options, instance).keys()
+        return self._running(record, instance).keys() == programs(self.store, record.options, instance).keys()
 
     def _configure(
         self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()
@@ -340,22 +340,24 @@ class Lab:
             file.write_text(node_toml(topology, options, instance.name, members) + self._tls(options, instance))
             load_node(file)
 
-    def _start(self, notes: Notes, instance: Instance) -> None:
-        running = self._running(notes, instance)
-        for kind, command in programs(self.store, notes.options, instance).items():
+    def _start(self, record: LabRecord, instance: Instance) -> None:
+        running = self._running(record, instance)
+        for kind, command in programs(self.store, record.options, instance).items():
             if kind not in running:
                 log = self.store.log(instance.name if kind in ("lb", "agent") else f"{instance.name}-server")
-                started = notes.processes.setdefault(instance.name, {})
-                started[kind] = processes.spawn(instance.namespace, command, log, notes.environments.get(instance.name))
-                self.store.write(notes)
+                started = record.processes.setdefault(instance.name, {})
+                started[kind] = processes.spawn(
+                    instance.namespace, command, log, record.environments.get(instance.name)
+                )
+                self.store.write(record)
 
     def _remove(self) -> None:
         namespaces = self.store.namespaces()
         try:
-            notes = self.store.read()
+            record = self.store.read()
         except LabError:
-            notes = None  # unreadable notes must not keep a lab from being removed
-        recorded = [process for kinds in notes.processes.values() for process in kinds.values()] if notes else []
+            record = None  # unreadable notes must not keep a lab from being removed
+        recorded = [process for kinds in record.processes.values() for process in kinds.values()] if record else []
         processes.kill(recorded)
         for _ in range(SWEEPS_MAX):  # what is killed may have started something meanwhile
             if not (left := processes.in_namespaces(namespaces)):

@@ -13,7 +13,7 @@ STOPPED_WITHIN_S = 5.0
 
 
 class Faults:
-    """Call `mend` in the end."""
+    """Call `repair` in the end."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -32,7 +32,7 @@ class Faults:
         switch_ports.set_port(topology, topology.instance(name), interface, carries=True)
         self._cut.discard((name, interface))
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Undo every fault that this object has caused."""
         for name, interface in tuple(self._cut):
             self.heal(name, interface)
@@ -54,7 +54,7 @@ class Faults:
         lb, taker = topology.instance(name), topology.instance(through)
         if {lb.role, taker.role} != {InstanceRole.LOAD_BALANCER}:
             raise LabError(f"{name} or {through} is no load balancer: only these have addresses that move")
-        routes = [topology.way_to(lb, taker, version) for version in topology.layout.versions]
+        routes = [topology.virtual_route(lb, taker, version) for version in topology.layout.versions]
         for place in topology.senders:
             netns.inside(place.namespace, partial(network.set_routes, routes))
         self._moved.discard(name)

@@ -13,7 +13,7 @@ TUNNELS = ("ipv4", "ipv6")
 IPERF_PORT = 5200
 IPERF = "iperf-"
 IPERF_NODE = "node-0"  # a run of iperf3 is many connections, and all must end at one node
-LEAST_MTU = 1280
+MTU_MIN = 1280
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +107,8 @@ class LabOptions:
                 "wireguard: the private network has no MAC addresses, so leave out l2, one-arm, subnets and floating"
             )
         for mtu in (self.far_mtu or MTU, self.nodes_mtu):
-            if not LEAST_MTU <= mtu <= MTU:
-                raise ConfigError(f"MTU {mtu}: write {LEAST_MTU}, which IPv6 needs, to {MTU}")
+            if not MTU_MIN <= mtu <= MTU:
+                raise ConfigError(f"MTU {mtu}: write {MTU_MIN}, which IPv6 needs, to {MTU}")
 
     def layout(self) -> NetworkLayout:
         direct = any(mode != "l4" for mode in self.modes)

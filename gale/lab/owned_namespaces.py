@@ -8,7 +8,7 @@ from gale.errors import LabError
 from gale.lab import netns
 from gale.linux.netlink.namespace import cookie
 
-_NOT_MADE = 0
+_NOT_CREATED_YET = 0
 
 
 class OwnedNamespaces:
@@ -18,25 +18,29 @@ class OwnedNamespaces:
         self._file = file
 
     @property
-    def noted(self) -> bool:
+    def has_record(self) -> bool:
         """False for a lab that an earlier version built."""
         return self._file.exists()
 
-    def begin(self) -> None:
+    def initialize(self) -> None:
         """None are made yet."""
         self._file.write_text("{}")
 
     def make(self, namespace: str) -> None:
         """Raises LabError for one that is there already."""
-        refuse_taken([namespace])
-        self._note(namespace, _NOT_MADE)  # first, so that a lab that is killed now leaves nothing behind
+        check_names_are_free([namespace])
+        self._record_cookie(
+            namespace, _NOT_CREATED_YET
+        )  # first, so that a lab that is killed now leaves nothing behind
         netns.create(namespace)
         # From now on, somebody else's namespace of the same name is not taken for the lab's.
-        self._note(namespace, netns.inside(namespace, cookie))
+        self._record_cookie(namespace, netns.inside(namespace, cookie))
 
-    def there(self) -> list[str]:
+    def existing(self) -> list[str]:
         """Those that still exist."""
-        return [name for name, number in self._read().items() if netns.path(name).exists() and _is(name, number)]
+        return [
+            name for name, number in self._read().items() if netns.path(name).exists() and _has_cookie(name, number)
+        ]
 
     def _read(self) -> dict[str, int]:
         try:
@@ -44,21 +48,21 @@ class OwnedNamespaces:
         except (FileNotFoundError, ValueError):
             return {}
 
-    def _note(self, namespace: str, number: int) -> None:
+    def _record_cookie(self, namespace: str, number: int) -> None:
         new = self._file.with_suffix(".new")
         new.write_text(json.dumps(self._read() | {namespace: number}))
         new.replace(self._file)
 
 
-def _is(namespace: str, number: int) -> bool:
+def _has_cookie(namespace: str, number: int) -> bool:
     """One that was never entered, or cannot be any more, goes by its name."""
     try:
-        return number in (_NOT_MADE, netns.inside(namespace, cookie))
+        return number in (_NOT_CREATED_YET, netns.inside(namespace, cookie))
     except (LabError, OSError):
         return True
 
 
-def refuse_taken(namespaces: Iterable[str]) -> None:
+def check_names_are_free(namespaces: Iterable[str]) -> None:
     """Raise LabError when one of them is there."""
     for namespace in namespaces:
         if netns.path(namespace).exists():

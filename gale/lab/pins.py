@@ -23,7 +23,7 @@ def folders(namespaces: Iterable[str], root: Path = PINS) -> list[Path]:
     return sorted(folder for folder in pinned if "-" in folder.name and folder.name.rpartition("-")[2] in numbers)
 
 
-def memory_of(namespace: str) -> Path:
+def undo_log_path(namespace: str) -> Path:
     """The undo log of a gale-node in this namespace. Raises LabError when the namespace is not there."""
     return RUN / f"{netns.inside(namespace, cookie)}.json"
 
@@ -34,4 +34,4 @@ def remove(namespaces: Iterable[str]) -> None:
         shutil.rmtree(folder, ignore_errors=True)
     for namespace in namespaces:
         with suppress(LabError):
-            memory_of(namespace).unlink(missing_ok=True)
+            undo_log_path(namespace).unlink(missing_ok=True)

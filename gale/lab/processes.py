@@ -28,7 +28,7 @@ class Process:
     start: int
 
 
-def entering(namespace: str, command: Sequence[str]) -> list[str]:
+def namespace_command(namespace: str, command: Sequence[str]) -> list[str]:
     """The command line that runs `command` in a namespace; /sys and its bpffs stay those of the machine."""
     return ["/usr/bin/nsenter", f"--net={netns.path(namespace)}", "--", *command]
 
@@ -41,7 +41,7 @@ def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mappin
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions = [(os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0)]
     actions += [(os.POSIX_SPAWN_OPEN, output, str(log), flags, 0o644) for output in (1, 2)]
-    argv = entering(namespace, command)
+    argv = namespace_command(namespace, command)
     try:
         pid = os.posix_spawn(argv[0], argv, {**os.environ, **(environment or {})}, file_actions=actions, setsid=True)
     except FileNotFoundError:

@@ -8,7 +8,7 @@ from gale.lab.options import IPERF_NODE, LabOptions, iperf_ports, server_argumen
 from gale.lab.store import Store
 from gale.lab.topology import Instance, InstanceRole
 
-PROGRAMMED = (InstanceRole.LOAD_BALANCER, InstanceRole.NODE)
+ROLES_WITH_PROGRAMS = (InstanceRole.LOAD_BALANCER, InstanceRole.NODE)
 
 
 def programs(store: Store, options: LabOptions, instance: Instance) -> dict[str, list[str]]:

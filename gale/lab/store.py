@@ -21,7 +21,7 @@ ROOT = Path("/run/gale-lab")
 
 
 @dataclass(slots=True)
-class Notes:
+class LabRecord:
     """How the lab was asked for, and what has happened to it since."""
 
     options: LabOptions
@@ -47,7 +47,7 @@ class Notes:
         return json.dumps(record, indent=2)
 
     @classmethod
-    def from_json(cls, text: str) -> "Notes":
+    def from_json(cls, text: str) -> "LabRecord":
         record = json.loads(text)
         processes = {
             name: {kind: Process(*pair) for kind, pair in kinds.items()} for name, kinds in record["processes"].items()
@@ -96,40 +96,40 @@ class Store:
     def exists(self) -> bool:
         return self.directory.exists()
 
-    def create(self, notes: Notes) -> None:
+    def create(self, record: LabRecord) -> None:
         for folder in ("configs", "logs", "state", "disks", "tls"):
             (self.directory / folder).mkdir(parents=True)
-        self.owned.begin()
-        self.write(notes)
+        self.owned.initialize()
+        self.write(record)
 
     def namespaces(self) -> list[str]:
         """Those that this lab has made, and that are there."""
-        if self.owned.noted or not (self.directory / "lab.json").exists():
-            return self.owned.there()
-        return self._named_alike()
+        if self.owned.has_record or not (self.directory / "lab.json").exists():
+            return self.owned.existing()
+        return self._namespaces_by_name()
 
-    def _named_alike(self) -> list[str]:
+    def _namespaces_by_name(self) -> list[str]:
         """Of a lab that an earlier version built, which noted none."""
         try:
-            notes = self.read()
+            record = self.read()
         except LabError:
-            notes = None
+            record = None
         prefix = self.directory.name
-        names = notes.options.topology(prefix).namespaces if notes else None
+        names = record.options.topology(prefix).namespaces if record else None
         return [name for name in netns.existing() if is_lab_namespace(prefix, name) and (not names or name in names)]
 
-    def read(self) -> Notes | None:
+    def read(self) -> LabRecord | None:
         """None when there is no lab, or only the beginning or the rest of one."""
         try:
-            return Notes.from_json((self.directory / "lab.json").read_text())
+            return LabRecord.from_json((self.directory / "lab.json").read_text())
         except FileNotFoundError:
             return None
         except (ValueError, TypeError, KeyError, LabError) as error:
             raise LabError(f"{self.directory}/lab.json cannot be read ({error}): gale-lab down") from error
 
-    def write(self, notes: Notes) -> None:
+    def write(self, record: LabRecord) -> None:
         new = self.directory / "lab.json.new"
-        new.write_text(notes.to_json())
+        new.write_text(record.to_json())
         os.replace(new, self.directory / "lab.json")
 
     def remove(self) -> None:

@@ -10,7 +10,7 @@ from pyroute2.iproute.linux import IPRoute
 
 from gale.errors import LabError
 from gale.lab import netns
-from gale.lab.processes import entering, run_command
+from gale.lab.processes import namespace_command, run_command
 from gale.lab.topology import Instance, Topology
 
 DISABLED, FORWARDING = 0, 3
@@ -24,18 +24,20 @@ def set_port(topology: Topology, instance: Instance, interface: str, *, carries:
         raise LabError(f"{instance.name} has no {interface} interface")
     port, state = topology.port(instance, interface), FORWARDING if carries else DISABLED
     netns.inside(topology.switch_namespace, partial(_wait_up, port))
-    run_command(entering(topology.switch_namespace, ["bridge", "link", "set", "dev", port, "state", str(state)]))
+    run_command(
+        namespace_command(topology.switch_namespace, ["bridge", "link", "set", "dev", port, "state", str(state)])
+    )
 
 
 def plug(topology: Topology, instance: Instance, interface: str, *, plugged: bool) -> None:
     """Pull a cable or plug it in: the instance's interface loses its carrier, or gets it back."""
     port = topology.port(instance, interface)
-    run_command(entering(topology.switch_namespace, ["ip", "link", "set", port, "up" if plugged else "down"]))
+    run_command(namespace_command(topology.switch_namespace, ["ip", "link", "set", port, "up" if plugged else "down"]))
 
 
 def is_plugged(topology: Topology, instance: Instance, interface: str) -> bool:
     port = topology.port(instance, interface)
-    return bool(run_command(entering(topology.switch_namespace, ["ip", "link", "show", "dev", port, "up"])))
+    return bool(run_command(namespace_command(topology.switch_namespace, ["ip", "link", "show", "dev", port, "up"])))
 
 
 def _wait_up(port: str) -> None:

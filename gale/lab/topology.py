@@ -74,7 +74,7 @@ MANAGEMENT, MANAGEMENT_HOST = "management", 30
 
 
 @dataclass(frozen=True, slots=True)
-class Wire:
+class Link:
     """An interface of an instance, on a segment."""
 
     interface: str
@@ -101,7 +101,7 @@ class Instance:
     name: str
     role: InstanceRole
     namespace: str
-    links: tuple[Wire, ...]
+    links: tuple[Link, ...]
     serves: tuple[tuple[int, str], ...] = ()
 
     def address(self, interface: str, version: int = 4) -> str | None:
@@ -186,7 +186,7 @@ class Topology:
         return f"{self.prefix}-switch"
 
     def _instance(
-        self, name: str, role: InstanceRole, *links: Wire, serves: tuple[tuple[int, str], ...] = ()
+        self, name: str, role: InstanceRole, *links: Link, serves: tuple[tuple[int, str], ...] = ()
     ) -> Instance:
         return Instance(name, role, f"{self.prefix}-{name}", links, serves)
 
@@ -200,9 +200,9 @@ class Topology:
         net = VIRTUAL if layout.virtual or layout.routed else layout.front.number
         served = FLOATING_HOST if layout.floating or layout.routed else host
         serves = tuple((version, address(net, served, version)) for version in layout.versions)
-        links = [Wire(side, side, host) for side in (*sides, *self._underlay)]
+        links = [Link(side, side, host) for side in (*sides, *self._underlay)]
         if layout.site:
-            links.append(Wire(MANAGEMENT, layout.front, MANAGEMENT_HOST + number))
+            links.append(Link(MANAGEMENT, layout.front, MANAGEMENT_HOST + number))
         return self._instance(f"lb-{number}", InstanceRole.LOAD_BALANCER, *links, serves=serves)
 
     @property
@@ -217,20 +217,20 @@ class Topology:
             segments = {"public": Segment.PUBLIC, **segments}
         segments |= {str(segment): segment for segment in self._underlay}
         return tuple(
-            self._instance(f"node-{i}", InstanceRole.NODE, *(Wire(name, on, 100 + i) for name, on in segments.items()))
+            self._instance(f"node-{i}", InstanceRole.NODE, *(Link(name, on, 100 + i) for name, on in segments.items()))
             for i in range(self.nodes)
         )
 
     @property
     def client(self) -> Instance:
-        return self._instance("client", InstanceRole.CLIENT, Wire(self.layout.front, self.layout.front, CLIENT_HOST))
+        return self._instance("client", InstanceRole.CLIENT, Link(self.layout.front, self.layout.front, CLIENT_HOST))
 
     @property
     def routers(self) -> tuple[Instance, ...]:
         """Of a site. Each leads to all remote clients."""
         sides = (self.layout.front, *REMOTE)
         return tuple(
-            self._instance(f"router-{number}", InstanceRole.ROUTER, *(Wire(side, side, host) for side in sides))
+            self._instance(f"router-{number}", InstanceRole.ROUTER, *(Link(side, side, host) for side in sides))
             for number, host in enumerate(SITE_ROUTER_HOSTS if self.layout.site else ())
         )
 
@@ -238,7 +238,7 @@ class Topology:
     def remote_clients(self) -> tuple[Instance, ...]:
         """Of a site. Each has a network of its own."""
         sides = REMOTE if self.layout.site else ()
-        return tuple(self._instance(str(side), InstanceRole.CLIENT, Wire(side, side, CLIENT_HOST)) for side in sides)
+        return tuple(self._instance(str(side), InstanceRole.CLIENT, Link(side, side, CLIENT_HOST)) for side in sides)
 
     @property
     def usual_client(self) -> Instance:
@@ -257,14 +257,14 @@ class Topology:
         if layout.subnets:
             sides = dict.fromkeys((layout.front, Segment.PRIVATE, Segment.NODES))
             made.append(
-                self._instance("router", InstanceRole.ROUTER, *(Wire(side, side, ROUTER_HOST) for side in sides))
+                self._instance("router", InstanceRole.ROUTER, *(Link(side, side, ROUTER_HOST) for side in sides))
             )
         if layout.far_mtu:
-            near = [Wire(side, side, GATE_NEAR_HOST) for side in (layout.front, Segment.MIDDLE)]
-            far = [Wire(side, side, GATE_FAR_HOST) for side in (Segment.MIDDLE, Segment.FAR)]
+            near = [Link(side, side, GATE_NEAR_HOST) for side in (layout.front, Segment.MIDDLE)]
+            far = [Link(side, side, GATE_FAR_HOST) for side in (Segment.MIDDLE, Segment.FAR)]
             made.append(self._instance("gate-near", InstanceRole.ROUTER, *near))
             made.append(self._instance("gate-far", InstanceRole.ROUTER, *far))
-            made.append(self._instance("far", InstanceRole.CLIENT, Wire(Segment.FAR, Segment.FAR, CLIENT_HOST)))
+            made.append(self._instance("far", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, CLIENT_HOST)))
         return tuple(made)
 
     @property
@@ -333,9 +333,9 @@ class Topology:
                 near = False
         if layout.virtual and instance in self.senders:
             for lb in self.lbs:
-                yield self.way_to(lb, lb, version)
+                yield self.virtual_route(lb, lb, version)
         if layout.routed and instance in (self.client, *self.routers):  # until a routing daemon knows better
-            yield self.way_to(self.lbs[0], self.lbs[0], version)
+            yield self.virtual_route(self.lbs[0], self.lbs[0], version)
         if layout.subnets and instance.role is InstanceRole.LOAD_BALANCER:
             yield Route(network(nodes, version), address(Segment.PRIVATE.number, ROUTER_HOST, version))
         if layout.subnets and instance.role is InstanceRole.NODE:
@@ -345,7 +345,7 @@ class Topology:
         elif layout.far_mtu and near:
             yield Route(network(Segment.FAR.number, version), address(front, GATE_NEAR_HOST, version))
 
-    def way_to(self, lb: Instance, through: Instance, version: int) -> Route:
+    def virtual_route(self, lb: Instance, through: Instance, version: int) -> Route:
         """How clients reach the address that `lb` serves, when it is virtual."""
         gateway = through.address(self.layout.front, version)
         return Route(f"{dict(lb.serves)[version]}/{32 if version == 4 else 128}", str(gateway))

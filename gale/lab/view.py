@@ -62,10 +62,10 @@ def missing_for_routing(
         for node in nodes:
             if seen.get(node) != "routing":
                 return f"{node} is {seen.get(node, 'unknown')} on {host(server)}"
-    return missing_for_level(reports, servers)
+    return missing_for_agreement(reports, servers)
 
 
-def missing_for_level(
+def missing_for_agreement(
     reports: Mapping[str, StatusReport], servers: Iterable[str], key: str = "generation"
 ) -> str | None:
     """What is missing until every load balancer says the same of itself; None when nothing is.

@@ -30,7 +30,7 @@ class TunnelEnd:
     name: str
     namespace: str
     host: int
-    balances: bool
+    is_load_balancer: bool
     private_key: str
 
 
@@ -39,7 +39,7 @@ def build(topology: Topology, folder: Path) -> None:
     if shutil.which("wireguard-go") is None:
         raise LabError("wireguard-go is missing: apt-get install wireguard-go")
     folder.mkdir(parents=True)
-    for name, *_ in _places(topology):
+    for name, *_ in _machines(topology):
         (folder / name).mkdir()
         (folder / f"{name}.key").touch(mode=0o600)
         (folder / f"{name}.key").write_text(new_private_key())
@@ -48,18 +48,18 @@ def build(topology: Topology, folder: Path) -> None:
 
 def connect(topology: Topology, folder: Path, *names: str) -> None:
     """Make the interface of these machines, or of all."""
-    everybody = tuple(
-        TunnelEnd(name, namespace, host, balances, (folder / f"{name}.key").read_text())
-        for name, namespace, host, balances in _places(topology)
+    all_ends = tuple(
+        TunnelEnd(name, namespace, host, is_load_balancer, (folder / f"{name}.key").read_text())
+        for name, namespace, host, is_load_balancer in _machines(topology)
     )
-    members = [member for member in everybody if not names or member.name in names]
+    members = [member for member in all_ends if not names or member.name in names]
     for member in members:
         start = go_command(Segment.PRIVATE, folder / member.name)
         processes.spawn(member.namespace, start, folder / f"{member.name}.log")
     for member in members:
-        device = _started(folder, member)
+        device = _wait_for_device(folder, member)
         device.set_key(member.private_key, PORT)
-        device.change(PeerChanges(written=tuple(_peers(topology, member, everybody))))
+        device.change(PeerChanges(written=tuple(_peers(topology, member, all_ends))))
         netns.inside(member.namespace, partial(_configure, topology, member.host))
 
 
@@ -73,7 +73,7 @@ def disconnect(namespace: str) -> None:
     netns.inside(namespace, remove)
 
 
-def _places(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
+def _machines(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
     """Name, namespace, last byte of the address, and whether it is a load balancer."""
     yield "switch", topology.switch_namespace, OPERATOR_HOST, False
     for instance in (*topology.lbs, *topology.node_instances):
@@ -83,7 +83,7 @@ def _places(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
 
 def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -> Iterator[WireGuardPeer]:
     for other in members:
-        if other is not own and (own.balances or other.balances):
+        if other is not own and (own.is_load_balancer or other.is_load_balancer):
             lengths = {4: 32, 6: 128}
             yield WireGuardPeer(
                 public_key(other.private_key),
@@ -95,13 +95,15 @@ def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -
             )
 
 
-def _started(folder: Path, member: TunnelEnd) -> GoDevice:
+def _wait_for_device(folder: Path, member: TunnelEnd) -> GoDevice:
     device = GoDevice(folder / member.name / f"{Segment.PRIVATE}.sock")
     deadline = time.monotonic() + UP_WITHIN_S
     while not device.answers():
         if time.monotonic() > deadline:
-            said = (folder / f"{member.name}.log").read_text(errors="replace").strip().splitlines()
-            raise LabError(f"wireguard-go of {member.name} does not start: {said[-1] if said else 'it says nothing'}")
+            log_lines = (folder / f"{member.name}.log").read_text(errors="replace").strip().splitlines()
+            raise LabError(
+                f"wireguard-go of {member.name} does not start: {log_lines[-1] if log_lines else 'it says nothing'}"
+            )
         time.sleep(POLL_S)
     return device
 

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from gale.lab.clients.request_stats import RequestCounts, Sample, sum_of
 from gale.lab.clients.traffic import TrafficPlan
-from gale.lab.processes import entering
+from gale.lab.processes import namespace_command
 from gale.lab.view import StatusReport
 
 SAMPLES_KEPT = 3000  # ten minutes of the usual interval
@@ -39,7 +39,7 @@ class Feed:
     ) -> None:
         with log.open("ab") as errors:
             self._process = subprocess.Popen(
-                entering(namespace, command),
+                namespace_command(namespace, command),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -99,20 +99,21 @@ class TrafficFeed(Feed):
         # Replaced, not changed in place: other threads read them meanwhile.
         totals = self.totals
         self.totals = {
-            name: sum_of([totals.get(name, RequestCounts()), tally]) for name, tally in sample.endpoints.items()
+            name: sum_of([totals.get(name, RequestCounts()), counts]) for name, counts in sample.endpoints.items()
         }
         self.samples.append(sample)
 
-    def between(self, begin_s: float, end_s: float = float("inf"), endpoint: str | None = None) -> RequestCounts:
+    def between(self, start_s: float, end_s: float = float("inf"), endpoint: str | None = None) -> RequestCounts:
         """The sum of the kept intervals that lie within two monotonic times, of one endpoint or of all."""
-        inside = [s for s in self.samples.copy() if s.at_s - s.interval_s >= begin_s and s.at_s <= end_s]
+        inside = [s for s in self.samples.copy() if s.at_s - s.interval_s >= start_s and s.at_s <= end_s]
         return sum_of(s.total if endpoint is None else s.endpoints[endpoint] for s in inside)
 
 
 class StatusFeed(Feed):
     """What each load balancer says of the cluster, or with `local` of itself alone.
 
-    By server ("IP:PORT") `latest` is the last report, also of a question without an answer, and `said` the last answer;
+    By server ("IP:PORT") `latest` is the last report, also of a question without an answer, and `last_reply` the last
+    answer;
     `reports` are all, the last ones of a long watch. `environment` may name the certificate to ask with, as for
     gale-ctl.
     """
@@ -127,7 +128,7 @@ class StatusFeed(Feed):
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.latest: dict[str, StatusReport] = {}
-        self.said: dict[str, StatusReport] = {}
+        self.last_reply: dict[str, StatusReport] = {}
         self.reports: deque[StatusReport] = deque(maxlen=REPORTS_KEPT)
         arguments = ["--servers", ",".join(servers), "--interval", str(interval_s), *(["--local"] if local else [])]
         super().__init__(namespace, python("gale.lab.clients.watch", *arguments), log, self._receive, environment)
@@ -136,9 +137,9 @@ class StatusFeed(Feed):
         report = StatusReport(**record)
         self.latest[report.server] = report
         if report.status is not None:
-            self.said[report.server] = report
+            self.last_reply[report.server] = report
         self.reports.append(report)
 
-    def since(self, begin_s: float) -> list[StatusReport]:
+    def since(self, start_s: float) -> list[StatusReport]:
         """What was said after a monotonic time."""
-        return [report for report in self.reports.copy() if report.at_s >= begin_s]
+        return [report for report in self.reports.copy() if report.at_s >= start_s]

@@ -97,19 +97,19 @@ class Sample:
             "at_s": round(self.at_s, 4),
             "interval_s": round(self.interval_s, 4),
             "final": self.final,
-            "endpoints": {endpoint: tally.to_json() for endpoint, tally in self.endpoints.items()},
+            "endpoints": {endpoint: counts.to_json() for endpoint, counts in self.endpoints.items()},
         }
 
     @classmethod
     def from_json(cls, record: Mapping[str, Any]) -> "Sample":
-        endpoints = {endpoint: RequestCounts.from_json(tally) for endpoint, tally in record["endpoints"].items()}
+        endpoints = {endpoint: RequestCounts.from_json(counts) for endpoint, counts in record["endpoints"].items()}
         return cls(record["at_s"], record["interval_s"], endpoints, record["final"])
 
 
-def sum_of(tallies: Iterable[RequestCounts]) -> RequestCounts:
+def sum_of(parts: Iterable[RequestCounts]) -> RequestCounts:
     total = RequestCounts()
-    for tally in tallies:
-        total.add(tally)
+    for counts in parts:
+        total.add(counts)
     return total
 
 

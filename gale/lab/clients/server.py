@@ -15,12 +15,12 @@ import uvloop
 HEADER_BYTES_MAX = 16_384
 BODY_BYTES_MAX = 1 << 28
 DATAGRAM_BYTES_MAX = 65_536
-DATAGRAMS_A_TURN = 64
+DATAGRAMS_PER_CALL = 64
 END_OF_HEADER = b"\r\n\r\n"
 IDLE_S, LAST_REQUESTS_S = 1.0, 2.0
 DATAGRAM_BUFFER, SO_RCVBUFFORCE = 8 << 20, 33  # a server that waits for its turn loses nothing
 BYTES_PATH = b"/bytes/"
-ANYWHERE = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
+WILDCARD_ADDRESSES = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 # The option that asks for a datagram's destination, and the message that tells it and sets the answer's source.
 IPV6_RECVPKTINFO, IP_PKTINFO = 49, 8
 PACKET_INFO = {
@@ -29,7 +29,7 @@ PACKET_INFO = {
 }
 
 
-class Answers:
+class Responses:
     """The bytes to send; those of the usual requests are made once. `last`: the connection ends after it.
 
     GET /             the node's name
@@ -52,16 +52,16 @@ class Answers:
             "431 Request Header Fields Too Large", b"header too long\n", last=True, with_body=True
         )
 
-    def to(self, method: bytes, path: bytes, came: int, *, last: bool) -> bytes:
+    def for_request(self, method: bytes, path: bytes, body_size: int, *, last: bool) -> bytes:
         if method == b"PUT":
-            return _response("200 OK", b"%b %d\n" % (self._name, came), last=last, with_body=True)
+            return _response("200 OK", b"%b %d\n" % (self._name, body_size), last=last, with_body=True)
         if path in (b"/", b""):
             return self._texts[method, last]
         size = path.removeprefix(BYTES_PATH) if path.startswith(BYTES_PATH) else b""
         body = bytes(min(int(size), BODY_BYTES_MAX)) if size.isdigit() else b"%b %b\n" % (self._name, path[1:])
         return _response("200 OK", body, last=last, with_body=method == b"GET")
 
-    def to_datagram(self, datagram: bytes) -> bytes:
+    def for_datagram(self, datagram: bytes) -> bytes:
         return b"%b %b" % (self._name, datagram)
 
 
@@ -85,13 +85,15 @@ def _field(fields: bytes, name: bytes) -> bytes:
 class ServerConnection(asyncio.Protocol):
     """One client's connection. `open_connections` holds every one, for the server's end."""
 
-    def __init__(self, answers: Answers, open_connections: "set[ServerConnection]", ending: Callable[[], bool]) -> None:
-        self._answers = answers
+    def __init__(
+        self, responses: Responses, open_connections: "set[ServerConnection]", stopping: Callable[[], bool]
+    ) -> None:
+        self._responses = responses
         self._open = open_connections
-        self._ending = ending
+        self._stopping = stopping
         self._received = b""
-        self._awaited = 0  # of a body that is being received, whose answer is `_then`
-        self._then = (b"", False)
+        self._body_bytes_left = 0  # of a body that is being received, whose answer is `_pending_response`
+        self._pending_response = (b"", False)
         self._transport: asyncio.Transport | None = None
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -106,51 +108,51 @@ class ServerConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         transport = self._transport
         assert transport is not None
-        if self._awaited:
-            taken = min(self._awaited, len(data))
-            self._awaited -= taken
+        if self._body_bytes_left:
+            taken = min(self._body_bytes_left, len(data))
+            self._body_bytes_left -= taken
             data = data[taken:]
-            if self._awaited:
+            if self._body_bytes_left:
                 return
-            self._answer(*self._then)
+            self._send(*self._pending_response)
         self._received += data
-        while not transport.is_closing() and not self._awaited:
+        while not transport.is_closing() and not self._body_bytes_left:
             header, end, rest = self._received.partition(END_OF_HEADER)
             if not end:
                 if len(self._received) > HEADER_BYTES_MAX:
-                    self._answer(self._answers.too_long, last=True)
+                    self._send(self._responses.too_long, last=True)
                 return
             self._received = rest
-            self._take(header)
+            self._handle_request(header)
 
-    def _take(self, header: bytes) -> None:
+    def _handle_request(self, header: bytes) -> None:
         """Answer a request, or wait for its body first."""
         request_line, _, fields = header.partition(b"\r\n")
         method, _, rest = request_line.partition(b" ")
         size = _field(fields, b"content-length") or b"0"
         if method not in (b"GET", b"HEAD", b"PUT") or not size.isdigit() or int(size) > BODY_BYTES_MAX:
-            self._answer(self._answers.refused, last=True)
+            self._send(self._responses.refused, last=True)
             return
         connection = _field(fields, b"connection")
         last = b"close" in connection or (rest.endswith(b"HTTP/1.0") and b"keep-alive" not in connection)
-        last = last or self._ending()
-        answer = self._answers.to(method, rest.partition(b" ")[0], int(size), last=last)
+        last = last or self._stopping()
+        response = self._responses.for_request(method, rest.partition(b" ")[0], int(size), last=last)
         here = min(int(size), len(self._received))
-        self._awaited = int(size) - here
+        self._body_bytes_left = int(size) - here
         self._received = self._received[here:]
-        if self._awaited:
-            self._then = (answer, last)
+        if self._body_bytes_left:
+            self._pending_response = (response, last)
         else:
-            self._answer(answer, last)
+            self._send(response, last)
 
-    def _answer(self, answer: bytes, last: bool) -> None:
+    def _send(self, response: bytes, last: bool) -> None:
         assert self._transport is not None
-        self._transport.write(answer)
-        if last or self._ending():
+        self._transport.write(response)
+        if last or self._stopping():
             self._transport.close()
 
     def close_if_idle(self) -> None:
-        if not self._received and not self._awaited and self._transport is not None:
+        if not self._received and not self._body_bytes_left and self._transport is not None:
             self._transport.close()
 
 
@@ -166,14 +168,14 @@ def datagram_socket(family: socket.AddressFamily, address: str, port: int) -> so
     return bound
 
 
-def answer_datagrams(bound: socket.socket, answers: Answers) -> None:
+def reply_to_datagrams(bound: socket.socket, responses: Responses) -> None:
     """Those that are there, but not all at once: connections have their turn too."""
-    for _ in range(DATAGRAMS_A_TURN):
+    for _ in range(DATAGRAMS_PER_CALL):
         try:
             datagram, about, _, client = bound.recvmsg(DATAGRAM_BYTES_MAX, 256)
             kept = [item for item in about if item[:2] == (PACKET_INFO[bound.family][0], PACKET_INFO[bound.family][2])]
             bound.sendmsg(
-                [answers.to_datagram(datagram)], [(a, b, _source(bound.family, c)) for a, b, c in kept], 0, client
+                [responses.for_datagram(datagram)], [(a, b, _source(bound.family, c)) for a, b, c in kept], 0, client
             )
         except BlockingIOError:
             return
@@ -189,12 +191,12 @@ def _source(family: int, info: bytes) -> bytes:
 async def serve(name: str, addresses: dict[socket.AddressFamily, str], ports: list[int], *, udp: bool) -> None:
     """Answer until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
-    ending = asyncio.Event()
+    stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ending.set)
-    answers = Answers(name)
+        loop.add_signal_handler(number, stopping.set)
+    responses = Responses(name)
     connections: set[ServerConnection] = set()
-    made = partial(ServerConnection, answers, connections, ending.is_set)
+    made = partial(ServerConnection, responses, connections, stopping.is_set)
     servers = []
     for family, address in addresses.items():
         for port in ports:
@@ -203,8 +205,8 @@ async def serve(name: str, addresses: dict[socket.AddressFamily, str], ports: li
             )
             if udp:
                 bound = datagram_socket(family, address, port)
-                loop.add_reader(bound, answer_datagrams, bound, answers)
-    await ending.wait()
+                loop.add_reader(bound, reply_to_datagrams, bound, responses)
+    await stopping.wait()
     # First no new connections, then an end to idle ones. Requests that have begun are answered.
     for server in servers:
         server.close()
@@ -233,9 +235,9 @@ def main() -> None:
     parser.add_argument("--ipv6", action="store_true", help="on every address of IPv6 as well")
     options = parser.parse_args()
     raise_open_files()
-    addresses = {socket.AF_INET: options.address or ANYWHERE[socket.AF_INET]}
+    addresses = {socket.AF_INET: options.address or WILDCARD_ADDRESSES[socket.AF_INET]}
     if options.ipv6:
-        addresses[socket.AF_INET6] = ANYWHERE[socket.AF_INET6]
+        addresses[socket.AF_INET6] = WILDCARD_ADDRESSES[socket.AF_INET6]
     uvloop.run(serve(options.name, addresses, options.port or [80], udp=options.udp))
 
 

@@ -49,20 +49,20 @@ class FailedRequestError(Exception):
 
 
 class ClientConnection(asyncio.Protocol):
-    """`kept`: it may be asked again."""
+    """`reusable`: it may be asked again."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._answer: asyncio.Future[bytes] | None = None
+        self._response: asyncio.Future[bytes] | None = None
         self._received = b""
-        self.kept = True
+        self.reusable = True
 
-    def ask(self, request: bytes) -> "asyncio.Future[bytes]":
+    def send_request(self, request: bytes) -> "asyncio.Future[bytes]":
         """What becomes the body of the answer, one at a time."""
         assert self._transport is not None
-        self._answer, self._received = asyncio.get_running_loop().create_future(), b""
+        self._response, self._received = asyncio.get_running_loop().create_future(), b""
         self._transport.write(request)
-        return self._answer
+        return self._response
 
     def close(self) -> None:
         assert self._transport is not None
@@ -74,20 +74,25 @@ class ClientConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received += data
         header, end, body = self._received.partition(b"\r\n\r\n")
-        if end and self._answer and not self._answer.done() and len(body) >= int(field(header, b"content-length")):
-            self.kept = field(header, b"connection") != b"close"
+        if (
+            end
+            and self._response
+            and not self._response.done()
+            and len(body) >= int(header_field(header, b"content-length"))
+        ):
+            self.reusable = header_field(header, b"connection") != b"close"
             if header.startswith(OK):
-                self._answer.set_result(body)
+                self._response.set_result(body)
             else:
-                self._answer.set_exception(FailedRequestError("bad answer"))
+                self._response.set_exception(FailedRequestError("bad answer"))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.kept = False
-        if self._answer and not self._answer.done():
-            self._answer.set_exception(FailedRequestError("closed" if exc is None else kind_of(exc)))
+        self.reusable = False
+        if self._response and not self._response.done():
+            self._response.set_exception(FailedRequestError("closed" if exc is None else kind_of(exc)))
 
 
-def field(header: bytes, name: bytes) -> bytes:
+def header_field(header: bytes, name: bytes) -> bytes:
     """In lower case; "0" when there is none."""
     for line in header.split(b"\r\n"):
         key, _, value = line.partition(b":")
@@ -115,25 +120,25 @@ class TrafficClient:
 
     def __init__(self, endpoint: str, keep: bool, answer_timeout_s: float) -> None:
         host, _, port = endpoint.rpartition(":")
-        self._at = host.strip("[]"), int(port)
+        self._address = host.strip("[]"), int(port)
         self._keep = keep
         self._answer_timeout_s = answer_timeout_s
         connection = "keep-alive" if keep else "close"
         self._request = f"GET / HTTP/1.1\r\nHost: {endpoint}\r\nConnection: {connection}\r\n\r\n".encode()
         self._connection: ClientConnection | None = None
 
-    async def ask(self) -> str:
+    async def send_request(self) -> str:
         """The name in the answer. Raises FailedRequestError."""
-        if self._connection is None or not self._connection.kept:
-            self._connection = await self._connected()
+        if self._connection is None or not self._connection.reusable:
+            self._connection = await self._connect()
         try:
             async with asyncio.timeout(self._answer_timeout_s):
-                return (await self._connection.ask(self._request)).decode(errors="replace").strip()
+                return (await self._connection.send_request(self._request)).decode(errors="replace").strip()
         except TimeoutError:
-            self._connection.kept = False
+            self._connection.reusable = False
             raise FailedRequestError("answer timeout") from None
         finally:
-            if not (self._keep and self._connection.kept):
+            if not (self._keep and self._connection.reusable):
                 self.close()
 
     def close(self) -> None:
@@ -141,10 +146,10 @@ class TrafficClient:
             self._connection.close()
             self._connection = None
 
-    async def _connected(self) -> ClientConnection:
+    async def _connect(self) -> ClientConnection:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return (await asyncio.get_running_loop().create_connection(ClientConnection, *self._at))[1]
+                return (await asyncio.get_running_loop().create_connection(ClientConnection, *self._address))[1]
         except TimeoutError:
             raise FailedRequestError("connect timeout") from None
         except OSError as error:
@@ -156,45 +161,45 @@ class Generator:
 
     def __init__(self, plan: TrafficPlan) -> None:
         self._plan = plan
-        self._ending = asyncio.Event()
-        self._now = {endpoint: RequestCounts() for endpoint in plan.endpoints}
-        self._whole = {endpoint: RequestCounts() for endpoint in plan.endpoints}
+        self._stopping = asyncio.Event()
+        self._interval_counts = {endpoint: RequestCounts() for endpoint in plan.endpoints}
+        self._total_counts = {endpoint: RequestCounts() for endpoint in plan.endpoints}
 
     def end(self) -> None:
-        self._ending.set()
+        self._stopping.set()
 
     async def run(self) -> None:
-        begin = time.monotonic()
+        started_s = time.monotonic()
         workers = [
             asyncio.create_task(self._work(endpoint, number))
             for endpoint in self._plan.endpoints
             for number in range(self._plan.concurrency)
         ]
-        at = begin
-        while not self._ending.is_set() and at < begin + self._plan.duration_s:
+        at = started_s
+        while not self._stopping.is_set() and at < started_s + self._plan.duration_s:
             await self._pause(at + self._plan.interval_s)
             at = self._report(at)
         self.end()
         await asyncio.gather(*workers)
         at = self._report(at)
-        emit(Sample(at, at - begin, self._whole, final=True))
+        emit(Sample(at, at - started_s, self._total_counts, final=True))
 
     async def _work(self, endpoint: str, number: int) -> None:
         client = TrafficClient(endpoint, self._plan.keep, self._plan.answer_timeout_s)
         period = self._plan.concurrency / self._plan.rate if self._plan.rate else 0.0
         due = time.monotonic() + period * number / self._plan.concurrency
-        while not self._ending.is_set():
+        while not self._stopping.is_set():
             await self._pause(due)
-            if self._ending.is_set():
+            if self._stopping.is_set():
                 client.close()
                 return
             started = time.monotonic()
             try:
-                node = await client.ask()
+                node = await client.send_request()
             except FailedRequestError as error:
-                self._now[endpoint].fail(Failure(started, str(error)))
+                self._interval_counts[endpoint].fail(Failure(started, str(error)))
             else:
-                self._now[endpoint].answered(node, time.monotonic() - started)
+                self._interval_counts[endpoint].answered(node, time.monotonic() - started)
             due = max(due + period, started)  # a worker that was held up does not make up for it
 
     async def _pause(self, until: float) -> None:
@@ -203,16 +208,16 @@ class Generator:
         if remaining > 0:
             try:
                 async with asyncio.timeout(remaining):
-                    await self._ending.wait()
+                    await self._stopping.wait()
             except TimeoutError:
                 pass
 
     def _report(self, since: float) -> float:
         at = time.monotonic()
-        emit(Sample(at, at - since, self._now))
-        for endpoint, tally in self._now.items():
-            self._whole[endpoint].add(tally)
-        self._now = {endpoint: RequestCounts() for endpoint in self._plan.endpoints}
+        emit(Sample(at, at - since, self._interval_counts))
+        for endpoint, counts in self._interval_counts.items():
+            self._total_counts[endpoint].add(counts)
+        self._interval_counts = {endpoint: RequestCounts() for endpoint in self._plan.endpoints}
         return at
 
 

@@ -17,7 +17,7 @@ from gale.lab.certificates import own_credentials
 from gale.rpc.client import Server, fetch_cluster_status, fetch_local_status
 from gale.rpc.fanout import ASK_OTHERS_S
 
-Ask = Callable[[Server, float], Awaitable[dict[str, Any]]]
+Fetch = Callable[[Server, float], Awaitable[dict[str, Any]]]
 
 # A load balancer waits half a second for those that do not answer.
 TIMEOUT_S = ASK_OTHERS_S + 0.5
@@ -30,41 +30,41 @@ async def local(server: Server, timeout_s: float) -> dict[str, Any]:
     return {**{field: getattr(status, field) for field in LOCAL}, "leader": status.leader or None}
 
 
-async def follow(server: Server, ask: Ask, interval_s: float, count: int) -> None:
+async def poll(server: Server, fetch: Fetch, interval_s: float, count: int) -> None:
     """Ask one server again and again; `count` 0 is without end. A silent server delays no other."""
-    asked = 0
-    while not count or asked < count:
-        begin = time.monotonic()
+    polls = 0
+    while not count or polls < count:
+        started_s = time.monotonic()
         status, error = None, None
         try:
-            status = await ask(server, TIMEOUT_S)
+            status = await fetch(server, TIMEOUT_S)
         except GaleError as failure:
             error = str(failure)
         # `status` is null after an error, and `error` otherwise.
         line = {"at_s": round(time.monotonic(), 4), "server": server.address, "status": status, "error": error}
         sys.stdout.write(json.dumps(line) + "\n")
         sys.stdout.flush()
-        asked += 1
-        await asyncio.sleep(max(0.0, begin + interval_s - time.monotonic()))
+        polls += 1
+        await asyncio.sleep(max(0.0, started_s + interval_s - time.monotonic()))
 
 
-async def watch(servers: list[Server], ask: Ask, interval_s: float, count: int) -> None:
+async def watch(servers: list[Server], fetch: Fetch, interval_s: float, count: int) -> None:
     loop = asyncio.get_running_loop()
-    questions = asyncio.gather(*(follow(server, ask, interval_s, count) for server in servers))
-    loop.add_signal_handler(signal.SIGTERM, questions.cancel)
-    loop.add_signal_handler(signal.SIGINT, questions.cancel)
-    loop.add_reader(sys.stdin.fileno(), _cancel_at_eof, questions)
+    pollers = asyncio.gather(*(poll(server, fetch, interval_s, count) for server in servers))
+    loop.add_signal_handler(signal.SIGTERM, pollers.cancel)
+    loop.add_signal_handler(signal.SIGINT, pollers.cancel)
+    loop.add_reader(sys.stdin.fileno(), _cancel_at_eof, pollers)
     try:
-        await questions
+        await pollers
     except asyncio.CancelledError:
         return
 
 
-def _cancel_at_eof(questions: "asyncio.Future[list[None]]") -> None:
+def _cancel_at_eof(pollers: "asyncio.Future[list[None]]") -> None:
     """Standard input ends when the parent process dies."""
     if not os.read(sys.stdin.fileno(), 4096):
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
-        questions.cancel()
+        pollers.cancel()
 
 
 def main() -> None:
@@ -74,10 +74,10 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=0, help="questions to each server; 0: until it is ended")
     parser.add_argument("--local", action="store_true", help="ask each for itself alone")
     options = parser.parse_args()
-    ask = local if options.local else fetch_cluster_status
+    fetch = local if options.local else fetch_cluster_status
     credentials = own_credentials()  # GALE_CA, GALE_CERT and GALE_KEY, as for gale-ctl
     servers = [Server(address, credentials) for address in options.servers.split(",")]
-    uvloop.run(watch(servers, ask, options.interval, options.count))
+    uvloop.run(watch(servers, fetch, options.interval, options.count))
 
 
 if __name__ == "__main__":

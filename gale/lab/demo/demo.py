@@ -11,21 +11,21 @@ from gale.lab import view
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.clients.request_stats import RequestCounts, sum_of
 from gale.lab.cluster import Lab
-from gale.lab.demo.incidents import Window, kinds, shares, unannounced
+from gale.lab.demo.incidents import Window, kinds, shares, unexpected_failures
 from gale.lab.demo.scene import Scene, observe
 from gale.lab.faults import Faults
 from gale.lab.topology import Instance, api_server
 
 STEP_WITHIN_S = 60.0  # far more than any step takes: a slow machine is no failure
 CLIENT = "far"  # behind routers, as real clients are
-KEPT = 100  # open connections, each with a request a second
-KEPT_TIMEOUT_S = 30.0
-ALL_ASKED_S = 2.0  # by then, each open connection has sent another request
+OPEN_CONNECTIONS = 100  # open connections, each with a request a second
+OPEN_TIMEOUT_S = 30.0
+ALL_SENT_S = 2.0  # by then, each open connection has sent another request
 WATCHED_S = 2.5  # the traffic, between two steps
-LOOK_S = 0.02
+POLL_S = 0.02
 SHOW_S = 0.2
 IN_FLIGHT_S = 4.0  # how long before a kill a request may have begun that the kill breaks
-TCP_TRIES_S = 2.0  # how long after a takeover TCP may try again, of requests that began before
+TCP_RETRANSMIT_S = 2.0  # how long after a takeover TCP may try again, of requests that began before
 NOTICED_S = 0.15  # from a load balancer's decision until the watcher has seen it
 
 
@@ -95,24 +95,28 @@ class Demo:
     def round(self, number: int) -> list[Figure]:
         """Play one round. `number` selects the node to kill."""
         node = self._topology.node_instances[number % self._topology.nodes]
-        self._all_well()
-        figures = [*self._lose_a_node(node), *self._bring_back_the_node(node)]
+        self._show_healthy_cluster()
+        figures = [*self._kill_node(node), *self._restart_node(node)]
         holder = self._holder()
         with self._lab.traffic(
-            concurrency=KEPT, rate=KEPT, keep=True, answer_timeout_s=KEPT_TIMEOUT_S, client=CLIENT
+            concurrency=OPEN_CONNECTIONS,
+            rate=OPEN_CONNECTIONS,
+            keep=True,
+            answer_timeout_s=OPEN_TIMEOUT_S,
+            client=CLIENT,
         ) as kept:
 
             def missing() -> str | None:
                 answered = sum_of(kept.totals.values()).ok
-                return None if answered >= KEPT else f"{answered} of {KEPT} have an answer"
+                return None if answered >= OPEN_CONNECTIONS else f"{answered} of {OPEN_CONNECTIONS} have an answer"
 
-            self._until(missing, f"{KEPT} open connections")
-            self._quiet(time.monotonic())
+            self._until(missing, f"{OPEN_CONNECTIONS} open connections")
+            self._watch_traffic(time.monotonic())
             cut_s = time.monotonic()
-            figures += [*self._lose_the_holder(holder), *self._bring_back_the_lb(holder)]
+            figures += [*self._power_off_holder(holder), *self._power_on_lb(holder)]
             figures.append(self._count_broken(kept, holder, cut_s))
-        if surprises := unannounced(self._traffic.samples.copy(), self._windows):
-            raise LabError(f"{len(surprises)} requests failed that should not have, the first: {surprises[0].kind}")
+        if unexpected := unexpected_failures(self._traffic.samples.copy(), self._windows):
+            raise LabError(f"{len(unexpected)} requests failed that should not have, the first: {unexpected[0].kind}")
         return figures
 
     def totals(self) -> list[Figure]:
@@ -128,13 +132,13 @@ class Demo:
 
     # Steps
 
-    def _all_well(self) -> None:
+    def _show_healthy_cluster(self) -> None:
         address, holder = self._topology.endpoints[0], self._holder().name
         self._screen.say(f"{self._leader().name} leads. Clients behind a router ask {address}, which {holder} holds.")
-        seen = self._quiet(time.monotonic())
+        seen = self._watch_traffic(time.monotonic())
         self._screen.say(f"{seen.ok} answered in {self._watched_s:g} s, {seen.failed} failed; {shares(seen.nodes)}.")
 
-    def _lose_a_node(self, node: Instance) -> list[Figure]:
+    def _kill_node(self, node: Instance) -> list[Figure]:
         self._screen.say(f"Killing {node.name} with SIGKILL: its agent and its HTTP server.")
         killed = time.monotonic()
         self._lab.kill(node.name)
@@ -145,7 +149,7 @@ class Demo:
         self._windows.append(Window(killed - IN_FLIGHT_S, removed + NOTICED_S))
         took = f"{removed - killed:.2f} s"
         self._screen.say(f"Every load balancer has removed {node.name}, {took} after its death.")
-        since = self._quiet(removed + NOTICED_S)
+        since = self._watch_traffic(removed + NOTICED_S)
         lost = self._traffic.between(killed - SHOW_S).failures
         if lost["refused"]:
             raise LabError(f"{lost['refused']} requests were refused, though other nodes could have taken them")
@@ -155,7 +159,7 @@ class Demo:
             Figure("requests that failed until then", kinds(lost)),
         ]
 
-    def _bring_back_the_node(self, node: Instance) -> list[Figure]:
+    def _restart_node(self, node: Instance) -> list[Figure]:
         self._screen.say(f"Starting {node.name} again.")
         started = time.monotonic()
         self._lab.start(node.name)
@@ -170,15 +174,15 @@ class Demo:
             lambda: None if self._traffic.between(back + NOTICED_S).nodes[node.name] else "no request reached it",
             f"{node.name} answers again",
         )
-        seen = self._quiet(back + NOTICED_S)
+        seen = self._watch_traffic(back + NOTICED_S)
         self._screen.say(f"{seen.ok} answered since, {seen.failed} failed; {shares(seen.nodes)}.")
         return [Figure(f"{node.name} started: gets traffic everywhere after", took)]
 
-    def _lose_the_holder(self, lb: Instance) -> list[Figure]:
+    def _power_off_holder(self, lb: Instance) -> list[Figure]:
         """Cut its cables and kill its program, as when the machine loses its power."""
         leads = self._leader() == lb
         what = "which holds the clients' address" + (" and leads" if leads else "")
-        self._screen.say(f"Cutting the power of {lb.name}, {what}. {KEPT} connections are open.")
+        self._screen.say(f"Cutting the power of {lb.name}, {what}. {OPEN_CONNECTIONS} connections are open.")
         others = [api_server(other) for other in self._topology.lbs if other != lb]
         killed = time.monotonic()
         self._faults.isolate(lb.name)
@@ -193,43 +197,43 @@ class Demo:
             lambda: view.missing_for_leader(self._watch.latest, others, other_than=lb.private if leads else None),
             "the others agree on a leader",
         )
-        self._windows.append(Window(killed - IN_FLIGHT_S, held + TCP_TRIES_S))
+        self._windows.append(Window(killed - IN_FLIGHT_S, held + TCP_RETRANSMIT_S))
         took = f"{held - killed:.2f} s"
         self._screen.say(f"{self._holder(others).name} holds the address, {took} after the power was cut.")
-        self._quiet(held)
+        self._watch_traffic(held)
         return [Figure(f"{lb.name} lost its power, {what}: another one took it after", took)]
 
-    def _bring_back_the_lb(self, lb: Instance) -> list[Figure]:
+    def _power_on_lb(self, lb: Instance) -> list[Figure]:
         self._screen.say(f"Giving {lb.name} its power back, and starting its gale-lb.")
         started = time.monotonic()
-        self._faults.mend()
+        self._faults.repair()
         self._lab.start(lb.name)
         servers = self._topology.api_servers
         level = self._until(
             lambda: (
-                view.missing_for_level(self._watch.latest, servers)
-                or view.missing_for_level(self._watch.latest, servers, "applied_index")
+                view.missing_for_agreement(self._watch.latest, servers)
+                or view.missing_for_agreement(self._watch.latest, servers, "applied_index")
             ),
             f"{lb.name} has caught up with the others",
             starting=lb,
         )
         took = f"{level - started:.2f} s"
         self._screen.say(f"{lb.name} has caught up with the others after {took}.")
-        seen = self._quiet(started)
+        seen = self._watch_traffic(started)
         self._screen.say(f"{seen.ok} answered since its start, {seen.failed} failed.")
         return [Figure(f"{lb.name} started: caught up with the others after", took)]
 
     def _count_broken(self, kept: TrafficFeed, lb: Instance, since_s: float) -> Figure:
         """The open connections that broke with a load balancer. Waits for the answer to each one's last request."""
-        while time.monotonic() < since_s + ALL_ASKED_S:
-            self._look()
+        while time.monotonic() < since_s + ALL_SENT_S:
+            self._poll()
         kept.stop()
         if kept.final is None:
             raise LabError(f"open connections get no answers since {lb.name} lost its power")
         failed = kept.between(since_s).failures
         if failed:
             raise LabError(f"{sum(failed.values())} open connections broke with {lb.name}: {kinds(failed)}")
-        return Figure("open connections that broke with it", f"0 of {KEPT}")
+        return Figure("open connections that broke with it", f"0 of {OPEN_CONNECTIONS}")
 
     # Waiting
 
@@ -258,11 +262,11 @@ class Demo:
         self._until(missing, "one holder")
         return holders[0]
 
-    def _quiet(self, since_s: float) -> RequestCounts:
+    def _watch_traffic(self, since_s: float) -> RequestCounts:
         """Wait between two steps. Returns the requests since `since_s`."""
         end = time.monotonic() + self._watched_s
         while time.monotonic() < end:
-            self._look()
+            self._poll()
         return self._traffic.between(since_s)
 
     def _until(self, missing: Callable[[], str | None], what: str, starting: Instance | None = None) -> float:
@@ -273,10 +277,10 @@ class Demo:
                 raise LabError(f"{what}: not within {STEP_WITHIN_S:.0f} s: {why}")
             if starting:
                 self._lab.check_running(starting.name)
-            self._look()
+            self._poll()
         return time.monotonic()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Update the screen, check that the clients still run, and sleep for a moment."""
         self._check()
         if not (self._traffic.running and self._watch.running):
@@ -288,4 +292,4 @@ class Demo:
             self._screen.show(
                 observe(now, self._topology, traffic.samples.copy(), traffic.totals, self._watch.latest.copy())
             )
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)

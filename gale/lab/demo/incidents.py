@@ -11,18 +11,18 @@ from gale.lab.clients.request_stats import Failure, Sample
 class Window:
     """A period, in monotonic seconds. Requests that begin in it may fail."""
 
-    begin_s: float
+    start_s: float
     end_s: float
 
     def covers(self, failure: Failure) -> bool:
-        return self.begin_s <= failure.started_s <= self.end_s
+        return self.start_s <= failure.started_s <= self.end_s
 
 
-def unannounced(samples: Iterable[Sample], windows: Sequence[Window]) -> list[Failure]:
+def unexpected_failures(samples: Iterable[Sample], windows: Sequence[Window]) -> list[Failure]:
     """The failures outside all windows, sorted by the begin of their requests."""
-    failures = [failure for sample in samples for tally in sample.endpoints.values() for failure in tally.listed]
-    surprises = [failure for failure in failures if not any(window.covers(failure) for window in windows)]
-    return sorted(surprises, key=lambda failure: failure.started_s)
+    failures = [failure for sample in samples for counts in sample.endpoints.values() for failure in counts.listed]
+    unexpected = [failure for failure in failures if not any(window.covers(failure) for window in windows)]
+    return sorted(unexpected, key=lambda failure: failure.started_s)
 
 
 def shares(nodes: Mapping[str, int]) -> str:

@@ -6,7 +6,7 @@ from pathlib import Path
 from gale.errors import LabError
 from gale.lab.clients.feed import python
 from gale.lab.options import LabOptions
-from gale.lab.processes import entering, run_command, spawn
+from gale.lab.processes import namespace_command, run_command, spawn
 from gale.lab.site import firewalls, routing, switch
 from gale.lab.topology import Topology
 
@@ -18,9 +18,11 @@ def build_site(topology: Topology, options: LabOptions, log: Path) -> None:
     switch.build(topology)
     routing.build(topology)
     for lb in topology.lbs:
-        run_command(entering(lb.namespace, ["nft", "-f", "-"]), firewalls.of_load_balancer(topology, options))
+        run_command(
+            namespace_command(lb.namespace, ["nft", "-f", "-"]), firewalls.load_balancer_ruleset(topology, options)
+        )
         spawn(lb.namespace, python("gale.lab.site.sshd", lb.name), log)
     for node in topology.node_instances:
-        run_command(entering(node.namespace, ["nft", "-f", "-"]), firewalls.of_node(topology, options))
+        run_command(namespace_command(node.namespace, ["nft", "-f", "-"]), firewalls.node_ruleset(topology, options))
     served = dict.fromkeys(address for lb in topology.lbs for _, address in lb.serves)
     spawn(topology.routers[1].namespace, python("gale.lab.site.prober", topology.layout.front, *served), log)

@@ -9,7 +9,7 @@ from gale.lab.topology import API_PORT, OPERATOR_ADDRESS, Topology
 IP = {4: "ip", 6: "ip6"}
 
 
-def of_load_balancer(topology: Topology, options: LabOptions) -> str:
+def load_balancer_ruleset(topology: Topology, options: LabOptions) -> str:
     lbs, nodes = [lb.private for lb in topology.lbs], [node.private for node in topology.node_instances]
     return _ruleset(
         options,
@@ -19,15 +19,15 @@ def of_load_balancer(topology: Topology, options: LabOptions) -> str:
         f"ip saddr {_set(lbs)} meta l4proto {{ tcp, udp }} th dport 9090",
         f"ip saddr {_set([*lbs, OPERATOR_ADDRESS])} tcp dport {API_PORT}",
         f"ip saddr {OPERATOR_ADDRESS} tcp dport 5556",
-        *(_for_servers(topology, options) if options.colocated else ()),
+        *(_server_rules(topology, options) if options.colocated else ()),
     )
 
 
-def of_node(topology: Topology, options: LabOptions) -> str:
-    return _ruleset(options, *_for_servers(topology, options))
+def node_ruleset(topology: Topology, options: LabOptions) -> str:
+    return _ruleset(options, *_server_rules(topology, options))
 
 
-def _for_servers(topology: Topology, options: LabOptions) -> list[str]:
+def _server_rules(topology: Topology, options: LabOptions) -> list[str]:
     layout = topology.layout
     sources = len(topology.lbs) if layout.routed else int(layout.floating)
     direct = [service.port for service in options.services if service.mode != "l4"]

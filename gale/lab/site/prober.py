@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from ipaddress import ip_address
 
-EVERY_S = 5.0  # longer than the switch remembers the MAC address of an answer
+INTERVAL_S = 5.0  # longer than the switch remembers the MAC address of an answer
 ETH_P_ARP, ETH_P_IP, ETH_P_IPV6 = 0x0806, 0x0800, 0x86DD
 NEIGHBOUR_SOLICITATION = 135
 
@@ -36,7 +36,7 @@ def main(interface: str, *addresses: str) -> None:
             for target in map(ip_address, addresses):
                 with suppress(OSError):  # the cable is pulled
                     link.send((arp_probe if target.version == 4 else dad_probe)(mac, target.packed))
-            time.sleep(EVERY_S)
+            time.sleep(INTERVAL_S)
 
 
 if __name__ == "__main__":

@@ -5,8 +5,8 @@ from ipaddress import ip_address, ip_network
 
 from gale.errors import LabError
 from gale.lab import switch_ports
-from gale.lab.processes import entering, run_command
-from gale.lab.topology import MANAGEMENT, Instance, InstanceRole, Topology, Wire, network
+from gale.lab.processes import namespace_command, run_command
+from gale.lab.topology import MANAGEMENT, Instance, InstanceRole, Link, Topology, network
 
 FIRST_TABLE = 100
 
@@ -14,7 +14,7 @@ FIRST_TABLE = 100
 def build(topology: Topology) -> None:
     for lb in topology.lbs:
         for version in topology.layout.versions:
-            _run(lb, version, _card_tables(topology, lb, version))
+            _run(lb, version, _interface_tables(topology, lb, version))
     _route_by(topology, topology.routers)
 
 
@@ -39,7 +39,7 @@ def _route_by(topology: Topology, routers: Sequence[Instance]) -> None:
                 _run(instance, version, _default_routes(topology, instance, routers, version))
 
 
-def _card_tables(topology: Topology, lb: Instance, version: int) -> Iterator[str]:
+def _interface_tables(topology: Topology, lb: Instance, version: int) -> Iterator[str]:
     """Packets from a card's address leave by that card."""
     for link in lb.links:
         own, where = network(link.segment.number, version), f"dev {link.interface} table {_table(lb, link)}"
@@ -62,10 +62,10 @@ def _default_routes(topology: Topology, instance: Instance, routers: Sequence[In
             yield f"route replace default table {_table(instance, link)} {hops}"
 
 
-def _table(lb: Instance, link: Wire) -> int:
+def _table(lb: Instance, link: Link) -> int:
     return FIRST_TABLE + lb.links.index(link)
 
 
 def _run(instance: Instance, version: int, commands: Iterator[str]) -> None:
     if text := "".join(f"{command}\n" for command in commands):
-        run_command(entering(instance.namespace, ["ip", f"-{version}", "-batch", "-"]), text)
+        run_command(namespace_command(instance.namespace, ["ip", f"-{version}", "-batch", "-"]), text)

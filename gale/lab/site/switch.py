@@ -3,10 +3,10 @@
 import json
 from dataclasses import dataclass, fields
 
-from gale.lab.processes import entering, run_command
+from gale.lab.processes import namespace_command, run_command
 from gale.lab.topology import Topology
 
-FORGETS_AFTER_S = 3
+MAC_AGEING_S = 3
 ARP_PER_S = 15  # a switch with ARP inspection disables a port that sends more
 
 
@@ -20,14 +20,18 @@ class PortCounters:
 
 
 def build(topology: Topology) -> None:
-    ageing = [f"link set dev {name} type bridge ageing_time {FORGETS_AFTER_S * 100}\n" for name in topology.segments]
-    run_command(entering(topology.switch_namespace, ["ip", "-batch", "-"]), "".join(ageing))
-    run_command(entering(topology.switch_namespace, ["nft", "-f", "-"]), "".join(map(_rules, _ports(topology))))
+    ageing = [f"link set dev {name} type bridge ageing_time {MAC_AGEING_S * 100}\n" for name in topology.segments]
+    run_command(namespace_command(topology.switch_namespace, ["ip", "-batch", "-"]), "".join(ageing))
+    run_command(
+        namespace_command(topology.switch_namespace, ["nft", "-f", "-"]), "".join(map(_rules, _ports(topology)))
+    )
 
 
 def counters(topology: Topology) -> dict[str, PortCounters]:
     """By the port's name, such as "lb-0-pub"."""
-    listed = json.loads(run_command(entering(topology.switch_namespace, ["nft", "--json", "list", "counters"])))
+    listed = json.loads(
+        run_command(namespace_command(topology.switch_namespace, ["nft", "--json", "list", "counters"]))
+    )
     frames = {
         entry["counter"]["name"]: entry["counter"]["packets"] for entry in listed["nftables"] if "counter" in entry
     }

@@ -14,7 +14,7 @@ from gale.errors import LabError
 from gale.lab import mounts, netns, network, switch_ports
 from gale.lab.options import LabOptions
 from gale.lab.processes import Process
-from gale.lab.store import Notes
+from gale.lab.store import LabRecord
 from gale.lab.topology import Instance, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
 
@@ -74,13 +74,13 @@ def test_what_is_mounted_below_a_directory_is_found() -> None:
 
 
 def test_notes_of_trouble_survive() -> None:
-    notes = Notes(
+    record = LabRecord(
         LabOptions(),
         {"lb-0": {"lb": Process(7, 8)}},
         {"lb-0": {"LD_PRELOAD": "some.so"}},
         {("lb-0", "lb-1"): 30},
     )
-    assert Notes.from_json(notes.to_json()) == notes
+    assert LabRecord.from_json(record.to_json()) == record
 
 
 @pytest.fixture

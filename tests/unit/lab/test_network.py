@@ -17,7 +17,7 @@ from gale.errors import LabError
 from gale.lab import netns, network, pins, processes
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
-from gale.lab.store import Notes
+from gale.lab.store import LabRecord
 from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare.undo_log import UndoFile
@@ -50,7 +50,7 @@ def lab() -> Iterator[Lab]:
     made.down()
     options = LabOptions(load_balancers=1, nodes=1)
     try:
-        made.store.create(Notes(options))
+        made.store.create(LabRecord(options))
         network.build(options.topology(PREFIX), made.store.owned.make)
         yield made
     finally:
@@ -153,7 +153,7 @@ def test_a_virtual_address_is_reached_through_its_load_balancer_and_through_anot
         network.build(made)
         for version, served in one.serves:
             for lb in (one, other, one):
-                netns.inside(made.client.namespace, partial(network.set_routes, [made.way_to(one, lb, version)]))
+                netns.inside(made.client.namespace, partial(network.set_routes, [made.virtual_route(one, lb, version)]))
                 assert reaches(made.client.namespace, lb.namespace, served)
     finally:
         network.remove(ours())
@@ -175,9 +175,9 @@ def test_what_a_node_of_a_lab_remembers_is_where_gale_node_writes_it(topology: T
     memory = netns.inside(namespace, UndoFile)
     assert memory.read() == ()
     netns.inside(namespace, partial(memory.write, (LoopbackAddress("10.77.1.10"),)))
-    assert pins.memory_of(namespace).exists()
+    assert pins.undo_log_path(namespace).exists()
     pins.remove([namespace, "gale-is-not-there"])
-    assert not pins.memory_of(namespace).exists()
+    assert not pins.undo_log_path(namespace).exists()
 
 
 def test_the_namespace_of_the_machine_stays_as_it_was() -> None:

@@ -10,7 +10,7 @@ from gale.config import TlsFiles, load_lb, load_node
 from gale.errors import ConfigError
 from gale.lab import certificates
 from gale.lab.options import LabOptions, lb_toml, node_toml
-from gale.lab.store import Notes
+from gale.lab.store import LabRecord
 from gale.net.tls import Credentials
 
 
@@ -116,7 +116,7 @@ def test_one_arm_is_one_interface(tmp_path: Path) -> None:
 
 
 def test_notes_keep_what_was_asked_for() -> None:
-    assert Notes.from_json(Notes(EVERYTHING).to_json()).options == EVERYTHING
+    assert LabRecord.from_json(LabRecord(EVERYTHING).to_json()).options == EVERYTHING
 
 
 def test_only_members_are_in_the_list(tmp_path: Path) -> None:

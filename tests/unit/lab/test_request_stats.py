@@ -13,7 +13,7 @@ from gale.lab.clients.request_stats import (
     sum_of,
     upper_bound_s,
 )
-from gale.lab.demo.incidents import Window, kinds, shares, unannounced
+from gale.lab.demo.incidents import Window, kinds, shares, unexpected_failures
 
 
 def tally(*latencies_ms: float, failures: int = 0) -> RequestCounts:
@@ -68,7 +68,7 @@ def test_only_failures_outside_of_every_window_are_unannounced() -> None:
 def surprises(failures_at_s: list[float], windows: list[Window]) -> list[float]:
     """When the requests began that failed unannounced, of requests that failed."""
     failed = RequestCounts(listed=[Failure(at_s, "refused") for at_s in failures_at_s])
-    return [failure.started_s for failure in unannounced([Sample(31, 1, {"here": failed})], windows)]
+    return [failure.started_s for failure in unexpected_failures([Sample(31, 1, {"here": failed})], windows)]
 
 
 def test_words() -> None:

@@ -15,7 +15,7 @@ from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.site import prober, switch
 from gale.lab.site.build import build_site
-from gale.lab.store import Notes
+from gale.lab.store import LabRecord
 from tests.packet.needs import NAMESPACES
 from tests.patience import WAIT_S
 
@@ -26,7 +26,7 @@ pytestmark = NAMESPACES
 def site() -> Iterator[Lab]:
     lab, options = Lab(f"gale-s{os.getpid()}"), LabOptions(1, 1, site=True)
     try:
-        lab.store.create(Notes(options))
+        lab.store.create(LabRecord(options))
         network.build(lab.topology, lab.store.owned.make)
         build_site(lab.topology, options, lab.store.log("site"))
         until(lambda: None if lab.run("lb-0", ["ss", "-Hltn"]).stdout else "the sshd", within_s=10)

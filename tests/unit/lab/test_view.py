@@ -11,8 +11,8 @@ from gale.lab.topology import Topology
 from gale.lab.view import (
     StatusReport,
     leader,
+    missing_for_agreement,
     missing_for_leader,
-    missing_for_level,
     missing_for_removal,
     missing_for_routing,
 )
@@ -68,7 +68,7 @@ def test_what_is_missing_is_said(odd: StatusReport, missing: str) -> None:
 
 def test_a_load_balancer_that_was_never_heard_is_missing() -> None:
     assert missing_for_routing({}, SERVERS, NODES) == "10.77.2.10 has not answered"
-    assert missing_for_level({}, SERVERS) == "10.77.2.10 has not answered"
+    assert missing_for_agreement({}, SERVERS) == "10.77.2.10 has not answered"
 
 
 def test_a_node_is_removed_when_no_load_balancer_routes_to_it() -> None:
