@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.about import NOT_HERE, RESULTS, ROOT, about, is_quiet
+from bench.about import RESULTS, ROOT, UNSUPPORTED_EXIT_CODE, about, is_quiet
 
 PARTS = {
     "traffic": 300,
@@ -40,8 +40,8 @@ PARTS = {
 """Module -> its usual seconds on two cores. Each takes `--json FILE` and `--quick`."""
 INCLUDED = {"change": ["failures"]}
 UNTIMED = {"spread"}
-TRIES = ROOT / "build/bench"
-STORED, IMPOSSIBLE = "stored", "not possible on this machine"
+TRIALS = ROOT / "build/bench"
+STORED, UNSUPPORTED = "stored", "not possible on this machine"
 GRACE_S = 30
 
 
@@ -63,7 +63,7 @@ def main() -> int:
             outcomes[part] = measure(part, arguments.quick)
             print(f"=== {part}: {outcomes[part]}, {time.monotonic() - began_s:.0f} s", flush=True)
     unwritten = not arguments.quick and subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode
-    if again := [part for part, outcome in outcomes.items() if outcome not in (STORED, IMPOSSIBLE)]:
+    if again := [part for part, outcome in outcomes.items() if outcome not in (STORED, UNSUPPORTED)]:
         print(f"=== to measure again: python -m bench {' '.join(again)}")
     return bool(again or unwritten)
 
@@ -71,25 +71,25 @@ def main() -> int:
 def measure(part: str, quick: bool) -> str:
     """What became of the part. Its earlier result stays unless the new one counts."""
     command = ["-m", f"bench.{part}", *["--quick"] * quick]
-    noted, timed = about(" ".join(["python", *command])), not quick and part not in UNTIMED
+    metadata, timed = about(" ".join(["python", *command])), not quick and part not in UNTIMED
     busy = timed and not is_quiet()
     with TemporaryDirectory() as folder:
         file = Path(folder, "result.json")
         code = run([sys.executable, *command, "--json", str(file)], 4 * PARTS[part] + GRACE_S if timed else None)
         if code:
-            return IMPOSSIBLE if code == NOT_HERE else f"FAILED with exit code {code}"
+            return UNSUPPORTED if code == UNSUPPORTED_EXIT_CODE else f"FAILED with exit code {code}"
         try:
             result = json.loads(file.read_text())
         except (OSError, ValueError):
             return "FAILED without a result"
     busy = busy or (timed and not is_quiet())
     result = result if isinstance(result, dict) else {"results": result}
-    noted["versions"] |= result.pop("about", {}).get("versions", {})
-    noted["trial"] = quick or busy
-    directory = TRIES if noted["trial"] else RESULTS
+    metadata["versions"] |= result.pop("about", {}).get("versions", {})
+    metadata["trial"] = quick or busy
+    directory = TRIALS if metadata["trial"] else RESULTS
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / f"{part}.json").write_text(json.dumps({"about": noted, **result}, indent=1) + "\n")
-    return f"BUSY machine, so the result is only in {TRIES}" if busy else STORED
+    (directory / f"{part}.json").write_text(json.dumps({"about": metadata, **result}, indent=1) + "\n")
+    return f"BUSY machine, so the result is only in {TRIALS}" if busy else STORED
 
 
 def run(command: list[str], within_s: float | None) -> int:

@@ -15,7 +15,7 @@ from gale import __version__
 LIBRARIES = ("grpcio", "pysyncobj", "uvloop")
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "bench/results"
-NOT_HERE = 77
+UNSUPPORTED_EXIT_CODE = 77
 """The exit code of a part that this machine cannot measure."""
 QUIET_CORES = 0.2
 

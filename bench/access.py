@@ -16,9 +16,9 @@ import click
 from bench import packet
 from bench.control import DISK
 from bench.kernel_maps import held_since_ns
-from bench.large_lab import field, pid_of, usage, wait
+from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.packet_rig import Family, Rig
-from bench.services import WITHIN_S, apis, apply, behind, service, wait_answered
+from bench.services import WITHIN_S, apis, apply, lagging, service, wait_answered
 from gale.core.access.bans import split_networks
 from gale.core.access.networks import NETWORKS_MAX, AccessList
 from gale.errors import GaleError, LabError
@@ -47,7 +47,7 @@ listen web
 Table = dict[str, dict[str, float]]
 
 
-def strangers(count: int) -> tuple[str, ...]:
+def random_addresses(count: int) -> tuple[str, ...]:
     """Addresses all over the Internet, and none of a lab or of the benchmark's clients."""
     return tuple(str(IPv4Address(number)) for number in Random(count).sample(range(101 << 24, 224 << 24), count))
 
@@ -61,7 +61,7 @@ class Gale:
         self._apis.append(api := self._apis.pop(0))
         parts = [pb.SetClientBansRequest(networks=part, on=on) for part in split_networks(networks)]
         api.SetClientBans(iter(parts), timeout=WITHIN_S)
-        wait(lambda: behind({"lb-0": api}), WITHIN_S)
+        wait(lambda: lagging({"lb-0": api}), WITHIN_S)
 
 
 class Haproxy:
@@ -86,19 +86,19 @@ class Haproxy:
 
 def until_in_force_ms(lab: Lab, balancer: Gale | Haproxy, port: int, rounds: int) -> dict[str, float]:
     """The client is answered before each ban, and must not be after it."""
-    client, places, took_ms = lab.topology.client, [(lb.public, port) for lb in lab.topology.lbs], []
+    client, endpoints, took_ms = lab.topology.client, [(lb.public, port) for lb in lab.topology.lbs], []
     for _ in range(rounds):
-        wait_answered(lab, list(places))
+        wait_answered(lab, list(endpoints))
         took_ms.append(1_000 * timed(lambda: balancer.ban((client.public,), True)))
-        if netns.inside(client.namespace, lambda: any(map(answers, places))):
+        if netns.inside(client.namespace, lambda: any(map(responds, endpoints))):
             raise LabError("a banned client is answered")
         balancer.ban((client.public,), False)
     return {"median": statistics.median(took_ms), "worst": max(took_ms)}
 
 
-def answers(place: tuple[str, int]) -> bool:
+def responds(endpoint: tuple[str, int]) -> bool:
     try:
-        with socket.create_connection(place, timeout=0.02) as connection:
+        with socket.create_connection(endpoint, timeout=0.02) as connection:
             connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
             return bool(connection.recv(1))
     except OSError:
@@ -113,11 +113,11 @@ def timed(work: Callable[[], object]) -> float:
 
 def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds: int) -> Table:
     api, gale, pids = by_name["lb-0"], Gale(by_name), [pid_of(lab, name) for name in by_name]
-    table, many, own = Table(), strangers(NETWORKS_MAX), service(0, port=GALE_PORT, addresses=["own"])
+    table, many, own = Table(), random_addresses(NETWORKS_MAX), service(0, port=GALE_PORT, addresses=["own"])
 
     def serve(**keys: object) -> None:
         apply(api, [own | keys])
-        wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
+        wait(lambda: lagging(by_name), WITHIN_S, pause_s=0.05)
 
     def ban_one(name: str, balancer: Gale | Haproxy, port: int, among: str = "") -> None:
         for kind, ms in until_in_force_ms(lab, balancer, port, rounds).items():
@@ -144,7 +144,7 @@ def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds:
 
 def packet_costs(mode: str, rounds: int) -> dict[str, float]:
     """Nanoseconds. The cases take turns, on the same maps."""
-    rig, family, many = Rig(mode), Family(4, "tcp"), strangers(NETWORKS_MAX)
+    rig, family, many = Rig(mode), Family(4, "tcp"), random_addresses(NETWORKS_MAX)
     packet.fill(rig, family, CLIENTS)
     case, maps, plain = packet.cases(mode, family, [CLIENTS])[0], rig.maps, rig.maps.directory
     own = tuple(f"100.64.{number >> 8}.{number & 255}" for number in range(CLIENTS))
@@ -175,7 +175,10 @@ def main(quick: bool, disk: Path, file: Path | None) -> None:
     disk.mkdir(parents=True, exist_ok=True)
     rounds, costs = ROUNDS[quick], Table()
     try:
-        with field(LabOptions(nodes=1, agentless=True, floating=True), disk, "gale-bans") as lab, apis(lab) as by_name:
+        with (
+            large_lab(LabOptions(nodes=1, agentless=True, floating=True), disk, "gale-bans") as lab,
+            apis(lab) as by_name,
+        ):
             times = in_a_cluster(lab, by_name, rounds)
         for mode in ("l4", "l2"):
             for label, ns in packet_costs(mode, rounds).items():

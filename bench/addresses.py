@@ -16,8 +16,8 @@ import click
 from bench.control import DISK
 from bench.figures import report
 from bench.kernel_maps import held_since_ns
-from bench.large_lab import field, pid_of, wait
-from bench.services import WITHIN_S, Figures, apis, apply, behind, wait_answered
+from bench.large_lab import large_lab, pid_of, wait
+from bench.services import WITHIN_S, Figures, apis, apply, lagging, wait_answered
 from gale.errors import LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
@@ -73,7 +73,7 @@ def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
         yield
 
 
-def places(numbers: range) -> list[tuple[str, int]]:
+def endpoints(numbers: range) -> list[tuple[str, int]]:
     return [(str(each[number]), 443) for each in RANGES.values() for number in numbers]
 
 
@@ -97,14 +97,14 @@ def longest_waits_s(connections: list[socket.socket]) -> dict[int, float]:
 def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) -> Iterator[Figures]:
     api = by_name["lb-0"]
     serve(lab, api, 1)
-    wait_answered(lab, places(range(1, 2)))
-    wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
+    wait_answered(lab, endpoints(range(1, 2)))
+    wait(lambda: lagging(by_name), WITHIN_S, pause_s=0.05)
     began_ns = time.monotonic_ns()
     for label, count, new in ((f"{SERVICES - 2} services", SERVICES - 1, used[:-1]), ("one more", SERVICES, used[-1:])):
         time.sleep(3)
         began_s = time.monotonic()
         serve(lab, api, count)
-        wait_answered(lab, places(new))
+        wait_answered(lab, endpoints(new))
         yield {f"{label}: from the call to the answers, s": time.monotonic() - began_s}
     Faults(lab).isolate("node-0")
     time.sleep(2 * TIMEOUT_S)
@@ -118,7 +118,7 @@ def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) 
 def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int | None) -> Figures:
     client = lab.topology.client.namespace
     with ExitStack() as stack:
-        opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in places(used)])
+        opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in endpoints(used)])
         longest_waits_s([stack.enter_context(each) for each in opened])
         time.sleep(1)
         (status,) = api.GetAddresses(pb.GetAddressesRequest()).addresses
@@ -136,7 +136,7 @@ def measure(disk: Path, busy: int) -> Iterator[Figures]:
     options = LabOptions(floating=True, ipv6=True, checks_timeout=f"{TIMEOUT_S}s")
     used = range(SERVICES - busy + 1, SERVICES + 1)
     for limit in LIMITS:
-        with field(options, disk, "gale-ranges") as lab, prepared(lab, limit), apis(lab) as by_name:
+        with large_lab(options, disk, "gale-ranges") as lab, prepared(lab, limit), apis(lab) as by_name:
             grown = list(growth(lab, by_name, used))
             if limit is None:
                 yield from grown

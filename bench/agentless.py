@@ -19,7 +19,7 @@ import click
 from bench.about import about
 from bench.check_costs import cores_between, tables
 from bench.control import DISK
-from bench.large_lab import field, pid_of, usage, wait
+from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.node_simulator import address_of
 from gale.errors import GaleError
 from gale.lab import processes, view
@@ -47,7 +47,7 @@ def serve() -> None:
 def services(lab: Lab) -> Iterator[None]:
     command = [sys.executable, "-m", "bench.agentless", "--serve"]
     running = subprocess.Popen(processes.namespace_command(lab.topology.switch_namespace, command))
-    prefer(running.pid)
+    raise_priority(running.pid)
     try:
         yield
     finally:
@@ -55,7 +55,7 @@ def services(lab: Lab) -> Iterator[None]:
         running.wait()
 
 
-def prefer(pid: int) -> None:
+def raise_priority(pid: int) -> None:
     """Let a process run when it wants to, also where others load the machine. Its CPU time is what it needs then."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         os.setpriority(os.PRIO_PROCESS, int(task.name), NICE)
@@ -108,10 +108,10 @@ def death_ms(lab: Lab, number: int) -> float:
 
 def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
     options = LabOptions(nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
-    with field(options, disk, prefix) as lab, services(lab):
+    with large_lab(options, disk, prefix) as lab, services(lab):
         pids = [pid_of(lab, lb.name) for lb in lab.topology.lbs]
         for pid in pids:
-            prefer(pid)
+            raise_priority(pid)
         list_nodes(lab)
         wait_routing(lab)
         time.sleep(SETTLE_S)
@@ -153,8 +153,8 @@ def main(quick: bool, disk: Path, file: Path | None, prefix: str, serves: bool) 
         raise click.ClickException(str(error)) from error
     print(json.dumps(figures, indent=1))
     if file:
-        noted = about("python -m bench.agentless" + " --quick" * quick)
-        file.write_text(json.dumps({"about": noted, "results": figures}, indent=1) + "\n")
+        metadata = about("python -m bench.agentless" + " --quick" * quick)
+        file.write_text(json.dumps({"about": metadata, "results": figures}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -64,9 +64,11 @@ def measure(lab: Lab, rounds: int) -> dict[str, int]:
             if result.errors:
                 raise HostError(f"{case}: {result}")
             seen[f"{case}: requests a second; connections: {kind}"].append(result.rate)
-        for way, options in (("download", ["-R"]), ("upload", [])):
+        for direction, options in (("download", ["-R"]), ("upload", [])):
             said = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "64M", *options)
-            seen[f"{case}: {way}, Mbit/s"].append(json.loads(said)["end"]["sum_received"]["bits_per_second"] / 1e6)
+            seen[f"{case}: {direction}, Mbit/s"].append(
+                json.loads(said)["end"]["sum_received"]["bits_per_second"] / 1e6
+            )
     return {row: round(median(values)) for row, values in seen.items()}
 
 

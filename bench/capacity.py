@@ -13,7 +13,7 @@ from collections import Counter
 from pathlib import Path
 
 from bench.packet import CAPACITY
-from bench.packet_rig import ACK, NODES, PORT, SERVICES, SLOTS, SYN, THERE, Family, Rig, fast_frames, frame
+from bench.packet_rig import ACK, NODES, PORT, SERVICES, SLOTS, SYN, TO_NODE, Family, Rig, fast_frames, frame
 
 FAMILY, SERVICE = Family(4, "tcp"), (SERVICES[4], PORT)
 CASES = (3, CAPACITY // 2), (10, CAPACITY // 2), (NODES, CAPACITY // 2), (10, CAPACITY), (NODES, CAPACITY)
@@ -21,15 +21,15 @@ CASES = (3, CAPACITY // 2), (10, CAPACITY // 2), (NODES, CAPACITY // 2), (10, CA
 EPHEMERAL_PORTS = 32768, 61000
 
 
-class Crowd:
+class RandomClients:
     """The seed chooses the clients and the secret that places their flows."""
 
     def __init__(self, seed: int) -> None:
-        chance = random.Random(seed)
-        self._rig = Rig("l4", CAPACITY, floating=True, secret=chance.randbytes(32))
-        addresses = chance.sample(range(1 << 24, 224 << 24), CAPACITY)
-        clients = [(socket.inet_ntoa(each.to_bytes(4)), chance.randrange(*EPHEMERAL_PORTS)) for each in addresses]
-        self._rig.put(THERE, fast_frames(FAMILY, clients, SERVICE))
+        rng = random.Random(seed)
+        self._rig = Rig("l4", CAPACITY, floating=True, secret=rng.randbytes(32))
+        addresses = rng.sample(range(1 << 24, 224 << 24), CAPACITY)
+        clients = [(socket.inet_ntoa(each.to_bytes(4)), rng.randrange(*EPHEMERAL_PORTS)) for each in addresses]
+        self._rig.store_flows(TO_NODE, fast_frames(FAMILY, clients, SERVICE))
 
     def connect(self, nodes: int, flows: int) -> dict[str, int]:
         self._rig.forget_flows()
@@ -39,17 +39,17 @@ class Crowd:
 
     def _send(self, flags: int, flows: int, verdict: str) -> int:
         before = self._rig.counters()[verdict]
-        self._rig.run("bench_public4", "gale_public", frame(FAMILY, SERVICE, SERVICE, flags), THERE, flows, flows)
+        self._rig.run("bench_public4", "gale_public", frame(FAMILY, SERVICE, SERVICE, flags), TO_NODE, flows, flows)
         return self._rig.counters()[verdict] - before
 
 
 def measure(rounds: int) -> dict[str, Counter[str]]:
     """Sums of all rounds."""
     rows: dict[str, Counter[str]] = {}
-    for crowd in map(Crowd, range(rounds)):
+    for clients in map(RandomClients, range(rounds)):
         for nodes, flows in CASES:
             row = rows.setdefault(f"{flows:,} at once, {nodes} nodes", Counter())
-            row.update({"connections": flows, **crowd.connect(nodes, flows)})
+            row.update({"connections": flows, **clients.connect(nodes, flows)})
     return rows
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench.consensus_costs import Figures, spread
 from bench.kernel_maps import NodeTable
-from bench.large_lab import Crowd, Usage, field, pid_of, usage, wait
+from bench.large_lab import SimulatedNodes, Usage, large_lab, pid_of, usage, wait
 from bench.node_simulator import address_of, name_of
 from gale.errors import LabError
 from gale.lab import view
@@ -32,22 +32,22 @@ def removal(disk: Path, quick: bool) -> Figures:
     """From a node's last check, sent to all three at once, until none of the three kernels has it any more."""
     count = REMOVALS[quick]
     options = LabOptions(nodes=1, checks_timeout="1s")
-    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs, count, 1 / 3) as crowd:
-        crowd.wait_routing(WITHIN_S)
+    with large_lab(options, disk) as lab, SimulatedNodes(lab, lab.topology.lbs, count, 1 / 3) as simulator:
+        simulator.wait_routing(WITHIN_S)
         time.sleep(1.0)
         with tables(lab) as kernels:
-            return spread([removals_ms(crowd, kernels, [number])[0] for number in range(1, count + 1)])
+            return spread([removals_ms(simulator, kernels, [number])[0] for number in range(1, count + 1)])
 
 
 def removals_ms(
-    crowd: Crowd, kernels: list[NodeTable], numbers: Iterable[int], most: int = 200, within_s: float = 10
+    simulator: SimulatedNodes, kernels: list[NodeTable], numbers: Iterable[int], most: int = 200, within_s: float = 10
 ) -> list[float]:
     """Of nodes that fall silent one after the other, each without waiting for the last one's end. `most`: the highest
     number that a node of the cluster may have."""
     own = {number: [kernel.number(address_of(number), most) for kernel in kernels] for number in numbers}
     if unknown := [address_of(number) for number, entries in own.items() if None in entries]:
         raise LabError(f"{', '.join(unknown)}: not in every kernel's table")
-    last_s = {number: crowd.silence(name_of(number)) for number in own}
+    last_s = {number: simulator.silence(name_of(number)) for number in own}
     took: dict[int, float] = {}
 
     def missing() -> str | None:
@@ -75,8 +75,11 @@ def tables(lab: Lab) -> Iterator[list[NodeTable]]:
 def quiet_log(disk: Path, quick: bool) -> Figures:
     """Entries of the log in a cluster where a thousand nodes check in and nothing happens."""
     options = LabOptions(nodes=1, checks_timeout="5s")
-    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs, QUIET_NODES[quick], CHECK_S) as crowd:
-        crowd.wait_routing(WITHIN_S)
+    with (
+        large_lab(options, disk) as lab,
+        SimulatedNodes(lab, lab.topology.lbs, QUIET_NODES[quick], CHECK_S) as simulator,
+    ):
+        simulator.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
         before = applied(lab)
         time.sleep(QUIET_S[quick])
@@ -102,18 +105,21 @@ def many(disk: Path, quick: bool) -> dict[str, Figures]:
     """Many nodes into one load balancer. gale-lb gives nodes half of the files that it may open."""
     nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
     options = LabOptions(nodes=1, checks_timeout=f"{MANY_TIMEOUT_S}s")
-    with field(options, disk) as lab, Crowd(lab, lab.topology.lbs[:1], nodes, MANY_TIMEOUT_S / 3) as crowd:
-        crowd.wait_routing(WITHIN_S)
+    with (
+        large_lab(options, disk) as lab,
+        SimulatedNodes(lab, lab.topology.lbs[:1], nodes, MANY_TIMEOUT_S / 3) as simulator,
+    ):
+        simulator.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
-        return {f"{nodes:,} nodes into one": _pace(lab, crowd, USAGE_S[quick])}
+        return {f"{nodes:,} nodes into one": _measure_load(lab, simulator, USAGE_S[quick])}
 
 
-def _pace(lab: Lab, crowd: Crowd, seconds: float) -> Figures:
+def _measure_load(lab: Lab, simulator: SimulatedNodes, seconds: float) -> Figures:
     """Of the load balancers that the crowd checks into: the mean of their CPU, the most of their memory."""
-    pids = [pid_of(lab, lb.name) for lb in crowd.lbs]
-    before, since = [usage(pid) for pid in pids], len(crowd.lines)
+    pids = [pid_of(lab, lb.name) for lb in simulator.lbs]
+    before, since = [usage(pid) for pid in pids], len(simulator.lines)
     time.sleep(seconds)
-    after, lines = [usage(pid) for pid in pids], crowd.lines[since:]
+    after, lines = [usage(pid) for pid in pids], simulator.lines[since:]
     return {
         "checks_per_s": sum(line["checks"] for line in lines) / len(lines) / len(pids),
         "replies_per_s": sum(line["replies"] for line in lines) / len(lines) / len(pids),

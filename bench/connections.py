@@ -13,11 +13,17 @@ import click
 
 from bench import packages
 from bench.about import about
-from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
+from bench.contestants import CONTESTANTS, Target, detach_gale, versions
 from bench.flood import Flood
-from bench.forwarder_lab import FORWARDER, Stand, stand
-from bench.load_generators import moment
-from bench.minimal_endpoints import can_be_asked, heard, open_connections, talking_clients, talking_nodes
+from bench.forwarder_lab import FORWARDER, ForwarderLab, forwarder_lab
+from bench.load_generators import cpu_sample
+from bench.minimal_endpoints import (
+    minimal_clients,
+    minimal_servers,
+    open_connections,
+    segments_received,
+    supports_minimal_endpoints,
+)
 from gale.errors import GaleError
 from gale.lab import netns
 
@@ -44,43 +50,43 @@ def sent_label(rate: int) -> str:
     return f"flood of {rate:,} SYNs/s: SYNs/s really sent"
 
 
-def prepare(box: Stand) -> None:
-    box.run(FORWARDER, ["ip", "route", "add", str(CLIENTS), "via", str(box.client.public)])
+def prepare(testbed: ForwarderLab) -> None:
+    testbed.run(FORWARDER, ["ip", "route", "add", str(CLIENTS), "via", str(testbed.client.public)])
     for setting in TUNING:
-        box.sysctl(setting)
+        testbed.sysctl(setting)
 
 
-def new_connections(box: Stand, asked: Asked, turn: int) -> dict[str, float]:
+def new_connections(testbed: ForwarderLab, target: Target, turn: int) -> dict[str, float]:
     """Each has a handshake, a request, an answer and an orderly close. `turn` keeps the clients of turns apart."""
-    with talking_nodes(box), talking_clients(box, asked, closes=True) as client:
-        open_connections(box, asked, client, str(CLIENTS[1 + (turn << 16)]))
-        answered, before = heard(client), moment()
+    with minimal_servers(testbed), minimal_clients(testbed, target, closes=True) as client:
+        open_connections(testbed, target, client, str(CLIENTS[1 + (turn << 16)]))
+        answered, before = segments_received(client), cpu_sample()
         time.sleep(SECONDS)
-        answered, after = heard(client) - answered, moment()
+        answered, after = segments_received(client) - answered, cpu_sample()
     if not answered:
-        raise click.ClickException(f"{asked.contestant}: new connections have stopped, so there is no figure")
+        raise click.ClickException(f"{target.contestant}: new connections have stopped, so there is no figure")
     return {RATE: answered / (after.at_s - before.at_s), CPU: 1e6 * after.busy_s(before) / answered}
 
 
-def flooded(box: Stand, asked: Asked, rate: int, seconds: int) -> dict[str, float]:
-    box.wire(nice=-20)  # as interrupts do, wires go before the sender: their queues hold only 256 frames
-    with talking_nodes(box):
-        share, sent = netns.inside(box.client.namespace, partial(Flood(asked.web[0], rate).run, seconds))
+def flooded(testbed: ForwarderLab, target: Target, rate: int, seconds: int) -> dict[str, float]:
+    testbed.tune_links(nice=-20)  # as interrupts do, wires go before the sender: their queues hold only 256 frames
+    with minimal_servers(testbed):
+        share, sent = netns.inside(testbed.client.namespace, partial(Flood(target.web[0], rate).run, seconds))
     return {served_label(rate): 100 * share, sent_label(rate): sent}
 
 
-def measure(box: Stand, quick: bool) -> Iterator[tuple[str, dict[str, float]]]:
+def measure(testbed: ForwarderLab, quick: bool) -> Iterator[tuple[str, dict[str, float]]]:
     """Floods come last, because they leave full tables."""
     rounds = 1 if quick else ROUNDS
     for turn, name in enumerate(NAMES * (rounds + 1)):
-        with CONTESTANTS[name](box) as contestants:
-            box.wire()
-            (asked,) = (each for each in contestants if can_be_asked(each.contestant))
+        with CONTESTANTS[name](testbed) as contestants:
+            testbed.tune_links()
+            (target,) = (each for each in contestants if supports_minimal_endpoints(each.contestant))
             if turn < rounds * len(NAMES):
-                yield asked.contestant, new_connections(box, asked, turn)
+                yield target.contestant, new_connections(testbed, target, turn)
             else:
                 for rate in FLOODS:
-                    yield asked.contestant, flooded(box, asked, rate, FLOOD_S[quick])
+                    yield target.contestant, flooded(testbed, target, rate, FLOOD_S[quick])
 
 
 @click.command(help=__doc__)
@@ -90,10 +96,10 @@ def main(quick: bool, file: Path | None) -> None:
     runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     try:
         packages.install()
-        with stand("gale-connections") as box:
-            detach_gale(box)
-            prepare(box)
-            for contestant, figures in measure(box, quick):
+        with forwarder_lab("gale-connections") as testbed:
+            detach_gale(testbed)
+            prepare(testbed)
+            for contestant, figures in measure(testbed, quick):
                 for label, value in figures.items():
                     runs[label][contestant].append(round(value, 2))
                     print(f"{contestant}: {label}: {value:,.1f}", flush=True)
@@ -101,8 +107,8 @@ def main(quick: bool, file: Path | None) -> None:
         raise click.ClickException(str(error)) from error
     if file:
         results = {label: {who: statistics.median(each) for who, each in row.items()} for label, row in runs.items()}
-        noted = about("python -m bench.connections", versions())
-        file.write_text(json.dumps({"about": noted, "results": results, "runs": runs}, indent=1) + "\n")
+        metadata = about("python -m bench.connections", versions())
+        file.write_text(json.dumps({"about": metadata, "results": results, "runs": runs}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from bench.replica_cluster import Trio, addresses, trio
+from bench.replica_cluster import ReplicaCluster, addresses, replica_cluster
 from gale.net.certificates import issue, make_ca, write
 from gale.net.tls import Identity, Role
 
@@ -23,12 +23,12 @@ BLOCK = bytes(512)
 
 
 def measure(disk: Path, tls: bool, quick: bool) -> dict[str, Figures]:
-    with trio(disk / "trio", certificates(disk / "tls") if tls else None) as cluster:
+    with replica_cluster(disk / "trio", certificates(disk / "tls") if tls else None) as cluster:
         return {
             "disk": sync_ms(disk),
             **commits(cluster, COMMITS[quick], SECONDS[quick]),
             "next commit": spread(next_commits(cluster, KILLS[quick])),
-            **ten_thousand(cluster),
+            **large_state(cluster),
         }
 
 
@@ -60,17 +60,17 @@ def sync_ms(directory: Path, rounds: int = 200) -> Figures:
     return percentiles(taken)
 
 
-def commits(cluster: Trio, count: int, seconds: int) -> dict[str, Figures]:
+def commits(cluster: ReplicaCluster, count: int, seconds: int) -> dict[str, Figures]:
     leader = cluster.leader()
     follower = next(address for address in cluster.addresses if address != leader)
     figures = {}
     for where, address in (("leader", leader), ("follower", follower)):
-        figures[f"commit on the {where}"] = percentiles(cluster.running[address].ask("commit", count)["taken_ms"])
+        figures[f"commit on the {where}"] = percentiles(cluster.running[address].call("commit", count)["taken_ms"])
     for replica in cluster.running.values():
-        replica.order("order", seconds)
-    rates = [answer["commands"] / answer["seconds"] for answer in cluster.answers()]
-    alone = cluster.running[leader].ask("order", seconds)
-    reports = cluster.running[leader].ask("flood", seconds, OBSERVATIONS)
+        replica.send("order", seconds)
+    rates = [answer["commands"] / answer["seconds"] for answer in cluster.read_replies()]
+    alone = cluster.running[leader].call("order", seconds)
+    reports = cluster.running[leader].call("flood", seconds, OBSERVATIONS)
     figures["commands"] = {
         "per_s": sum(rates),
         "leader_alone_per_s": alone["commands"] / alone["seconds"],
@@ -79,30 +79,30 @@ def commits(cluster: Trio, count: int, seconds: int) -> dict[str, Figures]:
     return figures
 
 
-def next_commits(cluster: Trio, kills: int) -> list[float]:
+def next_commits(cluster: ReplicaCluster, kills: int) -> list[float]:
     """From the leader's SIGKILL to the first command committed by another, which was proposed at once and waits; ms."""
     taken_ms = []
     for _ in range(kills):
         leader = cluster.leader()
         killed_s = cluster.kill(leader)
         for replica in cluster.running.values():
-            replica.order("next")
-        committed_s = min(float(answer["committed_s"]) for answer in cluster.answers())
+            replica.send("next")
+        committed_s = min(float(answer["committed_s"]) for answer in cluster.read_replies())
         taken_ms.append(1000 * (committed_s - killed_s))
         cluster.start(leader)
     return taken_ms
 
 
-def ten_thousand(cluster: Trio) -> dict[str, Figures]:
+def large_state(cluster: ReplicaCluster) -> dict[str, Figures]:
     """With NODES nodes routing: a snapshot, a start from it, a start with entries behind it, a replica that is filled.
 
     Every `worst_turn_ms` is the longest turn of any of the three loops meanwhile."""
     cluster.longest_ms()
-    joined = [cluster.running[address].ask("fill", NODES)["routing"] for address in cluster.addresses]
+    joined = [cluster.running[address].call("fill", NODES)["routing"] for address in cluster.addresses]
     if joined[-1] != NODES:
         raise RuntimeError(f"{joined[-1]} of {NODES} nodes route")
-    figures = {"joining": {"worst_turn_ms": cluster.level_ms()}}
-    written = [cluster.running[address].ask("snapshot") for address in cluster.addresses]
+    figures = {"joining": {"worst_turn_ms": cluster.converge_ms()}}
+    written = [cluster.running[address].call("snapshot") for address in cluster.addresses]
     figures["snapshot"] = {
         "seconds": max(float(one["seconds"]) for one in written),
         "megabytes": max(int(one["bytes"]) for one in written) / 1e6,
@@ -110,14 +110,14 @@ def ten_thousand(cluster: Trio) -> dict[str, Figures]:
     }
     leader = cluster.leader()
     follower = next(address for address in cluster.addresses if address != leader)
-    figures["start from the snapshot"] = again(cluster, follower)
-    cluster.running[leader].ask("commit", REPLAYED)
-    figures[f"start, replaying {REPLAYED:,} entries"] = again(cluster, follower)
-    figures["start empty, filled by the others"] = again(cluster, follower, wiped=True)
+    figures["start from the snapshot"] = restart(cluster, follower)
+    cluster.running[leader].call("commit", REPLAYED)
+    figures[f"start, replaying {REPLAYED:,} entries"] = restart(cluster, follower)
+    figures["start empty, filled by the others"] = restart(cluster, follower, wiped=True)
     return figures
 
 
-def again(cluster: Trio, address: str, wiped: bool = False) -> Figures:
+def restart(cluster: ReplicaCluster, address: str, wiped: bool = False) -> Figures:
     """From the start of a killed replica's program until it is level: interpreter and imports (`program_s`), its own
     start, in which it serves nobody yet, and then turns of the loop."""
     cluster.kill(address)
@@ -127,7 +127,7 @@ def again(cluster: Trio, address: str, wiped: bool = False) -> Figures:
     began_s = time.monotonic()
     started = cluster.start(address)
     up_s = time.monotonic()
-    worst_ms = cluster.level_ms()
+    worst_ms = cluster.converge_ms()
     return {
         "seconds": time.monotonic() - began_s,
         "program_s": up_s - began_s - started.started_s,

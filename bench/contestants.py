@@ -8,19 +8,19 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.forwarder_lab import FORWARDER, MODES, Stand, nginx_head, wait_listening
+from bench.forwarder_lab import FORWARDER, MODES, ForwarderLab, nginx_head, wait_listening
 from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.options import iperf_ports
 from gale.lab.topology import NODE_HTTP_PORT
 
 WEB_PORT, BULK_PORT = 8080, 5201
-MOST_CONNECTIONS = 4_000
+CONNECTIONS_MAX = 4_000
 TABLE = "gale_bench"
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class Target:
     """Where clients find it: as many addresses for requests as clients are to take turns with, and one for bulk.
 
     Each contestant forwards two addresses: one for requests to all nodes, one for bulk to a single node. Each is
@@ -32,57 +32,59 @@ class Asked:
     bulk: tuple[str, int]
 
 
-Turn = AbstractContextManager[list[Asked]]
+Turn = AbstractContextManager[list[Target]]
 
 
 @contextmanager
-def gale(stand: Stand) -> Iterator[list[Asked]]:
+def gale(testbed: ForwarderLab) -> Iterator[list[Target]]:
     """All three modes in one turn: one gale-lb, a service of each."""
-    lab = stand.lab
+    lab = testbed.lab
     lab.start(FORWARDER)
     try:
-        stand.bind()
+        testbed.pin()
         lab.wait_routing(within_s=30)
-        stand.wire()
+        testbed.tune_links()
         yield [
-            Asked(f"gale {mode}", (f"{stand.address}:{stand.port(mode)}",), (stand.address, stand.bulk_port(mode)))
+            Target(
+                f"gale {mode}", (f"{testbed.address}:{testbed.port(mode)}",), (testbed.address, testbed.bulk_port(mode))
+            )
             for mode in sorted(MODES)
         ]
     finally:
-        detach_gale(stand)
+        detach_gale(testbed)
 
 
-def detach_gale(stand: Stand) -> None:
+def detach_gale(testbed: ForwarderLab) -> None:
     """Nothing of it is left in the forwarder's namespace. To be done before the first turn: a lab comes with it."""
-    stand.lab.stop(FORWARDER)
+    testbed.lab.stop(FORWARDER)
     command = [
         sys.executable,
         "-P",
         "-m",
         "gale.cli.lb",
         "--config",
-        str(stand.lab.store.config(FORWARDER)),
+        str(testbed.lab.store.config(FORWARDER)),
         "--detach",
     ]
-    done = stand.lab.run(FORWARDER, command)
+    done = testbed.lab.run(FORWARDER, command)
     if done.returncode:
         raise HostError(f"gale-lb --detach: {done.stderr.strip()}")
 
 
 @contextmanager
-def haproxy(stand: Stand) -> Iterator[list[Asked]]:
-    file = stand.lab.store.config("haproxy").with_suffix(".cfg")
-    file.write_text(haproxy_text(stand))
-    with _program(stand, ["haproxy", "-db", "-f", str(file)]):
-        yield [_own(stand, "HAProxy")]
+def haproxy(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    file = testbed.lab.store.config("haproxy").with_suffix(".cfg")
+    file.write_text(haproxy_text(testbed))
+    with _program(testbed, ["haproxy", "-db", "-f", str(file)]):
+        yield [_forwarder_target(testbed, "HAProxy")]
 
 
-def haproxy_text(stand: Stand) -> str:
-    nodes = "\n".join(f"    server {node.name} {node.private}:{NODE_HTTP_PORT}" for node in stand.nodes)
+def haproxy_text(testbed: ForwarderLab) -> str:
+    nodes = "\n".join(f"    server {node.name} {node.private}:{NODE_HTTP_PORT}" for node in testbed.nodes)
     return f"""\
 global
     nbthread 1
-    maxconn {MOST_CONNECTIONS}
+    maxconn {CONNECTIONS_MAX}
 defaults
     mode tcp
     balance roundrobin
@@ -91,30 +93,30 @@ defaults
     timeout client 60s
     timeout server 60s
 listen web
-    bind {stand.address}:{WEB_PORT} backlog 4096
+    bind {testbed.address}:{WEB_PORT} backlog 4096
 {nodes}
 listen bulk
-    bind {stand.address}:{BULK_PORT}
-    server {stand.bulk_node.name} {stand.bulk_node.private}:{_iperf_port(stand)}
+    bind {testbed.address}:{BULK_PORT}
+    server {testbed.bulk_node.name} {testbed.bulk_node.private}:{_iperf_port(testbed)}
 """
 
 
 @contextmanager
-def nginx(stand: Stand) -> Iterator[list[Asked]]:
-    file = stand.lab.store.config("nginx").with_suffix(".conf")
-    file.write_text(nginx_text(stand))
-    with _program(stand, ["nginx", "-c", str(file)]):
-        yield [_own(stand, "nginx")]
+def nginx(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    file = testbed.lab.store.config("nginx").with_suffix(".conf")
+    file.write_text(nginx_text(testbed))
+    with _program(testbed, ["nginx", "-c", str(file)]):
+        yield [_forwarder_target(testbed, "nginx")]
 
 
-def nginx_text(stand: Stand) -> str:
+def nginx_text(testbed: ForwarderLab) -> str:
     """The stream module is a file of its own, which the distribution's configuration would load."""
-    nodes = " ".join(f"server {node.private}:{NODE_HTTP_PORT};" for node in stand.nodes)
+    nodes = " ".join(f"server {node.private}:{NODE_HTTP_PORT};" for node in testbed.nodes)
     return (
-        f"load_module {stream_module()}; {nginx_head(stand.lab, stand.forwarder)} stream {{"
-        f" upstream web {{ {nodes} }} server {{ listen {stand.address}:{WEB_PORT} backlog=4096; proxy_pass web; }}"
-        f" server {{ listen {stand.address}:{BULK_PORT};"
-        f" proxy_pass {stand.bulk_node.private}:{_iperf_port(stand)}; }} }}\n"
+        f"load_module {stream_module()}; {nginx_head(testbed.lab, testbed.forwarder)} stream {{"
+        f" upstream web {{ {nodes} }} server {{ listen {testbed.address}:{WEB_PORT} backlog=4096; proxy_pass web; }}"
+        f" server {{ listen {testbed.address}:{BULK_PORT};"
+        f" proxy_pass {testbed.bulk_node.private}:{_iperf_port(testbed)}; }} }}\n"
     )
 
 
@@ -123,79 +125,79 @@ def stream_module() -> Path:
 
 
 @contextmanager
-def nftables(stand: Stand) -> Iterator[list[Asked]]:
-    with _routing(stand):
-        _nft(stand, nftables_text(stand))
+def nftables(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    with _routing(testbed):
+        _nft(testbed, nftables_text(testbed))
         try:
-            yield [_own(stand, "nftables")]
+            yield [_forwarder_target(testbed, "nftables")]
         finally:
-            _nft(stand, f"delete table ip {TABLE}")
+            _nft(testbed, f"delete table ip {TABLE}")
 
 
-def nftables_text(stand: Stand) -> str:
-    addresses = ", ".join(f"{number} : {node.private}" for number, node in enumerate(stand.nodes))
-    web = f"numgen inc mod {len(stand.nodes)} map {{ {addresses} }} : {NODE_HTTP_PORT}"
+def nftables_text(testbed: ForwarderLab) -> str:
+    addresses = ", ".join(f"{number} : {node.private}" for number, node in enumerate(testbed.nodes))
+    web = f"numgen inc mod {len(testbed.nodes)} map {{ {addresses} }} : {NODE_HTTP_PORT}"
     return f"""\
 table ip {TABLE} {{
     chain there {{
         type nat hook prerouting priority dstnat;
-        ip daddr {stand.address} tcp dport {WEB_PORT} dnat to {web}
-        ip daddr {stand.address} tcp dport {BULK_PORT} dnat to {stand.bulk_node.private}:{_iperf_port(stand)}
+        ip daddr {testbed.address} tcp dport {WEB_PORT} dnat to {web}
+        ip daddr {testbed.address} tcp dport {BULK_PORT} dnat to {testbed.bulk_node.private}:{_iperf_port(testbed)}
     }}
 }}
 """
 
 
 @contextmanager
-def none(stand: Stand) -> Iterator[list[Asked]]:
-    with _routing(stand):
-        web = tuple(f"{node.private}:{NODE_HTTP_PORT}" for node in stand.nodes)
-        yield [Asked("none", web, (str(stand.bulk_node.private), _iperf_port(stand)))]
+def none(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    with _routing(testbed):
+        web = tuple(f"{node.private}:{NODE_HTTP_PORT}" for node in testbed.nodes)
+        yield [Target("none", web, (str(testbed.bulk_node.private), _iperf_port(testbed)))]
 
 
 CONTESTANTS = {"gale": gale, "HAProxy": haproxy, "nginx": nginx, "nftables": nftables, "none": none}
 
 
-def _own(stand: Stand, contestant: str) -> Asked:
-    return Asked(contestant, (f"{stand.address}:{WEB_PORT}",), (stand.address, BULK_PORT))
+def _forwarder_target(testbed: ForwarderLab, contestant: str) -> Target:
+    return Target(contestant, (f"{testbed.address}:{WEB_PORT}",), (testbed.address, BULK_PORT))
 
 
-def _iperf_port(stand: Stand) -> int:
-    return iperf_ports(stand.options)["iperf-l4"]
+def _iperf_port(testbed: ForwarderLab) -> int:
+    return iperf_ports(testbed.options)["iperf-l4"]
 
 
 @contextmanager
-def _program(stand: Stand, command: Sequence[str]) -> Iterator[None]:
+def _program(testbed: ForwarderLab, command: Sequence[str]) -> Iterator[None]:
     """It runs in the forwarder's namespace, on the forwarder's core, until the turn is over."""
     started = processes.spawn(
-        stand.forwarder.namespace, ["taskset", "-c", "1", *command], stand.lab.store.log(FORWARDER)
+        testbed.forwarder.namespace, ["taskset", "-c", "1", *command], testbed.lab.store.log(FORWARDER)
     )
     try:
         for port in (WEB_PORT, BULK_PORT):
-            wait_listening(stand.lab, stand.forwarder, port, started)
+            wait_listening(testbed.lab, testbed.forwarder, port, started)
         yield
     finally:
         processes.end([started], grace_s=2)
 
 
 @contextmanager
-def _routing(stand: Stand) -> Iterator[None]:
+def _routing(testbed: ForwarderLab) -> Iterator[None]:
     """The forwarder's kernel routes between client and nodes, both ways."""
-    way = [(stand.client, f"{node.private}/32", str(stand.forwarder.public)) for node in stand.nodes]
-    way += [(node, f"{stand.client.public}/32", str(stand.forwarder.private)) for node in stand.nodes]
-    stand.sysctl("net.ipv4.ip_forward=1")
-    for instance, network, gateway in way:
-        stand.run(instance.name, ["ip", "route", "replace", network, "via", gateway])
+    routes = [(testbed.client, f"{node.private}/32", str(testbed.forwarder.public)) for node in testbed.nodes]
+    routes += [(node, f"{testbed.client.public}/32", str(testbed.forwarder.private)) for node in testbed.nodes]
+    testbed.sysctl("net.ipv4.ip_forward=1")
+    for instance, network, gateway in routes:
+        testbed.run(instance.name, ["ip", "route", "replace", network, "via", gateway])
     try:
         yield
     finally:
-        for instance, network, _ in way:
-            stand.run(instance.name, ["ip", "route", "del", network])
-        stand.sysctl("net.ipv4.ip_forward=0")
+        for instance, network, _ in routes:
+            testbed.run(instance.name, ["ip", "route", "del", network])
+        testbed.sysctl("net.ipv4.ip_forward=0")
 
 
-def _nft(stand: Stand, text: str) -> None:
-    stand.run(FORWARDER, ["nft", "-f", "-"], text)
+def _nft(testbed: ForwarderLab, text: str) -> None:
+    testbed.run(FORWARDER, ["nft", "-f", "-"], text)
 
 
 def versions() -> dict[str, str]:

@@ -45,7 +45,7 @@ def target(case: str, figure: str) -> float | None:
 
 
 def show(figures: dict[str, Figures]) -> None:
-    table = Table("case", "figure", "value", "at most", "", box=None)
+    table = Table("case", "figure", "value", "at most", "", testbed=None)
     for case, values in figures.items():
         for figure, value in values.items():
             most = target(case, figure)
@@ -73,8 +73,8 @@ def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path 
         raise click.ClickException(str(error)) from error
     if file:
         rounded = {case: {name: round(value, 3) for name, value in values.items()} for case, values in figures.items()}
-        noted = about("python -m bench.control" + " --quick" * quick)
-        written = {"about": noted, "tls": tls, "quick": quick, "results": rounded}
+        metadata = about("python -m bench.control" + " --quick" * quick)
+        written = {"about": metadata, "tls": tls, "quick": quick, "results": rounded}
         file.write_text(json.dumps(written, indent=2) + "\n")
 
 

@@ -11,7 +11,7 @@ import click
 from bench import packages
 from bench.figures import report
 from bench.proxies import PORT, Proxies
-from bench.scenarios import LOAD_BALANCER, NODE, Scene, drain, undrain, wait_whole
+from bench.scenarios import LOAD_BALANCER, NODE, Setup, drain, undrain, wait_recovered
 from e2e.tools.clients import keep_flows
 from e2e.tools.listed import edit
 from e2e.waiting import until
@@ -30,16 +30,16 @@ Rows = dict[str, dict[str, int]]
 
 
 @contextmanager
-def running(nodes: int, agentless: bool, balance: str = "roundrobin") -> Iterator[Scene]:
+def running(nodes: int, agentless: bool, balance: str = "roundrobin") -> Iterator[Setup]:
     """Both remove a dead node after five seconds. HAProxy connects to the port of the service in l2."""
     lab = Lab(PREFIX)
     lab.down()
     try:
         lab.up(LabOptions(1, nodes, ("l4", "l2"), checks_timeout="5s", checks_before_routing=1, agentless=agentless))
-        scene = Scene(lab, Faults(lab), Proxies(lab, balance, interval_ms=1_667))
+        setup = Setup(lab, Faults(lab), Proxies(lab, balance, interval_ms=1_667))
         lab.wait_routing(within_s=90)
-        scene.proxies.start(LOAD_BALANCER)
-        yield scene
+        setup.proxies.start(LOAD_BALANCER)
+        yield setup
     finally:
         lab.down()
 
@@ -48,10 +48,10 @@ def endpoints(lab: Lab) -> Mapping[str, str]:
     return {"gale": endpoint(lab.topology.lbs[0]), "HAProxy": endpoint(lab.topology.lbs[0], PORT)}
 
 
-def dead_server(scene: Scene, case: str, die: Callable[[str], None], scale: int) -> Rows:
-    wait_whole(scene)
-    at, count = endpoints(scene.lab), CONNECTIONS // scale
-    with scene.lab.traffic(list(at.values()), rate=RATE / scale, concurrency=CLIENTS, interval_s=0.1) as traffic:
+def dead_server(setup: Setup, case: str, die: Callable[[str], None], scale: int) -> Rows:
+    wait_recovered(setup)
+    at, count = endpoints(setup.lab), CONNECTIONS // scale
+    with setup.lab.traffic(list(at.values()), rate=RATE / scale, concurrency=CLIENTS, interval_s=0.1) as traffic:
 
         def wait_for(answers: int) -> None:
             until(lambda: None if min((t.ok for t in traffic.totals.values()), default=0) >= answers else case, 60)
@@ -73,8 +73,8 @@ def dead_server(scene: Scene, case: str, die: Callable[[str], None], scale: int)
     return rows
 
 
-def joining_member(scene: Scene) -> Rows:
-    lab, stack = scene.lab, ExitStack()
+def joining_member(setup: Setup) -> Rows:
+    lab, stack = setup.lab, ExitStack()
 
     def opened(at: str, count: int) -> Counter[str]:
         flows = stack.enter_context(keep_flows(lab, at, count, seed=str(count)))
@@ -83,9 +83,9 @@ def joining_member(scene: Scene) -> Rows:
 
     edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))
     with stack:
-        drain(scene)
+        drain(setup)
         before = {name: opened(at, LONG) for name, at in endpoints(lab).items()}
-        undrain(scene)
+        undrain(setup)
         time.sleep(0.2)
         after = {name: before[name] + opened(at, FURTHER) for name, at in endpoints(lab).items()}
     case = f"least connections, {LONG} on three members and {FURTHER} more"
@@ -97,14 +97,14 @@ def joining_member(scene: Scene) -> Rows:
 
 def measure(scale: int) -> Iterator[Rows]:
     packages.install()
-    with running(3, agentless=False) as scene:
-        yield dead_server(scene, "killed, with gale-node", scene.lab.kill, scale)
-    with running(3, agentless=True) as scene:
-        yield dead_server(scene, "killed, without gale-node", scene.lab.kill, scale)
-        scene.lab.start(NODE)
-        yield dead_server(scene, "machine dead", scene.faults.isolate, scale)
-    with running(4, agentless=True, balance="leastconn") as scene:
-        yield joining_member(scene)
+    with running(3, agentless=False) as setup:
+        yield dead_server(setup, "killed, with gale-node", setup.lab.kill, scale)
+    with running(3, agentless=True) as setup:
+        yield dead_server(setup, "killed, without gale-node", setup.lab.kill, scale)
+        setup.lab.start(NODE)
+        yield dead_server(setup, "machine dead", setup.faults.isolate, scale)
+    with running(4, agentless=True, balance="leastconn") as setup:
+        yield joining_member(setup)
 
 
 @click.command()

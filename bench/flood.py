@@ -11,7 +11,7 @@ from itertools import count, islice
 from e2e.faults.flood import SYN, Forger
 
 CLIENTS_PER_S = 200
-PATIENCE_S = 0.9  # TCP repeats a SYN after a second
+TIMEOUT_S = 0.9  # TCP repeats a SYN after a second
 BURST = 32
 PORTS = range(1024, 65_535)
 _PORTS_AND_SEQUENCE = struct.Struct("!HHI")
@@ -44,7 +44,7 @@ class Flood:
         ):
             raw.connect((self._to[0], 0))
             began_s = time.monotonic()
-            while (now_s := time.monotonic() - began_s) < seconds + PATIENCE_S:
+            while (now_s := time.monotonic() - began_s) < seconds + TIMEOUT_S:
                 if sent < now_s * self._rate:
                     for syn in islice(syns, BURST):
                         raw.send(syn)
@@ -64,7 +64,7 @@ class Flood:
         client = socket.socket()
         client.setblocking(False)
         client.connect_ex(self._to)
-        waiting.register(client, selectors.EVENT_WRITE, (client, time.monotonic() + PATIENCE_S))
+        waiting.register(client, selectors.EVENT_WRITE, (client, time.monotonic() + TIMEOUT_S))
 
 
 def _step(waiting: selectors.BaseSelector, key: selectors.SelectorKey) -> bool:

@@ -15,14 +15,14 @@ from gale.lab.options import IPERF, IPERF_NODE, LabOptions
 from gale.lab.processes import namespace_command
 from gale.lab.topology import NODE_HTTP_PORT, Instance
 
-OTHERS_CORE, FORWARDER_CORE = 0, 1
+LOAD_CORE, FORWARDER_CORE = 0, 1
 FORWARDER = "lb-0"
 MODES = ("l4", "l2", "l3")
 WITHIN_S = 10.0
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
 
-class Stand:
+class ForwarderLab:
     """A lab of one load balancer, whose gale-lb is not needed by most of those who are measured in its place."""
 
     def __init__(self, lab: Lab) -> None:
@@ -52,23 +52,23 @@ class Stand:
     def bulk_port(self, mode: str) -> int:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
-    def wire(self, nice: int = 0) -> None:
+    def tune_links(self, nice: int = 0) -> None:
         """The wires as the module's text has them. To be done again when a program was attached or taken off."""
         # The client's frames have whole checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
         _run(namespace_command(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
-            _place(self.forwarder.namespace, interface, FORWARDER_CORE, nice)
-            _place(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", OTHERS_CORE, nice)
+            _pin_receive_work(self.forwarder.namespace, interface, FORWARDER_CORE, nice)
+            _pin_receive_work(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", LOAD_CORE, nice)
 
-    def bind(self, name: str = FORWARDER) -> None:
+    def pin(self, name: str = FORWARDER) -> None:
         """A load balancer's programs to the forwarder's core."""
         for process in self.lab.running(name).values():
-            bind(process.pid, FORWARDER_CORE)
+            pin(process.pid, FORWARDER_CORE)
 
 
 @contextmanager
-def stand(prefix: str = "gale-traffic") -> Iterator[Stand]:
+def forwarder_lab(prefix: str = "gale-traffic") -> Iterator[ForwarderLab]:
     """Raises HostError where there are no two cores.
 
     client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
@@ -80,31 +80,31 @@ def stand(prefix: str = "gale-traffic") -> Iterator[Stand]:
     The wires carry frames of the MTU, like real ones: no end has TSO, and each may merge what it receives (GRO).
     """
     here = os.sched_getaffinity(0)
-    if not {OTHERS_CORE, FORWARDER_CORE} <= here:
+    if not {LOAD_CORE, FORWARDER_CORE} <= here:
         raise HostError(f"this process may use cores {sorted(here)}: 0 and 1 are needed, one for the forwarder")
     lab = Lab(prefix)
     lab.down()
-    os.sched_setaffinity(0, {OTHERS_CORE})  # whatever is started from here inherits it
+    os.sched_setaffinity(0, {LOAD_CORE})  # whatever is started from here inherits it
     try:
         lab.up(LabOptions(load_balancers=1, modes=MODES, iperf=True))
         lab.wait_routing(within_s=180)  # a first start compiles
-        made = Stand(lab)
+        made = ForwarderLab(lab)
         for node in made.nodes:
-            serve(lab, node)
+            start_nginx(lab, node)
         yield made
     finally:
         lab.down()
         os.sched_setaffinity(0, here)
 
 
-def bind(pid: int, core: int) -> None:
+def pin(pid: int, core: int) -> None:
     """Every thread that it has."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):
             os.sched_setaffinity(int(task.name), {core})
 
 
-def serve(lab: Lab, node: Instance) -> None:
+def start_nginx(lab: Lab, node: Instance) -> None:
     """nginx in the place of the node's server."""
     processes.kill([lab.running(node.name)["server"]])
     ports = {NODE_HTTP_PORT, *(service.target_port for service in lab.options.services)}
@@ -140,7 +140,7 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
         time.sleep(0.02)
 
 
-def _place(namespace: str, interface: str, core: int, nice: int) -> None:
+def _pin_receive_work(namespace: str, interface: str, core: int, nice: int) -> None:
     """What an interface receives is worked on by this core. Raises HostError when the kernel has it otherwise."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from bench.about import NOT_HERE
+from bench.about import UNSUPPORTED_EXIT_CODE
 from bench.forwarder_lab import FORWARDER_CORE
 from bench.packet_rig import (
     FAMILIES,
@@ -23,7 +23,7 @@ from bench.packet_rig import (
     PORT,
     SERVICES,
     SYN,
-    THERE,
+    TO_NODE,
     Rig,
     client,
     fast_frames,
@@ -46,10 +46,10 @@ FORWARDER_MAC, NODE_MAC = MACS[6:], MACS[:6]
 """Alike in their first two bytes, which the source of frames does not write anew."""
 HOP, NODES_NET = "10.9.2.2", "10.0.0.0/16"
 TABLE = "gale_bench"
-FRAMES_FIRST = 20_000
+WARM_UP_FRAMES = 20_000
 RETURN_DROP = bytes.fromhex("b7000000010000009500000000000000")  # r0 = XDP_DROP; exit
 _CLONE_NEWNET = 0x40000000
-_WIRES = {"sender": "clients", "nodes": "sink"}
+_VETH_PAIRS = {"sender": "clients", "nodes": "sink"}
 
 
 def live_frames_refused() -> str:
@@ -83,7 +83,7 @@ def frames(rounds: int, quick: bool) -> Iterator[tuple[str, float]]:
 
 def measure(rounds: int, packets: int) -> Iterator[tuple[str, float]]:
     _enter_namespace()
-    rigs = {f"gale {mode}": _wired_rig(mode) for mode in MODES}
+    rigs = {f"gale {mode}": _linked_rig(mode) for mode in MODES}
     _prepare_kernel()
     bare = rigs["gale l4"]
     for _ in range(rounds):
@@ -100,9 +100,9 @@ def _enter_namespace() -> None:
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "unshare")
     Path("/proc/sys/net/ipv6/conf/default/disable_ipv6").write_text("1")
-    for here, there in _WIRES.items():
+    for here, there in _VETH_PAIRS.items():
         _ip("link", "add", here, "type", "veth", "peer", "name", there)
-    for name in [*_WIRES, *_WIRES.values(), "lo"]:
+    for name in [*_VETH_PAIRS, *_VETH_PAIRS.values(), "lo"]:
         _ip("link", "set", name, "up")
 
 
@@ -110,20 +110,22 @@ def _ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True)
 
 
-def _wired_rig(mode: str) -> Rig:
+def _linked_rig(mode: str) -> Rig:
     """With flows of these clients that are open, ready to be sent, and the sink behind the other wire."""
     rig = Rig(mode, links=(socket.if_nametoindex("clients"), socket.if_nametoindex("nodes")))
     service = SERVICES[4], PORT
-    rig.put(THERE, fast_frames(UDP, CLIENTS, service))
+    rig.store_flows(TO_NODE, fast_frames(UDP, CLIENTS, service))
     if mode == "l4":
-        rig.run("bench_public4", "gale_public", frame(UDP, CLIENTS[0], service, SYN), THERE, len(CLIENTS), len(CLIENTS))
+        rig.run(
+            "bench_public4", "gale_public", frame(UDP, CLIENTS[0], service, SYN), TO_NODE, len(CLIENTS), len(CLIENTS)
+        )
     rig.map["bench_wires"].update(0, socket.if_nametoindex("sender").to_bytes(4, sys.byteorder))
     rig.map["bench_wires"].update(1, socket.if_nametoindex("nodes").to_bytes(4, sys.byteorder))
-    _put_sink(rig)
+    _attach_sink(rig)
     return rig
 
 
-def _put_sink(rig: Rig) -> None:
+def _attach_sink(rig: Rig) -> None:
     """Its own, in the place of another rig's."""
     detach_xdp("sink", "bench_sink")
     attach_xdp("sink", rig.program.fds["bench_sink"], "bench_sink")
@@ -139,21 +141,21 @@ def _through_program(rig: Rig, name: str, packets: int) -> float:
 
 def _through_kernel(rig: Rig, packets: int) -> float:
     """Millions a second."""
-    _put_sink(rig)
+    _attach_sink(rig)
     sent = bytearray(frame(UDP, CLIENTS[0], (SERVICES[4], PORT)))
     sent[:12] = FORWARDER_MAC + NODE_MAC
     sent[24:26] = checksum(bytes(sent[14:34])).to_bytes(2, "big")
-    _send(rig, bytes(sent), FRAMES_FIRST)
+    _send(rig, bytes(sent), WARM_UP_FRAMES)
     return 1000 / _send(rig, bytes(sent), packets)
 
 
 def _send(rig: Rig, sent: bytes, packets: int) -> float:
     """Nanoseconds for each packet that arrived. Nearly all must: the wires are on one core, so nothing queues up."""
-    rig.prepare(sent, 4, THERE, FLOWS)
+    rig.prepare(sent, 4, TO_NODE, FLOWS)
     begin = time.perf_counter_ns()
     run_repeatedly(rig.program.fds["bench_send"], sent, packets, live=True)
     took = time.perf_counter_ns() - begin
-    arrived = rig.sunk()
+    arrived = rig.frames_arrived()
     if arrived < 0.99 * packets:
         raise SystemExit(f"{rig.mode}: {arrived} of {packets} frames arrived: {rig.counters()}")
     return took / arrived
@@ -169,7 +171,7 @@ def checksum(header: bytes) -> int:
 
 def _prepare_kernel() -> None:
     """Its path leads from `clients` to `nodes`, as a router's whose next hop is the sink. NAPI is there with GRO."""
-    for order in (
+    for command_line in (
         f"ip link set clients address {FORWARDER_MAC.hex(':')}",
         "ip address add 10.9.1.1/24 dev clients",
         "ip address add 10.9.2.1/24 dev nodes",
@@ -179,7 +181,7 @@ def _prepare_kernel() -> None:
         "sysctl -qw net.ipv4.ip_forward=1",
         "ethtool -K clients gro on",
     ):
-        _run(order)
+        _run(command_line)
 
 
 @contextmanager
@@ -195,8 +197,8 @@ def _nftables() -> Iterator[None]:
         yield
 
 
-def _run(order: str, stdin: str = "") -> None:
-    subprocess.run(order.split(), input=stdin.encode(), check=True)
+def _run(command_line: str, stdin: str = "") -> None:
+    subprocess.run(command_line.split(), input=stdin.encode(), check=True)
 
 
 @click.command(help=__doc__)
@@ -209,7 +211,7 @@ def main(quick: bool, file: Path | None, child: tuple[int, int] | None) -> None:
         return
     if reason := live_frames_refused():
         print(f"not measured: this kernel makes no live frames for a test run: {reason}")
-        sys.exit(NOT_HERE)
+        sys.exit(UNSUPPORTED_EXIT_CODE)
     rounds = 1 if quick else ROUNDS
     runs = list(frames(rounds, quick))
     medians = {name: statistics.median(mpps for who, mpps in runs if who == name) for name, _ in runs}

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parent.parent
 FIGURES = "bench/results/packet.json"
 FOLDERS = "bench", "bpf", "gale"
 GROWTH = 1.2
-WHOLE_NS = 4
+ROUNDING_NS = 4
 """The kernel tells whole nanoseconds, of each of two cases and of its floor."""
 MODES = "l2", "l3", "l4", "floating"
 """The last is l4 with a floating address."""
@@ -34,7 +34,7 @@ OPEN_FLOWS_GROWTH = 1.03
 MOVED = "slot has moved"
 CASES = *OPEN_FLOWS, MOVED, "new", USED
 QUIET = "established, after a quiet second"
-USED_LOT, USED_LOTS = 400_000, 10
+USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """So many flows a lot, and lots, leave one place of return paths in fifty unused."""
 _STRIDES = {"flows": 32, "returns": 64}
 """Bytes of an entry. Its last eight are its word (bpf/flow.h)."""
@@ -55,7 +55,7 @@ class Growth:
     ns: int
     then_ns: int
     factor: float = GROWTH
-    slack_ns: int = WHOLE_NS
+    slack_ns: int = ROUNDING_NS
 
     @property
     def too_much(self) -> bool:
@@ -65,13 +65,13 @@ class Growth:
         return f"{self.case:<46}{self.then_ns:>5} -> {self.ns:>4} ns{', TOO MUCH' * self.too_much}"
 
 
-def judged(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
+def compare_minima(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
     """The floor is the same program for both. Other work on the machine only adds to a time, so the least counts."""
     floor = min(floor for _, floor in (*then, *now))
     return Growth(case, min(whole for whole, _ in now) - floor, min(whole for whole, _ in then) - floor)
 
 
-def paired(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
+def compare_pairs(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
     """For small differences: the median ratio of runs that follow each other. Of the least, one lucky run decides."""
     before, after = ([max(whole - floor, 1) for whole, floor in runs] for runs in (then, now))
     then_ns, ratio = median_low(before), median(new / old for old, new in zip(before, after, strict=True))
@@ -101,7 +101,7 @@ def _git(*arguments: str) -> bytes:
     return subprocess.run(["git", *arguments], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
 
 
-class Side:
+class PathProcess:
     """The packet path of one tree, loaded by a process of its own."""
 
     def __init__(self, tree: Path, mode: str) -> None:
@@ -111,7 +111,7 @@ class Side:
         assert self._process.stdout
         self._requests, self._answers = self._process.stdin, self._process.stdout
 
-    def ask(self, *request: Any) -> Any:
+    def call(self, *request: Any) -> Any:
         self._requests.write(json.dumps(request) + "\n")
         self._requests.flush()
         answer = self._answers.readline()
@@ -126,24 +126,24 @@ class Side:
 def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, open_flows: bool = False) -> list[Growth]:
     """Both sides run by turns, so the machine's speed does not matter. They are loaded a few times, because a program's
     place in memory makes some nanoseconds."""
-    cases, judge = (OPEN_FLOWS, paired) if open_flows else (CASES, judged)
+    cases, compare = (OPEN_FLOWS, compare_pairs) if open_flows else (CASES, compare_minima)
     runs: dict[str, tuple[list[Run], list[Run]]] = {}
     for _ in range(loads):
         with ExitStack() as stack:
-            sides = [Side(tree, mode) for tree in (then, ROOT)]
+            sides = [PathProcess(tree, mode) for tree in (then, ROOT)]
             for side in sides:
                 stack.callback(side.close)
             for version, protocol in FAMILIES:
-                known = [side.ask("prepare", version, protocol) for side in sides]
+                known = [side.call("prepare", version, protocol) for side in sides]
                 for case in (case for case in cases if all(case in there for there in known)):
                     both = runs.setdefault(f"{mode} IPv{version} {protocol} {case}", ([], []))
                     for _ in range(rounds):
                         for side, seen in zip(sides, both, strict=True):
-                            seen.append(side.ask("run", case))
-    return [judge(case, *both) for case, both in runs.items()]
+                            seen.append(side.call("run", case))
+    return [compare(case, *both) for case, both in runs.items()]
 
 
-class UsedPlaces:
+class UsedTables:
     """New flows of l4 in tables whose places have all had flows, as a load balancer has them after some minutes.
 
     `rig`, `case`: of packet_rig.py and packet.py, also of an earlier revision.
@@ -152,8 +152,8 @@ class UsedPlaces:
     def __init__(self, rig: Any, case: Any) -> None:
         self._rig, self._case = rig, case
         rig.forget_flows()
-        for _ in range(USED_LOTS):
-            self._run(case.target, USED_LOT)
+        for _ in range(USED_BATCHES):
+            self._run(case.target, USED_BATCH_FLOWS)
             self._end_flows()
         self._kept = {name: bytes(rig.map[name].mmap()) for name in _STRIDES}
 
@@ -178,7 +178,7 @@ class UsedPlaces:
                 memory[word + byte :: stride] = bytes(len(flags))
 
 
-class Served:
+class PathRunner:
     """Answers the requests of a Side. `packet`, `packet_rig`: the modules of its tree, which may be older than this."""
 
     def __init__(self, packet: Any, packet_rig: Any, mode: str) -> None:
@@ -187,7 +187,7 @@ class Served:
         self._rig = packet_rig.Rig("l4" if options else mode, packet.CAPACITY, **options)
         self._sources = [self._rig.sources] if options else []
         self._cases: dict[str, Any] = {}
-        self._used: UsedPlaces | None = None
+        self._used: UsedTables | None = None
         self._moved, self._sent_at = False, 0.0
 
     def prepare(self, version: int, protocol: str, flows: int = 1) -> list[str]:
@@ -210,7 +210,7 @@ class Served:
         """`target`: a program that gets the case's packets in the place of the packet path."""
         rig, case = self._rig, self._cases[name]
         if name == USED:
-            self._used = self._used or UsedPlaces(rig, case)
+            self._used = self._used or UsedTables(rig, case)
             return self._used.once(PACKETS, target)
         if name == MOVED and not self._moved:
             rig.move_slots()
@@ -236,7 +236,7 @@ def serve(tree: str, mode: str) -> None:
     sys.path.insert(0, tree)
     from bench import packet, packet_rig
 
-    served = Served(packet, packet_rig, mode)
+    served = PathRunner(packet, packet_rig, mode)
     for line in sys.stdin:
         request, *arguments = json.loads(line)
         print(json.dumps(getattr(served, request)(*arguments)), flush=True)

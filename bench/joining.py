@@ -18,25 +18,27 @@ from bench.about import ROOT, about
 from bench.agentless import services
 from bench.control import DISK
 from bench.growth import tree_of
-from bench.large_lab import field, usage, wait
+from bench.large_lab import large_lab, usage, wait
 from bench.node_simulator import address_of
 from gale.errors import GaleError, LabError
 from gale.lab import processes
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
-EARLIER = "b15b232"
+BASELINE = "b15b232"
 NODES = {True: 200, False: 10_000}  # by `quick`
 TIMEOUT_S = 60
 STARTS_WITHIN_S, JOINS_WITHIN_S = 180.0, 400.0
-LOOK_S = 2.0  # each look costs gale-lb some CPU time
-ASK = "import urllib.request as u; print(u.build_opener(u.ProxyHandler({})).open('%s').read().decode())"
+POLL_S = 2.0  # each look costs gale-lb some CPU time
+FETCH_SCRIPT = "import urllib.request as u; print(u.build_opener(u.ProxyHandler({})).open('%s').read().decode())"
 METRICS = "http://127.0.0.1:5556/metrics?nodes="
 
 
 def metrics(lab: Lab, nodes: str = "no") -> dict[str, float]:
     """Series -> value. It is empty while gale-lb does not answer."""
-    lines = lab.run("lb-0", [sys.executable, "-S", "-c", ASK % (METRICS + nodes)], STARTS_WITHIN_S).stdout.splitlines()
+    lines = lab.run(
+        "lb-0", [sys.executable, "-S", "-c", FETCH_SCRIPT % (METRICS + nodes)], STARTS_WITHIN_S
+    ).stdout.splitlines()
     return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if line.startswith("gale_")}
 
 
@@ -49,13 +51,13 @@ def wait_routing(lab: Lab, count: int, within_s: float) -> float:
         written = seen.get("gale_ready") and seen["gale_generation"] == seen["gale_committed_generation"]
         return None if routing == count and written else f"{routing:.0f} of {count} nodes route"
 
-    return wait(missing, within_s, pause_s=LOOK_S)
+    return wait(missing, within_s, pause_s=POLL_S)
 
 
 def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
     """Let the nodes join a new gale-lb of this source tree."""
     options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
-    with field(options, disk, prefix) as lab, services(lab), lab.store.log("joining").open("w") as log:
+    with large_lab(options, disk, prefix) as lab, services(lab), lab.store.log("joining").open("w") as log:
         config = lab.store.config("lb-0")
         processes.end([lab.running("lb-0")["lb"]], STARTS_WITHIN_S)
         program = [sys.executable, "-m", "gale.cli.lb", "--config", str(config)]
@@ -71,7 +73,7 @@ def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
                 lb.send_signal(signal.SIGHUP)
                 took_s = wait_routing(lab, nodes + 1, JOINS_WITHIN_S)
                 cpu_s = usage(lb.pid).cpu_s - before.cpu_s
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
                 fails = [n for name, n in metrics(lab, "yes").items() if name.startswith("gale_node_fails{")]
                 if len(fails) != nodes + 1:
                     raise LabError(f"the metrics count the failures of {len(fails)} nodes, not of {nodes + 1}")
@@ -81,8 +83,8 @@ def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
 
 
 def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> dict[str, Any]:
-    runs: dict[str, list[dict[str, float]]] = {EARLIER: [], "this tree": []}
-    with tree_of(EARLIER) as earlier:
+    runs: dict[str, list[dict[str, float]]] = {BASELINE: [], "this tree": []}
+    with tree_of(BASELINE) as earlier:
         for _ in range(rounds):
             for name, tree in zip(runs, (earlier, ROOT), strict=True):
                 runs[name].append(join(tree, nodes, disk, prefix))
@@ -110,8 +112,8 @@ def main(quick: bool, nodes: int | None, rounds: int, disk: Path, file: Path | N
         raise click.ClickException(str(error)) from error
     print(json.dumps(figures, indent=1))
     if file:
-        noted = about("python -m bench.joining" + " --quick" * quick)
-        file.write_text(json.dumps({"about": noted, "results": figures}, indent=1) + "\n")
+        metadata = about("python -m bench.joining" + " --quick" * quick)
+        file.write_text(json.dumps({"about": metadata, "results": figures}, indent=1) + "\n")
     if failures := figures["this tree"]["failures"]:
         raise click.ClickException(f"healthy nodes failed {failures} times")
 

@@ -20,14 +20,14 @@ from gale.lab.options import LabOptions
 from gale.lab.store import Store
 from gale.lab.topology import OPERATOR_ADDRESS, Instance
 
-CROWD_NET = "10.78.0.0/16"
+SIMULATED_NETWORK = "10.78.0.0/16"
 NODE_PORT = 7070
 LOCAL_TABLE = 255
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @contextmanager
-def field(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterator[Lab]:
+def large_lab(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterator[Lab]:
     """A lab of these options that runs, and is removed in the end."""
     lab = Lab(prefix)
     lab.down()  # what a killed measurement has left
@@ -37,7 +37,7 @@ def field(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterat
         lab.up(options)
         netns.inside(lab.topology.switch_namespace, _make_local)
         for lb in lab.topology.lbs:
-            netns.inside(lb.namespace, _route_to_crowd)
+            netns.inside(lb.namespace, _route_to_simulator)
         lab.wait_routing(within_s=180)  # a first start compiles
         yield lab
     finally:
@@ -46,22 +46,22 @@ def field(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterat
 
 def _make_local() -> None:
     with IPRoute() as route:
-        route.route("add", dst=CROWD_NET, type="local", table=LOCAL_TABLE, scope="host", oif=1)
+        route.route("add", dst=SIMULATED_NETWORK, type="local", table=LOCAL_TABLE, scope="host", oif=1)
 
 
-def _route_to_crowd() -> None:
+def _route_to_simulator() -> None:
     """The crowd is in the switch's namespace, where all of 10.78.0.0/16 is local. Load balancers reach it by the
     operator's address."""
     with IPRoute() as route:
-        route.route("add", dst=CROWD_NET, gateway=OPERATOR_ADDRESS)
+        route.route("add", dst=SIMULATED_NETWORK, gateway=OPERATOR_ADDRESS)
 
 
-class Crowd(Feed):
-    """Many nodes that check into these load balancers. `words` are the last second's, `total` their sums."""
+class SimulatedNodes(Feed):
+    """Many nodes that check into these load balancers. `line` are the last second's, `total` their sums."""
 
     def __init__(self, lab: Lab, lbs: tuple[Instance, ...], nodes: int, interval_s: float, first: int = 1) -> None:
         self.nodes, self.lbs = nodes, lbs
-        self.words: dict[str, Any] = {}
+        self.line: dict[str, Any] = {}
         self.lines: list[dict[str, Any]] = []
         self._silenced: dict[str, float] = {}
         servers = ",".join(f"{lb.private}:{NODE_PORT}" for lb in lbs)
@@ -70,21 +70,21 @@ class Crowd(Feed):
         arguments += ["--first", str(first)]
         super().__init__(lab.topology.switch_namespace, [*program, *arguments], lab.store.log("crowd"), self._receive)
 
-    def _receive(self, words: Any) -> None:
-        if "silent" in words:
-            self._silenced[words["silent"]] = words["last_s"]
+    def _receive(self, line: Any) -> None:
+        if "silent" in line:
+            self._silenced[line["silent"]] = line["last_s"]
         else:
-            self.words = words
-            self.lines.append(words)
+            self.line = line
+            self.lines.append(line)
 
-    def order(self, words: str) -> None:
+    def send(self, line: str) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(words.encode() + b"\n")
+        self._process.stdin.write(line.encode() + b"\n")
         self._process.stdin.flush()
 
     def silence(self, node: str) -> float:
         """Let a node send nothing more; the moment of its last check (CLOCK_MONOTONIC)."""
-        self.order(f"silence {node}")
+        self.send(f"silence {node}")
         wait(lambda: None if node in self._silenced else f"{node} still speaks", 5)
         return self._silenced[node]
 
@@ -95,8 +95,8 @@ class Crowd(Feed):
         def missing() -> str | None:
             if not self.running:
                 raise LabError("the crowd has ended, its log says why")
-            standing = self.words.get("standing", {})
-            return None if standing.get("routing", 0) == wanted else f"of {wanted} conversations: {self.words}"
+            standing = self.line.get("standing", {})
+            return None if standing.get("routing", 0) == wanted else f"of {wanted} conversations: {self.line}"
 
         return wait(missing, within_s, pause_s=0.1)
 

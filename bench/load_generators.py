@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.contestants import Asked
-from bench.forwarder_lab import FORWARDER_CORE, Stand
+from bench.contestants import Target
+from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab
 from gale.errors import HostError
 
 THREADS, CONNECTIONS = 3, 24
 SCRIPT = Path(__file__).with_name("requests.lua")
 KINDS: dict[str, list[str]] = {"kept": [], "one per request": ["-H", "Connection: close"]}
-WAYS = {"to the node": [], "from the node": ["--reverse"]}
+DIRECTIONS = {"to the node": [], "from the node": ["--reverse"]}
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 NICE, IDLE, IOWAIT, STEAL = 1, 3, 4, 7
 
@@ -26,8 +26,8 @@ Figures = dict[str, tuple[str, float]]
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """`away_s`: what a core has not worked for us so far.
+class CpuSample:
+    """`unused_s`: what a core has not worked for us so far.
 
     CPU time is all time of /proc/stat in which the core was not idle. That includes interrupts and softirqs, but not
     work at a lower priority (`nice`) or on another machine (`steal`). The kernel counts idle time to the microsecond,
@@ -35,17 +35,17 @@ class Moment:
     """
 
     at_s: float
-    away_s: float
+    unused_s: float
 
-    def busy_s(self, since: "Moment") -> float:
-        return max(0.0, (self.at_s - since.at_s) - (self.away_s - since.away_s))
-
-
-def moment(core: int = FORWARDER_CORE) -> Moment:
-    return Moment(time.monotonic(), away_s(Path("/proc/stat").read_text(), core))
+    def busy_s(self, since: "CpuSample") -> float:
+        return max(0.0, (self.at_s - since.at_s) - (self.unused_s - since.unused_s))
 
 
-def away_s(stat: str, core: int) -> float:
+def cpu_sample(core: int = FORWARDER_CORE) -> CpuSample:
+    return CpuSample(time.monotonic(), unused_s(Path("/proc/stat").read_text(), core))
+
+
+def unused_s(stat: str, core: int) -> float:
     """Of a text of /proc/stat. Raises HostError when it does not tell of that core."""
     line = re.search(rf"^cpu{core} (.+)$", stat, re.MULTILINE)
     if line is None:
@@ -54,15 +54,15 @@ def away_s(stat: str, core: int) -> float:
     return sum(times[kind] for kind in (NICE, IDLE, IOWAIT, STEAL)) / TICKS_PER_S
 
 
-def requests(stand: Stand, asked: Asked, seconds: int, *, kind: str) -> Figures:
+def requests(testbed: ForwarderLab, target: Target, seconds: int, *, kind: str) -> Figures:
     """Raises HostError when any request failed: then there is no figure."""
     wrk = ["wrk", f"-t{THREADS}", f"-c{CONNECTIONS}", f"-d{seconds}s", "-s", str(SCRIPT), *KINDS[kind]]
-    targets = "TARGETS=" + " ".join(asked.web)
-    output, busy_s = _measured(stand, ["env", targets, *wrk, f"http://{asked.web[0]}/"], seconds)
-    return request_figures(last_words(output), busy_s)
+    targets = "TARGETS=" + " ".join(target.web)
+    output, busy_s = _run_client(testbed, ["env", targets, *wrk, f"http://{target.web[0]}/"], seconds)
+    return request_figures(wrk_summary(output), busy_s)
 
 
-def last_words(output: str) -> dict[str, float]:
+def wrk_summary(output: str) -> dict[str, float]:
     """What bench/requests.lua says at the end of wrk's output."""
     try:
         words: dict[str, float] = json.loads(output.splitlines()[-1])
@@ -83,10 +83,10 @@ def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
     }
 
 
-def bulk(stand: Stand, asked: Asked, seconds: int, *, way: str) -> Figures:
-    host, port = asked.bulk
-    iperf = ["iperf3", "--client", host, "--port", str(port), *WAYS[way], "--json"]
-    output, busy_s = _measured(stand, [*iperf, "--time", str(seconds)], seconds)
+def bulk(testbed: ForwarderLab, target: Target, seconds: int, *, direction: str) -> Figures:
+    host, port = target.bulk
+    iperf = ["iperf3", "--client", host, "--port", str(port), *DIRECTIONS[direction], "--json"]
+    output, busy_s = _run_client(testbed, [*iperf, "--time", str(seconds)], seconds)
     return bulk_figures(json.loads(output), busy_s)
 
 
@@ -100,22 +100,22 @@ def bulk_figures(report: Mapping[str, Any], busy_s: float) -> Figures:
     }
 
 
-def _measured(stand: Stand, command: list[str], seconds: int) -> tuple[str, float]:
+def _run_client(testbed: ForwarderLab, command: list[str], seconds: int) -> tuple[str, float]:
     """What a client says, and how long the forwarder's core worked meanwhile."""
-    before = moment()
-    done = stand.lab.run("client", command, timeout_s=seconds + 20)
-    busy_s = moment().busy_s(before)
+    before = cpu_sample()
+    done = testbed.lab.run("client", command, timeout_s=seconds + 20)
+    busy_s = cpu_sample().busy_s(before)
     if done.returncode and not done.stdout:
         raise HostError(f"{command[0]}: {' '.join(done.stderr.split())}")
     return done.stdout, busy_s
 
 
-Ask = Callable[[Stand, Asked, int], Figures]
+Measurement = Callable[[ForwarderLab, Target, int], Figures]
 
 
-def asked_cases() -> dict[str, Ask]:
+def client_cases() -> dict[str, Measurement]:
     """By name, of real clients."""
-    made: dict[str, Ask] = {f"requests, {kind}": partial(requests, kind=kind) for kind in KINDS}
-    for way in WAYS:
-        made[f"bulk {way}, 1 stream"] = partial(bulk, way=way)
+    made: dict[str, Measurement] = {f"requests, {kind}": partial(requests, kind=kind) for kind in KINDS}
+    for direction in DIRECTIONS:
+        made[f"bulk {direction}, 1 stream"] = partial(bulk, direction=direction)
     return made

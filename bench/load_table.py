@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import median
 
-from bench.growth import QUIET, ROOT, USED, Side, tree_of
+from bench.growth import QUIET, ROOT, USED, PathProcess, tree_of
 
 RELEASED = "b15b232"
 MANY = 1 << 17
@@ -29,11 +29,11 @@ READS = {"one random read": "bench_read", "one in each table": "bench_read_both"
 COLUMNS = {"`l2`": "l2", "`l3`": "l3", "`l4`": "l4", NOW: "floating"}
 
 
-def row(sides: Mapping[str, Side], case: str, flows: int, rounds: int) -> dict[str, float]:
+def row(sides: Mapping[str, PathProcess], case: str, flows: int, rounds: int) -> dict[str, float]:
     """l2 and l3 keep no flows. To them, a quiet flow is an established one, and no table is used."""
     stateless = {QUIET: "established", USED: "new"}
-    turns: dict[str, tuple[Side, str, str | None]] = {
-        name: (side, case if case in side.ask("prepare", 4, "tcp", flows) else stateless[case], None)
+    turns: dict[str, tuple[PathProcess, str, str | None]] = {
+        name: (side, case if case in side.call("prepare", 4, "tcp", flows) else stateless[case], None)
         for name, side in sides.items()
     }
     for name, program in READS.items():
@@ -41,7 +41,7 @@ def row(sides: Mapping[str, Side], case: str, flows: int, rounds: int) -> dict[s
     runs: dict[str, list[int]] = {name: [] for name in turns}
     for _ in range(rounds):
         for name, (side, *request) in turns.items():
-            whole, floor = side.ask("run", *request)
+            whole, floor = side.call("run", *request)
             runs[name].append(max(whole - floor, 1))
     ratio = median(now / then for now, then in zip(runs[NOW], runs[THEN], strict=True))
     return {name: median(each) for name, each in runs.items()} | {"floating over 0.3.0": round(ratio, 2)}
@@ -55,8 +55,8 @@ def main() -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     results = {}
     with tree_of(RELEASED) as then, ExitStack() as stack:
-        sides = {name: stack.enter_context(closing(Side(ROOT, mode))) for name, mode in COLUMNS.items()}
-        sides[THEN] = stack.enter_context(closing(Side(then, "floating")))
+        sides = {name: stack.enter_context(closing(PathProcess(ROOT, mode))) for name, mode in COLUMNS.items()}
+        sides[THEN] = stack.enter_context(closing(PathProcess(then, "floating")))
         for label, case, flows, rounds in ROWS:
             results[label] = row(sides, case, flows, 1 if arguments.quick else rounds)
             print(label, results[label], flush=True)

@@ -12,14 +12,14 @@ from dataclasses import replace
 from bench import packet
 from bench.packet_rig import (
     ACK,
-    BACK,
     MACS,
     MTU,
     NODE_LINK,
     SOURCES,
     SYN,
-    THERE,
-    End,
+    TO_CLIENT,
+    TO_NODE,
+    Endpoint,
     Family,
     Rig,
     client,
@@ -38,7 +38,7 @@ FAMILY = Family(4, "tcp")
 _ENDS = struct.Struct("!30x4sHH")  # destination and ports of a frame
 
 
-def destination(service: int) -> End:
+def destination(service: int) -> Endpoint:
     return f"198.51.100.{1 + service % ADDRESSES}", 443 + service // ADDRESSES
 
 
@@ -57,13 +57,13 @@ def prepared(mode: str, services: int, used: int) -> packet.Timing:
     rig.maps.write_directory(changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))
     for flow in range(FLOWS):
         ends = client(4, flow), destination(flow % used)
-        rig.put(THERE + flow, [frame(FAMILY, *ends)])
+        rig.store_flows(TO_NODE + flow, [frame(FAMILY, *ends)])
         if rig.program.private_fd is not None:
             sent = run_program(rig.program.public_fd, frame(FAMILY, *ends, SYN)).packet
             node, source_port, port = _ENDS.unpack_from(sent)
             answer = frame(FAMILY, (socket.inet_ntoa(node), port), (SOURCES[4], source_port), SYN | ACK)
             run_program(rig.program.private_fd, answer)
-            rig.put(BACK + flow, [answer])
+            rig.store_flows(TO_CLIENT + flow, [answer])
     return packet.Timing(rig, PACKETS)
 
 

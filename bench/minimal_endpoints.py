@@ -9,10 +9,10 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from bench.contestants import Asked
-from bench.forwarder_lab import Stand
+from bench.contestants import Target
+from bench.forwarder_lab import ForwarderLab
 from bench.frames import checksum
-from bench.load_generators import Figures, moment
+from bench.load_generators import Figures, cpu_sample
 from gale.dataplane.programs.program import Program, load_source
 from gale.errors import HostError
 from gale.lab import netns
@@ -24,10 +24,10 @@ CONNECTIONS = 96
 FIRST_PORT = 20_000
 SYN, WINDOW, NO_OPTIONS = 0x02, 0xFFFF, 0x50
 ANSWERED_WITHIN_S = 5.0
-LOST_MOST = 0.02
+LOST_SHARE_MAX = 0.02
 
 
-def talk(stand: Stand, asked: Asked, seconds: int) -> Figures:
+def minimal_requests(testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
     """Raises HostError when connections cannot be opened.
 
     wrk and a web server need as much CPU time as a proxy. So here a small program at the TC hook (minimal_endpoints.c)
@@ -35,15 +35,20 @@ def talk(stand: Stand, asked: Asked, seconds: int) -> Figures:
     ends of every connection. Each carries one small segment at a time, there and back. This needs a forwarder through
     which the nodes' answers return.
     """
-    with talking_nodes(stand) as node, talking_clients(stand, asked) as client:
-        open_connections(stand, asked, client, str(stand.client.public))
-        asked_before, answered_before, before, began_s = heard(node), heard(client), moment(), time.monotonic()
+    with minimal_servers(testbed) as node, minimal_clients(testbed, target) as client:
+        open_connections(testbed, target, client, str(testbed.client.public))
+        asked_before, answered_before, before, began_s = (
+            segments_received(node),
+            segments_received(client),
+            cpu_sample(),
+            time.monotonic(),
+        )
         time.sleep(seconds)
-        busy_s, took_s = moment().busy_s(before), time.monotonic() - began_s
-        answered = heard(client) - answered_before
-        lost = heard(node) - asked_before - answered
-    if lost > LOST_MOST * max(1, answered):
-        raise HostError(f"{asked.contestant}: {lost} of {answered + lost} requests have no answer: no figure")
+        busy_s, took_s = cpu_sample().busy_s(before), time.monotonic() - began_s
+        answered = segments_received(client) - answered_before
+        lost = segments_received(node) - asked_before - answered
+    if lost > LOST_SHARE_MAX * max(1, answered):
+        raise HostError(f"{target.contestant}: {lost} of {answered + lost} requests have no answer: no figure")
     return {
         "requests": ("/s", answered / took_s),
         "mean latency": ("ms", 1000 * CONNECTIONS * took_s / max(1, answered)),
@@ -51,32 +56,34 @@ def talk(stand: Stand, asked: Asked, seconds: int) -> Figures:
     }
 
 
-def can_be_asked(contestant: str) -> bool:
+def supports_minimal_endpoints(contestant: str) -> bool:
     return contestant not in ("gale l2", "gale l3")
 
 
 @contextmanager
-def talking_nodes(stand: Stand) -> Iterator[Program]:
+def minimal_servers(testbed: ForwarderLab) -> Iterator[Program]:
     node = _program("dest", NODE_HTTP_PORT, closes=False)
     with ExitStack() as stack:
-        for instance in stand.nodes:
+        for instance in testbed.nodes:
             stack.enter_context(_filter(instance, "private", node))
         yield node
 
 
 @contextmanager
-def talking_clients(stand: Stand, asked: Asked, closes: bool = False) -> Iterator[Program]:
+def minimal_clients(testbed: ForwarderLab, target: Target, closes: bool = False) -> Iterator[Program]:
     """`closes`: each request has a connection of its own. Their frames have whole checksums in them anyway."""
-    client = _program("source", int(asked.web[0].rpartition(":")[2]), closes)
-    with _filter(stand.client, "public", client), ExitStack() as stack:
-        stand.run(stand.client.name, ["ethtool", "-K", "public", "tx", "on"])
-        stack.callback(stand.run, stand.client.name, ["ethtool", "-K", "public", "tx", "off"])
+    client = _program("source", int(target.web[0].rpartition(":")[2]), closes)
+    with _filter(testbed.client, "public", client), ExitStack() as stack:
+        testbed.run(testbed.client.name, ["ethtool", "-K", "public", "tx", "on"])
+        stack.callback(testbed.run, testbed.client.name, ["ethtool", "-K", "public", "tx", "off"])
         yield client
 
 
-def _program(ours: str, port: int, closes: bool) -> Program:
+def _program(port_field: str, port: int, closes: bool) -> Program:
     text = Path(__file__).with_name("minimal_endpoints.c").read_bytes()
-    return load_source(text, [f"-DOURS={ours}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"})
+    return load_source(
+        text, [f"-DOURS={port_field}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"}
+    )
 
 
 @contextmanager
@@ -89,13 +96,13 @@ def _filter(instance: Instance, interface: str, program: Program) -> Iterator[No
         netns.inside(instance.namespace, partial(remove_clsact, interface))
 
 
-def open_connections(stand: Stand, asked: Asked, client: Program, source: str) -> None:
+def open_connections(testbed: ForwarderLab, target: Target, client: Program, source: str) -> None:
     """And wait until they talk."""
-    netns.inside(stand.client.namespace, partial(_send_syns, source, asked.web))
+    netns.inside(testbed.client.namespace, partial(_send_syns, source, target.web))
     deadline = time.monotonic() + ANSWERED_WITHIN_S
-    while heard(client) < 10 * CONNECTIONS:
+    while segments_received(client) < 10 * CONNECTIONS:
         if time.monotonic() > deadline:
-            raise HostError(f"{asked.contestant}: connections that talk for themselves are not answered")
+            raise HostError(f"{target.contestant}: connections that talk for themselves are not answered")
         time.sleep(0.02)
 
 
@@ -115,5 +122,5 @@ def syn(source: str, source_port: int, host: str, port: int) -> bytes:
     return header[:16] + checksum(pseudo + header).to_bytes(2, "big") + header[18:]
 
 
-def heard(program: Program) -> int:
+def segments_received(program: Program) -> int:
     return int(program.maps["bench_heard"].totals()[0][0])

@@ -51,7 +51,7 @@ def literal(name: str, value: str) -> bytes:
     return b"\0" + bytes([len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
 
 
-def opening(authority: str, scheme: str) -> bytes:
+def preamble(authority: str, scheme: str) -> bytes:
     """All that is sent before the first check: windows as wide as can be, and the headers of the call, stream 1."""
     headers = {
         ":method": "POST",
@@ -72,7 +72,7 @@ def message(check: pb.Check) -> bytes:
     return frame(DATA, 0, 1, b"\0" + len(packed).to_bytes(4, "big") + packed)
 
 
-class Tally:
+class CheckCounts:
     """What the crowd sent and got since the last line."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Tally:
         self.last_lost = ""
 
 
-class Conversation(asyncio.Protocol):
+class CheckStream(asyncio.Protocol):
     """One node with one server.
 
     gRPC cannot bind the addresses of its connections, and needs a fifth of a millisecond for a check. So this class
@@ -89,9 +89,9 @@ class Conversation(asyncio.Protocol):
     servers' windows: a check has 40 bytes, and gRPC opens them again long before they are full.
     """
 
-    def __init__(self, authority: str, scheme: str, tally: Tally) -> None:
-        self._opening = opening(authority, scheme)
-        self._tally = tally
+    def __init__(self, authority: str, scheme: str, counts: CheckCounts) -> None:
+        self._preamble = preamble(authority, scheme)
+        self._counts = counts
         self._transport: asyncio.Transport | None = None
         self._unread = b""
         self._sent_s = 0.0
@@ -101,7 +101,7 @@ class Conversation(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self._opening)
+        self._transport.write(self._preamble)
 
     def connection_lost(self, reason: Exception | None) -> None:
         self._transport = None
@@ -113,7 +113,7 @@ class Conversation(asyncio.Protocol):
         if self._transport:
             self._transport.write(message)
             self._sent_s = now_s
-            self._tally.checks += 1
+            self._counts.checks += 1
 
     def close(self) -> None:
         if self._transport:
@@ -127,16 +127,16 @@ class Conversation(asyncio.Protocol):
             end = begin + FRAME_HEAD + size
             if end > len(unread):
                 break
-            self._take(unread[begin + 3], unread[begin + 4], unread[begin + FRAME_HEAD : end])
+            self._handle_frame(unread[begin + 3], unread[begin + 4], unread[begin + FRAME_HEAD : end])
             begin = end
         self._unread = unread[begin:]
 
-    def _take(self, kind: int, flags: int, payload: bytes) -> None:
+    def _handle_frame(self, kind: int, flags: int, payload: bytes) -> None:
         if kind == DATA:
             self.reply = payload
-            self._tally.replies += 1
-            if len(self._tally.reply_s) < LATENCIES_MAX:
-                self._tally.reply_s.append(time.monotonic() - self._sent_s)
+            self._counts.replies += 1
+            if len(self._counts.reply_s) < LATENCIES_MAX:
+                self._counts.reply_s.append(time.monotonic() - self._sent_s)
         elif kind in (SETTINGS, PING) and not flags & ACK and self._transport:
             self._transport.write(frame(kind, ACK, 0, payload if kind == PING else b""))
         elif kind in (GOAWAY, RESET) or (kind == HEADERS and flags & END_STREAM):
@@ -147,32 +147,32 @@ class Conversation(asyncio.Protocol):
 class Node:
     def __init__(self, number: int, servers: list[str], reports_to: int) -> None:
         self.name, self.address = name_of(number), address_of(number)
-        self.conversations: dict[str, Conversation] = {}
+        self.streams: dict[str, CheckStream] = {}
         self.silent = False
         self.last_s = 0.0
         check = pb.Check(node=self.name, weight=1, reports_to=reports_to, condition=pb.CONDITION_SERVING)
         self._messages = [message(with_answer_request(check, turn)) for turn in range(CHECKS_PER_ANSWER)]
         self._turn = number  # not all ask for their answers at once
 
-    def beat(self) -> None:
+    def send_checks(self) -> None:
         if not self.silent:
             self.last_s = time.monotonic()
-            for conversation in self.conversations.values():
-                conversation.check(self._messages[self._turn % CHECKS_PER_ANSWER], self.last_s)
+            for stream in self.streams.values():
+                stream.check(self._messages[self._turn % CHECKS_PER_ANSWER], self.last_s)
             self._turn += 1
 
 
-class Crowd:
+class NodeSimulator:
     def __init__(self, options: argparse.Namespace) -> None:
         servers = options.servers.split(",")
         self.interval_s: float = options.interval
         self._certificates: Path | None = options.certificates
-        self._tally = Tally()
+        self._counts = CheckCounts()
         self.nodes = [
             Node(number, servers, options.reports_to) for number in range(options.first, options.first + options.nodes)
         ]
         self._tasks = [
-            asyncio.create_task(self._keep_up(node, server, turn / options.connections_per_s))
+            asyncio.create_task(self._stay_connected(node, server, turn / options.connections_per_s))
             for turn, node in enumerate(self.nodes)
             for server in servers
         ]
@@ -186,15 +186,15 @@ class Crowd:
         context.set_alpn_protocols(["h2"])
         return context
 
-    async def _keep_up(self, node: Node, server: str, after_s: float) -> None:
+    async def _stay_connected(self, node: Node, server: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
         loop = asyncio.get_running_loop()
         host, _, port = server.rpartition(":")
         scheme = "https" if self._certificates else "http"
         while True:
             try:
-                _, conversation = await loop.create_connection(
-                    lambda: Conversation(server, scheme, self._tally),
+                _, stream = await loop.create_connection(
+                    lambda: CheckStream(server, scheme, self._counts),
                     host,
                     int(port),
                     ssl=self._context(node),
@@ -203,21 +203,21 @@ class Crowd:
             except OSError:
                 await asyncio.sleep(random.uniform(*RETRY_S))
                 continue
-            node.conversations[server] = conversation
-            await conversation.closed
-            del node.conversations[server]
-            self._tally.lost += 1
-            self._tally.last_lost = f"{node.name} by {server}: {conversation.reason}"
+            node.streams[server] = stream
+            await stream.closed
+            del node.streams[server]
+            self._counts.lost += 1
+            self._counts.last_lost = f"{node.name} by {server}: {stream.reason}"
             await asyncio.sleep(random.uniform(*RETRY_S))
 
-    async def beat(self) -> None:
+    async def send_checks(self) -> None:
         """All nodes once an interval, spread evenly; what a late turn missed is made up for, never sent twice."""
         turn, done = time.monotonic(), 0
         while True:
             elapsed = (time.monotonic() - turn) / self.interval_s
             due = min(len(self.nodes), int(elapsed * len(self.nodes)))
             for node in self.nodes[done:due]:
-                node.beat()
+                node.send_checks()
             done = due
             if done == len(self.nodes):
                 turn, done = turn + self.interval_s, 0
@@ -226,38 +226,38 @@ class Crowd:
     async def report(self) -> None:
         while True:
             await asyncio.sleep(1.0)
-            say(self.words())
+            emit(self.words())
 
     def words(self) -> dict[str, object]:
-        tally, conversations = self._tally, [c for node in self.nodes for c in node.conversations.values()]
+        counts, streams = self._counts, [c for node in self.nodes for c in node.streams.values()]
         standing: Counter[str] = Counter()
-        for reply, count in Counter(conversation.reply for conversation in conversations).items():
+        for reply, count in Counter(stream.reply for stream in streams).items():
             standing[phase(reply)] += count
-        reply_s = sorted(tally.reply_s) or [0.0]
+        reply_s = sorted(counts.reply_s) or [0.0]
         words = {
             "at_s": time.monotonic(),
-            "connections": len(conversations),
-            "checks": tally.checks,
-            "replies": tally.replies,
-            "lost": tally.lost,
-            "last_lost": tally.last_lost,
+            "connections": len(streams),
+            "checks": counts.checks,
+            "replies": counts.replies,
+            "lost": counts.lost,
+            "last_lost": counts.last_lost,
             "reply_p50_ms": round(1000 * statistics.median(reply_s), 2),
             "reply_p99_ms": round(1000 * reply_s[int(0.99 * (len(reply_s) - 1))], 2),
             "reply_most_ms": round(1000 * reply_s[-1], 2),
             "standing": dict(standing),
         }
-        tally.checks = tally.replies = tally.lost = 0
-        tally.reply_s.clear()
+        counts.checks = counts.replies = counts.lost = 0
+        counts.reply_s.clear()
         return words
 
-    def obey(self, order: str) -> None:
-        match order.split():
+    def run_command(self, command: str) -> None:
+        match command.split():
             case ["interval", seconds]:
                 self.interval_s = float(seconds)
             case ["silence", name]:
                 node = next(node for node in self.nodes if node.name == name)
                 node.silent = True
-                say({"silent": name, "last_s": node.last_s})
+                emit({"silent": name, "last_s": node.last_s})
 
 
 def phase(reply: bytes) -> str:
@@ -267,11 +267,11 @@ def phase(reply: bytes) -> str:
     return f"refused: {answer.refusal}" if answer.refusal else answer.phase
 
 
-def say(words: dict[str, object]) -> None:
+def emit(words: dict[str, object]) -> None:
     print(json.dumps(words), flush=True)
 
 
-async def orders() -> asyncio.StreamReader:
+async def stdin_reader() -> asyncio.StreamReader:
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
@@ -282,12 +282,12 @@ async def run(options: argparse.Namespace) -> None:
     files = options.nodes * len(options.servers.split(",")) + 100
     hard = max(files, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    crowd = Crowd(options)
+    simulator = NodeSimulator(options)
     gc.disable()  # its pauses would be taken for the load balancers'
-    tasks = [asyncio.create_task(crowd.beat()), asyncio.create_task(crowd.report())]
-    reader = await orders()
+    tasks = [asyncio.create_task(simulator.send_checks()), asyncio.create_task(simulator.report())]
+    reader = await stdin_reader()
     while line := await reader.readline():
-        crowd.obey(line.decode())
+        simulator.run_command(line.decode())
     for task in tasks:
         task.cancel()
 

@@ -49,12 +49,14 @@ def install() -> None:
         NO_SERVICES.write_text("#!/bin/sh\nexit 101\n")
         NO_SERVICES.chmod(0o755)
     try:
-        for order in (["update"], ["install", "--no-install-recommends", *wanted]):
+        for arguments in (["update"], ["install", "--no-install-recommends", *wanted]):
             done = subprocess.run(
-                [*APT, *order], env=environment, capture_output=True, text=True, timeout=WITHIN_S, check=False
+                [*APT, *arguments], env=environment, capture_output=True, text=True, timeout=WITHIN_S, check=False
             )
             if done.returncode:
-                raise HostError(f"apt-get {' '.join(order)}: {(done.stderr or done.stdout).strip().splitlines()[-1]}")
+                raise HostError(
+                    f"apt-get {' '.join(arguments)}: {(done.stderr or done.stdout).strip().splitlines()[-1]}"
+                )
     finally:
         if ours:
             NO_SERVICES.unlink()

@@ -9,15 +9,15 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from bench.packet_rig import (
-    BACK,
-    ELSEWHERE,
     FAMILIES,
-    NOWHERE,
+    NON_SERVICES,
     PORT,
     SERVICES,
     SOURCES,
     SYN,
-    THERE,
+    TO_CLIENT,
+    TO_NO_SERVICE,
+    TO_NODE,
     Family,
     Rig,
     client,
@@ -29,7 +29,7 @@ from bench.packet_slots import change_slots_ns
 
 MANY = 1 << 20
 MODES, FLOWS = ("l2", "l3", "l4"), (1, 10_000, 1 << 17, MANY)
-MOVED_MOST = 10_000
+MOVED_FLOWS_MAX = 10_000
 """More flows than that need not be known at a time, in slots that have moved."""
 CAPACITY, CAPACITY_FOR_MANY = 1 << 18, 1 << 21
 """Flows that the tables of l4 are made for: as configured by default, and for a million."""
@@ -77,18 +77,18 @@ def cases(mode: str, family: Family, flows: Iterable[int], sources: Mapping[int,
 
     made = []
     for count in flows:
-        made.append(inward("established", packet, THERE, count, forwarded))
+        made.append(inward("established", packet, TO_NODE, count, forwarded))
         if mode == "l4":
             answer = frame(family, (node_addresses(1)[family.ip == 6], PORT), (sources[family.ip], 1))
             for name, program in (("back to the client", "private"), ("back, verified by the card", "verified")):
                 back = f"bench_{program}{family.ip}", "gale_private", "bench_empty_tc"
-                made.append(Case(name, family, *back, answer, BACK, count, frozenset({"returned"})))
+                made.append(Case(name, family, *back, answer, TO_CLIENT, count, frozenset({"returned"})))
         if count == 1:
             parse = frozenset({"forwarded", "returned"})  # the counters that bench_parse uses
-            made.append(Case("parse only", family, public, "bench_parse", "bench_empty", packet, THERE, 1, parse))
-            elsewhere = frame(family, open_flow, (ELSEWHERE[family.ip], PORT))
-            made.append(inward("no service", elsewhere, NOWHERE, 1, frozenset({"no_service"})))
-            made.append(inward("malformed", cut(packet), THERE, 1, frozenset({"malformed"})))
+            made.append(Case("parse only", family, public, "bench_parse", "bench_empty", packet, TO_NODE, 1, parse))
+            elsewhere = frame(family, open_flow, (NON_SERVICES[family.ip], PORT))
+            made.append(inward("no service", elsewhere, TO_NO_SERVICE, 1, frozenset({"no_service"})))
+            made.append(inward("malformed", truncated(packet), TO_NODE, 1, frozenset({"malformed"})))
     return made
 
 
@@ -97,7 +97,7 @@ def new_flows(family: Family) -> Case:
     base = "10.0.0.0" if family.ip == 4 else "2001:db8:2::"
     sent = frame(family, (base, 1024), (SERVICES[family.ip], PORT), SYN)
     ends = frozenset({"opened"})
-    return Case("new", family, f"bench_public{family.ip}", "gale_public", "bench_empty", sent, THERE, 0, ends)
+    return Case("new", family, f"bench_public{family.ip}", "gale_public", "bench_empty", sent, TO_NODE, 0, ends)
 
 
 def floating(rounds: int, packets: int) -> list[Figure]:
@@ -124,11 +124,11 @@ def moved_slot(family: Family, flows: int) -> Case:
     sent = frame(family, client(family.ip, 0), (SERVICES[family.ip], PORT))
     ends = frozenset({"stayed"})
     return Case(
-        "slot has moved", family, f"bench_public{family.ip}", "gale_public", "bench_empty", sent, THERE, flows, ends
+        "slot has moved", family, f"bench_public{family.ip}", "gale_public", "bench_empty", sent, TO_NODE, flows, ends
     )
 
 
-def cut(packet: bytes) -> bytes:
+def truncated(packet: bytes) -> bytes:
     """Its IP header says that it is longer than the frame."""
     longer = bytearray(packet)
     longer[16 if packet[12:14] == b"\x08\x00" else 18] = 0x05
@@ -191,7 +191,7 @@ def measure(
         if mode != "l4" and family.protocol == "tcp":
             rig.move_slots()
             for _ in range(rounds):
-                for count in (count for count in flows if count <= MOVED_MOST):
+                for count in (count for count in flows if count <= MOVED_FLOWS_MAX):
                     timing.once(moved_slot(family, count))
             rig.settle_slots()
         if mode == "l4" and 1 in flows:
@@ -202,12 +202,12 @@ def measure(
 
 
 def fill(rig: Rig, family: Family, flows: int) -> None:
-    rig.put(NOWHERE, [frame(family, client(family.ip, 0), (ELSEWHERE[family.ip], PORT))])
+    rig.store_flows(TO_NO_SERVICE, [frame(family, client(family.ip, 0), (NON_SERVICES[family.ip], PORT))])
     if rig.mode == "l4":
         rig.open_flows(family, flows)
     else:
         clients = [client(family.ip, number) for number in range(flows)]
-        rig.put(THERE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
+        rig.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
 
 
 def everything(rounds: int, packets: int) -> list[Figure]:
@@ -222,7 +222,7 @@ def everything(rounds: int, packets: int) -> list[Figure]:
     return figures
 
 
-def shown(figures: Iterable[Figure]) -> str:
+def format_figures(figures: Iterable[Figure]) -> str:
     lines = [f"{'mode':<9}{'':<11}{'case':<20}{'flows':>8}{'ns':>9}{'spread':>8}{'floor':>8}"]
     for row in figures:
         what = f"{row.mode:<9}IPv{row.ip} {row.protocol:<6}{row.case:<20}{row.flows or '':>8}"
@@ -243,7 +243,7 @@ def main() -> None:
     rounds, packets = (3, 100_000) if arguments.quick else (7, 200_000)
     measured = floating if arguments.floating else everything
     figures = measured(arguments.rounds or rounds, arguments.packets or packets)
-    print(shown(figures))
+    print(format_figures(figures))
     if arguments.json:
         arguments.json.write_text(json.dumps([asdict(line) for line in figures], indent=1) + "\n")
 

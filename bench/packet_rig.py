@@ -25,7 +25,7 @@ NODES = 256
 """So many that a new flow seldom finds its port taken: all clients of bench/packet.c share 64,512 ports."""
 PORT = 80
 SERVICES = {4: "192.0.2.80", 6: "2001:db8::80"}
-ELSEWHERE = {4: "192.0.2.81", 6: "2001:db8::81"}
+NON_SERVICES = {4: "192.0.2.81", 6: "2001:db8::81"}
 SOURCES = {4: "10.0.0.1", 6: "fd00::1"}
 FLOATING_SOURCES = {4: "10.0.0.2", 6: "fd00::2"}
 NODE_LINK = 2
@@ -34,7 +34,7 @@ MTU = 1500
 SYN, ACK = 0x02, 0x10
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
-THERE, BACK, NOWHERE = 0, 1 << 20, 1 << 21
+TO_NODE, TO_CLIENT, TO_NO_SERVICE = 0, 1 << 20, 1 << 21
 """Sections of the map of flows that take turns: to the nodes, to the clients, and one flow to no service."""
 
 _STATE = struct.Struct("=9Q4IQ")
@@ -44,7 +44,7 @@ _ADDRESS_WORD, _PORTS_WORD = 3, {4: 4, 6: 6}
 _RUN = struct.Struct("=IIIIQQIIIIQQIII")
 LIVE_FRAMES, LIVE_BATCH = 2, 64
 
-End = tuple[str, int]
+Endpoint = tuple[str, int]
 
 
 @dataclass(frozen=True)
@@ -132,7 +132,7 @@ class Rig:
         state = [*words, *[0] * (9 - len(words)), len(frame), first, flows, self._turn() if not flows else 0, 0]
         self.map["bench_state"].update(0, _STATE.pack(*state))
 
-    def sunk(self) -> int:
+    def frames_arrived(self) -> int:
         """Frames that came out of the last wire since `prepare`."""
         return int(self._state()[-1])
 
@@ -153,7 +153,7 @@ class Rig:
         known = enumerate(verdicts()[: len(totals)])  # an earlier path lacks the last ones
         return {verdict.name: totals[index][0] for index, verdict in known}
 
-    def put(self, first: int, frames: Iterable[bytes]) -> None:
+    def store_flows(self, first: int, frames: Iterable[bytes]) -> None:
         """Flows that take turns, by a frame of each."""
         words = array("Q")
         for frame in frames:
@@ -168,17 +168,17 @@ class Rig:
         self.forget_flows()
         service = SERVICES[family.ip], PORT
         clients = [client(family.ip, number) for number in range(flows)]
-        self.put(THERE, fast_frames(family, clients, service))
+        self.store_flows(TO_NODE, fast_frames(family, clients, service))
         public, private = f"bench_public{family.ip}", f"bench_private{family.ip}"
         node = node_addresses(1)[family.ip == 6], PORT
-        self.run(public, "gale_public", frame(family, clients[0], service, SYN), THERE, flows, flows)
-        answers = self._answers(family, clients)
-        self.put(BACK, fast_frames(family, answers, (self.sources[family.ip], 0)))
+        self.run(public, "gale_public", frame(family, clients[0], service, SYN), TO_NODE, flows, flows)
+        answers = self._reply_sources(family, clients)
+        self.store_flows(TO_CLIENT, fast_frames(family, answers, (self.sources[family.ip], 0)))
         answer = frame(family, node, (self.sources[family.ip], 1), SYN | ACK)
-        self.run(private, "gale_private", answer, BACK, flows, flows)
-        self.run(public, "gale_public", frame(family, clients[0], service, ACK), THERE, flows, flows)
+        self.run(private, "gale_private", answer, TO_CLIENT, flows, flows)
+        self.run(public, "gale_public", frame(family, clients[0], service, ACK), TO_NODE, flows, flows)
 
-    def _answers(self, family: Family, clients: Sequence[End]) -> list[End]:
+    def _reply_sources(self, family: Family, clients: Sequence[Endpoint]) -> list[Endpoint]:
         """The node that answers each flow, and the port it answers to."""
         returns = self.map["returns"]
         source_ports = _column(returns, "source_port")
@@ -189,7 +189,7 @@ class Rig:
             (int.from_bytes(ip_address(address).packed[-4:], "little"), _swapped(port)): index
             for index, (address, port) in enumerate(clients)
         }
-        found: list[End] = [("", 0)] * len(clients)
+        found: list[Endpoint] = [("", 0)] * len(clients)
         for last, port, number, source_port in zip(last_words, ports, numbers, source_ports, strict=True):
             if number and (index := wanted.get((last, port))) is not None:
                 found[index] = node_addresses(number)[family.ip == 6], _swapped(source_port)
@@ -218,13 +218,13 @@ def node_addresses(number: int) -> tuple[str, str]:
 CLIENTS = {4: (socket.AF_INET, ip_address("100.64.0.0")), 6: (socket.AF_INET6, ip_address("2001:db8:1::"))}
 
 
-def client(version: int, number: int) -> End:
+def client(version: int, number: int) -> Endpoint:
     """The same as bench/packet.c makes of a number, from another network."""
     family, base = CLIENTS[version]
     return socket.inet_ntop(family, (int(base) + number).to_bytes(base.max_prefixlen // 8)), 1024 + number % 64512
 
 
-def frame(family: Family, source: End, destination: End, flags: int = ACK) -> bytes:
+def frame(family: Family, source: Endpoint, destination: Endpoint, flags: int = ACK) -> bytes:
     """A small frame, of 64 bytes in IPv4. Its checksums are not right, which costs the same."""
     if family.protocol == "tcp":
         inside = struct.pack("!HHIIBBHHH", source[1], destination[1], 1, 2, 0x50, flags, 1024, 0, 0) + bytes(10)
@@ -239,7 +239,7 @@ def frame(family: Family, source: End, destination: End, flags: int = ACK) -> by
     return bytes(12) + b"\x86\xdd" + ip + inside
 
 
-def fast_frames(family: Family, sources: Sequence[End], destination: End) -> Iterable[bytes]:
+def fast_frames(family: Family, sources: Sequence[Endpoint], destination: Endpoint) -> Iterable[bytes]:
     """Frames from each source. A destination without a port has that of the source, and the source the service's."""
     whole = bytearray(frame(family, sources[0], (destination[0], 1)))
     at = 14 + (12 if family.ip == 4 else 8)

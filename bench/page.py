@@ -55,7 +55,7 @@ def filled(text: str, results: Results) -> str:
     return MARKED.sub(lambda marked: marked[1] + section(marked[2], results) + marked[4], text)
 
 
-def made(results: Results) -> dict[Path, str]:
+def rendered(results: Results) -> dict[Path, str]:
     """Every file that follows from the results."""
     return {document: filled(document.read_text(), results) for document in (*DOCUMENTS, FAILOVER)}
 
@@ -65,7 +65,7 @@ def stale(results: Results) -> list[str]:
 
     Equal results give equal texts, so a test compares them with what is committed.
     """
-    wanted = made(results)
+    wanted = rendered(results)
     differ = [file for file, text in wanted.items() if not file.exists() or file.read_text() != text]
     return [str(file.relative_to(ROOT)) for file in differ]
 
@@ -77,7 +77,7 @@ def main() -> int:
     if check:
         print(*stale(results), sep="\n")
         return bool(stale(results))
-    wanted = made(results)
+    wanted = rendered(results)
     for file, text in wanted.items():
         file.write_text(text)
     return 0

@@ -11,7 +11,7 @@ from gale.lab.topology import endpoint
 
 PORT = 8090
 CHECKS, CHECKS_INTERVAL_MS = 3, 333
-MOST_CONNECTIONS = 4_000
+CONNECTIONS_MAX = 4_000
 
 
 class Proxies:
@@ -32,12 +32,12 @@ class Proxies:
         """And wait until it listens and has all nodes that are there."""
         lab = self._lab
         file = lab.store.config(f"{name}-haproxy").with_suffix(".cfg")
-        file.write_text(self._text(name))
+        file.write_text(self._configuration(name))
         command = ["haproxy", "-db", "-f", str(file), *more]
         namespace = lab.topology.instance(name).namespace
         self._running[name] = processes.spawn(namespace, command, lab.store.log(f"{name}-haproxy"))
         deadline = time.monotonic() + WITHIN_S
-        while not self._answers(name):
+        while not self._is_ready(name):
             if time.monotonic() > deadline:
                 raise HostError(f"haproxy on {name} does not answer: see {lab.store.log(f'{name}-haproxy')}")
             time.sleep(0.02)
@@ -57,7 +57,7 @@ class Proxies:
 
     def set_drain(self, node: str, on: bool) -> None:
         for name in self._running:
-            reply = self._ask(name, f"set server web/{node} state {'drain' if on else 'ready'}")
+            reply = self._runtime_command(name, f"set server web/{node} state {'drain' if on else 'ready'}")
             if reply.strip():
                 raise HostError(f"haproxy on {name}: {reply.strip()}")
 
@@ -71,20 +71,20 @@ class Proxies:
                 time.sleep(0.02)
 
     def _down(self, name: str) -> list[str]:
-        lines = [line.split(",") for line in self._ask(name, "show stat").splitlines()]
+        lines = [line.split(",") for line in self._runtime_command(name, "show stat").splitlines()]
         return [line[1] for line in lines if len(line) > 17 and line[1].startswith("node-") and line[17] != "UP"]
 
-    def _answers(self, name: str) -> bool:
+    def _is_ready(self, name: str) -> bool:
         """The process that was started last, and none before it."""
         try:
-            return f"Pid: {self._pid(name)}\n" in self._ask(name, "show info")
+            return f"Pid: {self._pid(name)}\n" in self._runtime_command(name, "show info")
         except OSError:
             return False
 
     def _pid(self, name: str) -> int:
         return self._running[name].pid
 
-    def _ask(self, name: str, words: str) -> str:
+    def _runtime_command(self, name: str, words: str) -> str:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as runtime:
             runtime.settimeout(WITHIN_S)
             runtime.connect(self._socket(name))
@@ -97,7 +97,7 @@ class Proxies:
     def _socket(self, name: str) -> str:
         return str(self._lab.store.state(name) / "haproxy.sock")
 
-    def _text(self, name: str) -> str:
+    def _configuration(self, name: str) -> str:
         topology = self._lab.topology
         binds = "\n".join(f"    bind {endpoint(lb, PORT)}" for lb in topology.lbs)
         port = self._lab.options.service("l2").target_port
@@ -105,7 +105,7 @@ class Proxies:
         return f"""\
 global
     nbthread 1
-    maxconn {MOST_CONNECTIONS}
+    maxconn {CONNECTIONS_MAX}
     stats socket {self._socket(name)} mode 600 level admin expose-fd listeners
 defaults
     mode tcp

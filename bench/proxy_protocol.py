@@ -10,8 +10,8 @@ from pathlib import Path
 from statistics import median
 
 from bench import packet
-from bench.contestants import Asked, detach_gale
-from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, Stand, nginx_head, stand, wait_listening
+from bench.contestants import Target, detach_gale
+from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, ForwarderLab, forwarder_lab, nginx_head, wait_listening
 from bench.load_generators import KINDS, requests
 from bench.packet_rig import Family, Rig
 from gale.dataplane.settings import ListenerOption
@@ -22,73 +22,73 @@ from gale.lab.topology import Instance
 WITH, WITHOUT, HAPROXY = "gale", "gale without the header", "HAProxy"
 PORTS = {WITH: 8101, HAPROXY: 8102}  # on the nodes too, so that HAProxy's connections meet no flow of gale
 PACKETS = 20_000
-WAYS = {"established": "to the node", "back to the client": "to the client"}
+DIRECTIONS = {"established": "to the node", "back to the client": "to the client"}
 
 Table = dict[str, dict[str, float]]
 
 
-def of_packets(rounds: int) -> Table:
+def packet_costs(rounds: int) -> Table:
     """One program and one established flow, whose listener has the option by turns."""
     rig, family, table = Rig("l4", packet.CAPACITY), Family(4, "tcp"), Table()
     packet.fill(rig, family, 1)
     listeners = rig.map["directory"].Leaf.from_buffer(rig.map["directory"].mmap()).listeners
-    for case in (each for each in packet.cases("l4", family, [1]) if each.name in WAYS):
+    for case in (each for each in packet.cases("l4", family, [1]) if each.name in DIRECTIONS):
         timings = {name: packet.Timing(rig, PACKETS) for name in (WITH, WITHOUT)}
         for _ in range(rounds):
             for name, timing in timings.items():
                 for number in rig.maps.directory.entries:
                     listeners[number].options = ListenerOption.PROXY_PROTOCOL * (name == WITH)
                 timing.once(case)
-        table[f"ns for a packet {WAYS[case.name]}, after the handshake"] = {
+        table[f"ns for a packet {DIRECTIONS[case.name]}, after the handshake"] = {
             name: median(whole - floor for whole, floor in timing.runs[case]) for name, timing in timings.items()
         }
     return table
 
 
-def start(box: Stand, instance: Instance, command: list[str], text: str) -> None:
+def start(testbed: ForwarderLab, instance: Instance, command: list[str], text: str) -> None:
     """The program ends with the lab."""
     name = f"{instance.name}-proxied"
-    file = box.lab.store.config(name).with_suffix(".conf")
+    file = testbed.lab.store.config(name).with_suffix(".conf")
     file.write_text(text)
-    started = processes.spawn(instance.namespace, [*command, str(file)], box.lab.store.log(name))
-    wait_listening(box.lab, instance, PORTS[HAPROXY], started)
+    started = processes.spawn(instance.namespace, [*command, str(file)], testbed.lab.store.log(name))
+    wait_listening(testbed.lab, instance, PORTS[HAPROXY], started)
 
 
-def prepare(box: Stand) -> None:
-    lab, listens = box.lab, "".join(f"listen {port} proxy_protocol backlog=4096; " for port in PORTS.values())
+def prepare(testbed: ForwarderLab) -> None:
+    lab, listens = testbed.lab, "".join(f"listen {port} proxy_protocol backlog=4096; " for port in PORTS.values())
     http = f"access_log off; keepalive_requests 1000000000; server {{ {listens}return 200 $proxy_protocol_addr; }}"
     proxy = "global\n nbthread 1\n maxconn 4000\nlisten web\n mode tcp\n option splice-auto\n"
-    proxy += f" bind {box.address}:{PORTS[HAPROXY]} backlog 4096\n"
+    proxy += f" bind {testbed.address}:{PORTS[HAPROXY]} backlog 4096\n"
     proxy += "".join(f" timeout {kind} 5s\n" for kind in ("connect", "client", "server"))
-    for node in box.nodes:
-        start(box, node, ["nginx", "-c"], f"{nginx_head(lab, node)} http {{ {http} }}")
+    for node in testbed.nodes:
+        start(testbed, node, ["nginx", "-c"], f"{nginx_head(lab, node)} http {{ {http} }}")
         proxy += f" server {node.name} {node.private}:{PORTS[HAPROXY]} send-proxy-v2\n"
-    start(box, box.forwarder, ["taskset", "-c", str(FORWARDER_CORE), "haproxy", "-db", "-f"], proxy)
+    start(testbed, testbed.forwarder, ["taskset", "-c", str(FORWARDER_CORE), "haproxy", "-db", "-f"], proxy)
     with lab.store.config(FORWARDER).open("a") as file:
         file.write(f'[[service]]\nname = "proxied"\nport = {PORTS[WITH]}\nproxy_protocol = true\n')
     os.kill(lab.running(FORWARDER)["lb"].pid, signal.SIGHUP)
-    box.bind()
+    testbed.pin()
     for name, port in PORTS.items():
-        curl = ["curl", "-s", "--retry", "9", "--retry-all-errors", "--retry-delay", "1", f"{box.address}:{port}"]
-        if (seen := box.run("client", curl)) != box.client.public:
+        curl = ["curl", "-s", "--retry", "9", "--retry-all-errors", "--retry-delay", "1", f"{testbed.address}:{port}"]
+        if (seen := testbed.run("client", curl)) != testbed.client.public:
             raise HostError(f"behind {name}, nginx takes {seen!r} for the client")
 
 
-def of_requests(rounds: int) -> Table:
+def request_costs(rounds: int) -> Table:
     """gale is detached before HAProxy's rounds, which would pay for its programs."""
     seen = defaultdict[str, defaultdict[str, list[float]]](lambda: defaultdict(list))
 
     def measure(ports: dict[str, int]) -> None:
-        box.wire()
+        testbed.tune_links()
         for _, (name, port), kind in product(range(rounds), ports.items(), KINDS):
-            figures = requests(box, Asked(name, (f"{box.address}:{port}",), ("", 0)), 1, kind=kind)
+            figures = requests(testbed, Target(name, (f"{testbed.address}:{port}",), ("", 0)), 1, kind=kind)
             seen[f"requests a second; connections: {kind}"][name].append(round(figures["requests"][1]))
             seen[f"µs of the forwarder for a request; connections: {kind}"][name].append(figures["forwarder's CPU"][1])
 
-    with stand("gale-proxied") as box:
-        prepare(box)
-        measure({WITH: PORTS[WITH], WITHOUT: box.port("l4")})
-        detach_gale(box)
+    with forwarder_lab("gale-proxied") as testbed:
+        prepare(testbed)
+        measure({WITH: PORTS[WITH], WITHOUT: testbed.port("l4")})
+        detach_gale(testbed)
         measure({HAPROXY: PORTS[HAPROXY]})
     return {row: {name: round(median(values), 1) for name, values in cells.items()} for row, cells in seen.items()}
 
@@ -99,7 +99,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     rounds = 1 if options.quick else 3
-    text = json.dumps({"results": of_packets(40 * rounds) | of_requests(rounds), "rounds": rounds}, indent=1)
+    text = json.dumps({"results": packet_costs(40 * rounds) | request_costs(rounds), "rounds": rounds}, indent=1)
     print(text)
     if options.json:
         options.json.write_text(text + "\n")

@@ -30,7 +30,7 @@ from gale.raft.tcp import TcpStreams
 SHARED = SharedConfig(HealthPolicy(checks_before_routing=1), (Service("default", 8080, 80),))
 REPORT_MAX = 128
 PROBE_S = 0.001
-AGAIN_S = 0.005
+RETRY_S = 0.005
 
 
 def info(number: int) -> NodeInfo:
@@ -89,12 +89,12 @@ class Replica:
         taken_ms = []
         for _ in range(int(count)):
             began_s = time.perf_counter()
-            await self._propose(self._nothing())
+            await self._propose(self._no_op())
             taken_ms.append(1000 * (time.perf_counter() - began_s))
         return {"taken_ms": taken_ms}
 
     async def order(self, seconds: str) -> dict[str, Any]:
-        return await self._count(float(seconds), self._nothing)
+        return await self._count(float(seconds), self._no_op)
 
     async def flood(self, seconds: str, observations: str) -> dict[str, Any]:
         await self._announce()
@@ -109,7 +109,7 @@ class Replica:
         return {"commands": done, "seconds": time.monotonic() - began_s}
 
     async def next(self) -> dict[str, Any]:
-        await self._propose(self._nothing())
+        await self._propose(self._no_op())
         return {"committed_s": time.monotonic()}
 
     async def fill(self, count: str) -> dict[str, Any]:
@@ -135,7 +135,7 @@ class Replica:
         me = Announce(_wall_ms(), self._me, api, gale.__version__, SHARED, False, leads, self._quorum)
         await self._propose(me)
 
-    def _nothing(self) -> Command:
+    def _no_op(self) -> Command:
         """A command that goes the whole way and changes nothing."""
         return Drain(_wall_ms(), "nobody", on=True)
 
@@ -144,7 +144,7 @@ class Replica:
             try:
                 outcome = await self.consensus.propose(command)
             except ConsensusError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
                 continue
             if isinstance(command, Report) and not isinstance(outcome, Applied):
                 raise RuntimeError(f"a report came to nothing: {outcome}")
@@ -161,18 +161,18 @@ async def run(options: argparse.Namespace) -> None:
     await replica.consensus.start(changed=lambda: None)
     tune_gc()
     probe = asyncio.create_task(replica.probe())
-    say({"started_s": time.monotonic() - began_s})
+    emit({"started_s": time.monotonic() - began_s})
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
     while line := await reader.readline():
         order, *arguments = line.decode().split()
-        say(await getattr(replica, order)(*arguments))
+        emit(await getattr(replica, order)(*arguments))
     probe.cancel()
     await replica.consensus.stop()
 
 
-def say(words: dict[str, Any]) -> None:
+def emit(words: dict[str, Any]) -> None:
     print(json.dumps(words), flush=True)
 
 

@@ -14,7 +14,7 @@ from bench.large_lab import wait
 from gale.errors import LabError
 
 PORT = 21_000
-LEVEL_S = 20.0
+CONVERGES_WITHIN_S = 20.0
 
 
 class Replica:
@@ -27,13 +27,13 @@ class Replica:
             self._process = subprocess.Popen(
                 [*program, *arguments, *tls], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
             )
-        self.started_s = float(self.answer()["started_s"])
+        self.started_s = float(self.read_reply()["started_s"])
 
-    def order(self, *words: object) -> None:
+    def send(self, *words: object) -> None:
         assert self._process.stdin is not None
         print(*words, file=self._process.stdin, flush=True)
 
-    def answer(self) -> dict[str, Any]:
+    def read_reply(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
@@ -41,9 +41,9 @@ class Replica:
         words: dict[str, Any] = json.loads(line)
         return words
 
-    def ask(self, *words: object) -> dict[str, Any]:
-        self.order(*words)
-        return self.answer()
+    def call(self, *words: object) -> dict[str, Any]:
+        self.send(*words)
+        return self.read_reply()
 
     def kill(self) -> float:
         """SIGKILL; the moment it was sent (CLOCK_MONOTONIC)."""
@@ -60,7 +60,7 @@ def addresses(replicas: int = 3) -> list[str]:
     return [f"127.0.0.{11 + number}:{PORT}" for number in range(replicas)]
 
 
-class Trio:
+class ReplicaCluster:
     """They cost what agreement costs: the Raft library, gale's transport, journal and state."""
 
     def __init__(self, disk: Path, certificates: Path | None = None, replicas: int = 3) -> None:
@@ -79,46 +79,46 @@ class Trio:
     def kill(self, address: str) -> float:
         return self.running.pop(address).kill()
 
-    def answers(self) -> list[dict[str, Any]]:
+    def read_replies(self) -> list[dict[str, Any]]:
         """To the order that all that run were given."""
-        return [replica.answer() for replica in self.running.values()]
+        return [replica.read_reply() for replica in self.running.values()]
 
-    def level(self) -> None:
-        self.level_ms()
+    def wait_converged(self) -> None:
+        self.converge_ms()
 
-    def level_ms(self) -> float:
+    def converge_ms(self) -> float:
         """Wait until all that run are ready, name one leader and have applied the same; the longest turn till then."""
         longest_ms = 0.0
 
         def missing() -> str | None:
             nonlocal longest_ms
-            statuses = [replica.ask("status") for replica in self.running.values()]
+            statuses = [replica.call("status") for replica in self.running.values()]
             longest_ms = max(longest_ms, *(float(words["longest_ms"]) for words in statuses))
             if not all(words["ready"] and words["quorum"] for words in statuses):
                 return "not all are ready"
             return None if len({(w["leader"], w["applied_index"]) for w in statuses}) == 1 else "they differ"
 
-        wait(missing, LEVEL_S)
+        wait(missing, CONVERGES_WITHIN_S)
         return longest_ms
 
     def leader(self) -> str:
-        self.level()
-        return str(next(iter(self.running.values())).ask("status")["leader"])
+        self.wait_converged()
+        return str(next(iter(self.running.values())).call("status")["leader"])
 
     def longest_ms(self) -> float:
         """The longest turn of any loop since this, or a status, was asked last."""
-        return max(float(replica.ask("status")["longest_ms"]) for replica in self.running.values())
+        return max(float(replica.call("status")["longest_ms"]) for replica in self.running.values())
 
 
 @contextmanager
-def trio(disk: Path, certificates: Path | None = None, replicas: int = 3) -> Iterator[Trio]:
+def replica_cluster(disk: Path, certificates: Path | None = None, replicas: int = 3) -> Iterator[ReplicaCluster]:
     shutil.rmtree(disk, ignore_errors=True)
     disk.mkdir(parents=True)
-    cluster = Trio(disk, certificates, replicas)
+    cluster = ReplicaCluster(disk, certificates, replicas)
     try:
         for address in cluster.addresses:
             cluster.start(address)
-        cluster.level()
+        cluster.wait_converged()
         yield cluster
         shutil.rmtree(disk)
     finally:

@@ -16,7 +16,7 @@ from rich.table import Table
 from bench.about import about
 from bench.check_costs import SETTLE_S, WITHIN_S, cores_between
 from bench.control import DISK
-from bench.large_lab import Crowd, field, pid_of, usage
+from bench.large_lab import SimulatedNodes, large_lab, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
@@ -64,20 +64,22 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
     """A crowd is one process, so it takes some for many nodes."""
     timeout_s = checks_timeout_s(nodes)
     options = LabOptions(nodes=1, checks_before_routing=1, checks_timeout=f"{timeout_s}s")
-    with field(options, disk) as lab, ExitStack() as stack:
+    with large_lab(options, disk) as lab, ExitStack() as stack:
         lbs, pids = lab.topology.lbs, [pid_of(lab, lb.name) for lb in lab.topology.lbs]
         each = (open_files() - 200) // len(lbs)
-        crowds = [
-            stack.enter_context(Crowd(lab, lbs, min(each, nodes - first), timeout_s / CHECKS_EACH_TIMEOUT, first + 1))
+        simulators = [
+            stack.enter_context(
+                SimulatedNodes(lab, lbs, min(each, nodes - first), timeout_s / CHECKS_EACH_TIMEOUT, first + 1)
+            )
             for first in range(0, nodes, each)
         ]
-        for crowd in crowds:
-            crowd.wait_routing(WITHIN_S)
+        for simulator in simulators:
+            simulator.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
-        since, before = [len(crowd.lines) for crowd in crowds], [usage(pid) for pid in pids]
+        since, before = [len(simulator.lines) for simulator in simulators], [usage(pid) for pid in pids]
         time.sleep(USAGE_S[quick])
         after = [usage(pid) for pid in pids]
-        lines = [crowd.lines[first:] for crowd, first in zip(crowds, since, strict=True)]
+        lines = [simulator.lines[first:] for simulator, first in zip(simulators, since, strict=True)]
     rate = sum(sum(line["checks"] for line in own) / len(own) for own in lines) / len(lbs)
     yield point("checks each second", "1/s", nodes, [rate])
     yield point("CPU", "cores", nodes, list(map(cores_between, before, after)))
@@ -91,7 +93,7 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
 def main(quick: bool, disk: Path, file: Path | None) -> None:
     """What the checks of many nodes cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    table = Table("figure", "unit", "nodes", "median", "least", "most", box=None)
+    table = Table("figure", "unit", "nodes", "median", "least", "most", testbed=None)
     points = []
     try:
         for nodes in sizes(quick):
@@ -102,8 +104,8 @@ def main(quick: bool, disk: Path, file: Path | None) -> None:
         raise click.ClickException(str(error)) from error
     Console(width=140).print(table)
     if file:
-        noted = about("python -m bench.scale" + " --quick" * quick)
-        file.write_text(json.dumps({"about": noted, "results": [asdict(one) for one in points]}, indent=1) + "\n")
+        metadata = about("python -m bench.scale" + " --quick" * quick)
+        file.write_text(json.dumps({"about": metadata, "results": [asdict(one) for one in points]}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from bench.check_costs import tables
 from bench.control import DISK
 from bench.figures import report
 from bench.kernel_maps import held_since_ns
-from bench.large_lab import field, pid_of, usage, wait
+from bench.large_lab import large_lab, pid_of, usage, wait
 from e2e.tools.clients import keep_flows
 from gale.errors import LabError
 from gale.lab import netns
@@ -72,18 +72,18 @@ def service(number: int, **keys: Any) -> dict[str, Any]:
     return {"name": f"s{number}", "port": FIRST_PORT + number, "target_port": NODE_HTTP_PORT, **keys}
 
 
-def wait_answered(lab: Lab, places: list[tuple[str, int]]) -> None:
+def wait_answered(lab: Lab, endpoints: list[tuple[str, int]]) -> None:
     def missing() -> str | None:
-        while places:
+        while endpoints:
             try:
-                with socket.create_connection(places[-1], timeout=0.02) as connection:
+                with socket.create_connection(endpoints[-1], timeout=0.02) as connection:
                     connection.settimeout(1)
                     connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
                     if not connection.recv(100).startswith(b"HTTP/"):
-                        return f"{places[-1]}: no answer"
+                        return f"{endpoints[-1]}: no answer"
             except OSError as error:
-                return f"{places[-1]}: {error}"
-            places.pop()
+                return f"{endpoints[-1]}: {error}"
+            endpoints.pop()
         return None
 
     netns.inside(lab.topology.client.namespace, lambda: wait(missing, WITHIN_S))
@@ -153,16 +153,18 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
     term = api.GetLocalStatus(pb.GetLocalStatusRequest()).term
     began_s = time.monotonic()
     apply(api, services)
-    wait(lambda: behind(by_name), WITHIN_S, pause_s=0.05)
+    wait(lambda: lagging(by_name), WITHIN_S, pause_s=0.05)
     wait_answered(lab, [(each.get("addresses", [floating])[0], each["port"]) for each in services])
     applied_s = time.monotonic() - began_s
     time.sleep(5)
     with tables(lab) as kernels:
         dead = nodes[0]
-        places = [(kernel, kernel.number(dead.private, 4 * MEMBERS)) for kernel in kernels]
+        endpoints = [(kernel, kernel.number(dead.private, 4 * MEMBERS)) for kernel in kernels]
         os.kill(lab.running(dead.name)["server"].pid, signal.SIGKILL)
         out_s = wait(
-            lambda: "it is in a kernel" if any(kernel.address(at) == dead.private for kernel, at in places) else None,
+            lambda: (
+                "it is in a kernel" if any(kernel.address(at) == dead.private for kernel, at in endpoints) else None
+            ),
             WITHIN_S,
         )
     time.sleep(2)
@@ -175,17 +177,17 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
     }
 
 
-def behind(by_name: Mapping[str, ManagementServiceStub]) -> str | None:
+def lagging(by_name: Mapping[str, ManagementServiceStub]) -> str | None:
     status = by_name["lb-0"].GetClusterStatus(pb.GetClusterStatusRequest())
     return next((f"{lb.address} is behind" for lb in status.load_balancers if lb.generation < status.generation), None)
 
 
 def measure(disk: Path, quick: bool) -> Iterator[Figures]:
-    with field(LabOptions(agentless=True, checks_timeout=f"{TIMEOUT_S}s"), disk) as lab, apis(lab) as by_name:
+    with large_lab(LabOptions(agentless=True, checks_timeout=f"{TIMEOUT_S}s"), disk) as lab, apis(lab) as by_name:
         yield first_answers(lab, by_name["lb-0"], ROUNDS[quick])
         yield changes_under_traffic(lab, by_name, CHANGES[quick])
     options = LabOptions(nodes=MEMBERS, agentless=True, floating=True, checks_timeout=f"{TIMEOUT_S}s")
-    with field(options, disk) as lab, apis(lab) as by_name:
+    with large_lab(options, disk) as lab, apis(lab) as by_name:
         yield many_services(lab, by_name)
 
 

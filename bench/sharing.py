@@ -21,7 +21,7 @@ FLOWS = 100_000
 ROUNDS, QUICK_ROUNDS = 5, 3
 
 
-class End:
+class Peer:
     """A load balancer, as far as flows are concerned."""
 
     def __init__(self, holds: bool) -> None:
@@ -33,12 +33,12 @@ class End:
 
 def measure(family: Family, rounds: int) -> dict[str, float]:
     """Of so many flows at once: seconds of a processor, and megabits. Medians of the rounds."""
-    holder, other = End(holds=True), End(holds=False)
-    turns = [tell(family, holder, other) for _ in range(rounds)]
+    holder, other = Peer(holds=True), Peer(holds=False)
+    turns = [replicate(family, holder, other) for _ in range(rounds)]
     return {figure: round(statistics.median(turn[figure] for turn in turns), 4) for figure in turns[0]}
 
 
-def tell(family: Family, holder: End, other: End) -> dict[str, float]:
+def replicate(family: Family, holder: Peer, other: Peer) -> dict[str, float]:
     holder.rig.open_flows(family, FLOWS)
     other.rig.forget_flows()
     begin_s = time.thread_time()
@@ -52,9 +52,9 @@ def tell(family: Family, holder: End, other: End) -> dict[str, float]:
     packed_s = time.thread_time()
     refused = sum(other.transfer.adopt(flows_from_batch(pb.FlowBatch.FromString(each)).flows) for each in messages)
     entered_s = time.thread_time()
-    told = sum(part.count for part in changes)
-    if told < 0.98 * FLOWS or refused > 0.01 * FLOWS:
-        raise SystemExit(f"of {FLOWS} flows, {told} were told and {refused} of them not entered")
+    sent = sum(part.count for part in changes)
+    if sent < 0.98 * FLOWS or refused > 0.01 * FLOWS:
+        raise SystemExit(f"of {FLOWS} flows, {sent} were told and {refused} of them not entered")
     return {
         "sender reads its kernel, CPU s": read_s - begin_s,
         "sender encodes for each receiver, CPU s": packed_s - read_s,

@@ -55,30 +55,30 @@ def figures(
     removal, addition   flows that have another node afterwards, over those that must; 1 is best
     flap, twenty flaps  share of the flows that are elsewhere after nodes have gone and come back; 0 is best
     """
-    chance = random.Random(f"{weights} {nodes} {seed}")
-    every = {number: chance.randint(1, WEIGHTS[weights]) for number in range(1, nodes + 1)}
+    rng = random.Random(f"{weights} {nodes} {seed}")
+    every = {number: rng.randint(1, WEIGHTS[weights]) for number in range(1, nodes + 1)}
     total, one = sum(every.values()), scheme(seed)
     begin = one.change(every)
     yield "worst share", max(share / (every[node] / total) for node, share in shares(begin).items())
 
-    gone = chance.choice(list(every))
+    gone = rng.choice(list(every))
     without = one.change({number: weight for number, weight in every.items() if number != gone})
     yield "removal", moved(begin, without) / shares(begin)[gone]
     again = one.change(every)
     yield "flap", moved(begin, again)
     more = one.change({**every, nodes + 1: 1})
     yield "addition", moved(again, more) / shares(more)[nodes + 1]
-    yield "twenty flaps", moved(*_flapped(scheme(seed), every, chance))
+    yield "twenty flaps", moved(*_flapped(scheme(seed), every, rng))
 
 
-def _flapped(one: Scheme, every: Weights, chance: random.Random) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+def _flapped(one: Scheme, every: Weights, rng: random.Random) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
     """Before, and after nodes have gone and come back by chance."""
     begin, away = one.change(every), set[int]()
     for _ in range(CHANGES):
-        if away and (chance.random() < 0.5 or len(away) >= max(1, len(every) // 10)):
-            away.remove(chance.choice(sorted(away)))
+        if away and (rng.random() < 0.5 or len(away) >= max(1, len(every) // 10)):
+            away.remove(rng.choice(sorted(away)))
         else:
-            away.add(chance.choice([number for number in every if number not in away]))
+            away.add(rng.choice([number for number in every if number not in away]))
         if one.remembers:
             one.change({number: weight for number, weight in every.items() if number not in away})
     return begin, one.change(every)
@@ -93,8 +93,10 @@ def main() -> None:
     for it in made:
         print(f"{it.contestant:<8}{it.weights:<9}{it.nodes:>6}  {it.figure:<14}{it.median:>10.4f}{it.high:>10.4f}")
     if arguments.json:
-        noted = about("python -m bench.spread" + " --quick" * arguments.quick)
-        arguments.json.write_text(json.dumps({"about": noted, "results": [asdict(it) for it in made]}, indent=1) + "\n")
+        metadata = about("python -m bench.spread" + " --quick" * arguments.quick)
+        arguments.json.write_text(
+            json.dumps({"about": metadata, "results": [asdict(it) for it in made]}, indent=1) + "\n"
+        )
 
 
 if __name__ == "__main__":

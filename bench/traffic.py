@@ -12,10 +12,10 @@ from rich.table import Table
 
 from bench import packages
 from bench.about import about
-from bench.contestants import CONTESTANTS, Asked, detach_gale, versions
-from bench.forwarder_lab import Stand, stand
-from bench.load_generators import Ask, Figures, asked_cases
-from bench.minimal_endpoints import can_be_asked, talk
+from bench.contestants import CONTESTANTS, Target, detach_gale, versions
+from bench.forwarder_lab import ForwarderLab, forwarder_lab
+from bench.load_generators import Figures, Measurement, client_cases
+from bench.minimal_endpoints import minimal_requests, supports_minimal_endpoints
 from bench.records import Record, Records, rounded, spread
 from gale.errors import GaleError, HostError
 
@@ -35,7 +35,7 @@ class Aim:
     bound: float
     least: bool = True
 
-    def judged(self, records: Records) -> Record | None:
+    def evaluate(self, records: Records) -> Record | None:
         """None when it was not measured."""
         ratios = list(records.ratios(self.case, self.metric, self.contestant, self.other))
         if not ratios:
@@ -47,9 +47,9 @@ class Aim:
         return {"case": self.case, "aim": name, **bound, **figures, "held": is_met}
 
 
-def cases() -> dict[str, Ask]:
+def cases() -> dict[str, Measurement]:
     """By name, in the order in which they are measured."""
-    return {**asked_cases(), LIMIT_CASE: talk}
+    return {**client_cases(), LIMIT_CASE: minimal_requests}
 
 
 def aims() -> list[Aim]:
@@ -65,7 +65,7 @@ def aims() -> list[Aim]:
 
 
 def measure(
-    records: Records, names: Sequence[str], wanted: str, rounds: int, seconds: int, say: Callable[[str], None]
+    records: Records, names: Sequence[str], wanted: str, rounds: int, seconds: int, progress: Callable[[str], None]
 ) -> None:
     """Requests and bulk, of the cases whose names begin with what is wanted.
 
@@ -73,46 +73,48 @@ def measure(
     the
     machine's speed concern all alike. Aims are ratios, computed for each round.
     """
-    chosen = {case: ask for case, ask in cases().items() if case.startswith(wanted)}
-    with stand() as box:
-        detach_gale(box)
+    chosen = {case: measurement for case, measurement in cases().items() if case.startswith(wanted)}
+    with forwarder_lab() as testbed:
+        detach_gale(testbed)
         for number in range(rounds):
             for name in names:
-                say(f"round {number + 1} of {rounds}: {name}")
-                with CONTESTANTS[name](box) as contestants:
-                    box.wire()
-                    for asked in contestants:
-                        for case, ask in chosen.items():
-                            if case == LIMIT_CASE and not can_be_asked(asked.contestant):
+                progress(f"round {number + 1} of {rounds}: {name}")
+                with CONTESTANTS[name](testbed) as contestants:
+                    testbed.tune_links()
+                    for target in contestants:
+                        for case, measurement in chosen.items():
+                            if case == LIMIT_CASE and not supports_minimal_endpoints(target.contestant):
                                 continue
-                            records.add(case, asked.contestant, _again(ask, say)(box, asked, seconds))
+                            records.add(
+                                case, target.contestant, _with_retry(measurement, progress)(testbed, target, seconds)
+                            )
 
 
-def _again(ask: Ask, say: Callable[[str], None]) -> Ask:
+def _with_retry(measurement: Measurement, progress: Callable[[str], None]) -> Measurement:
     """A measurement that fails gets a second chance, which is told: a long run is not lost to one bad moment."""
 
-    def asked_again(box: Stand, asked: Asked, seconds: int) -> Figures:
+    def measure_with_retry(testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
         try:
-            return ask(box, asked, seconds)
+            return measurement(testbed, target, seconds)
         except HostError as error:
-            say(f"{asked.contestant}, once more: {error}")
+            progress(f"{target.contestant}, once more: {error}")
             time.sleep(PAUSE_S)
-            return ask(box, asked, seconds)
+            return measurement(testbed, target, seconds)
 
-    return asked_again
+    return measure_with_retry
 
 
 def table(records: Sequence[Record]) -> Table:
-    shown = Table("case", "contestant", "metric", "median", "least and most", "unit", box=None)
+    shown = Table("case", "contestant", "metric", "median", "least and most", "unit", testbed=None)
     for it in records:
         between = f"{it['low']:g} to {it['high']:g}"
         shown.add_row(it["case"], it["contestant"], it["metric"], f"{it['median']:g}", between, it["unit"])
     return shown
 
 
-def aims_table(judged: Sequence[Record]) -> Table:
-    shown = Table("", "case", "aim", "bound", "median", "least and most", box=None)
-    for it in judged:
+def aims_table(evaluate: Sequence[Record]) -> Table:
+    shown = Table("", "case", "aim", "bound", "median", "least and most", testbed=None)
+    for it in evaluate:
         bound = f"≥ {it['at least']:g}" if "at least" in it else f"≤ {it['at most']:g}"
         mark = "held" if it["held"] else "MISSED"
         shown.add_row(mark, it["case"], it["aim"], bound, f"{it['median']:g}", f"{it['low']:g} to {it['high']:g}")
@@ -135,12 +137,12 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
         measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    judged = [verdict for aim in aims() if (verdict := aim.judged(records))]
+    evaluate = [verdict for aim in aims() if (verdict := aim.evaluate(records))]
     console.print(table(records.all()))
-    console.print(aims_table(judged))
+    console.print(aims_table(evaluate))
     if file:
         machine = about("python -m bench.traffic", versions())
-        file.write_text(json.dumps({"about": machine, "results": records.all(), "aims": judged}, indent=1) + "\n")
+        file.write_text(json.dumps({"about": machine, "results": records.all(), "aims": evaluate}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

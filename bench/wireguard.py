@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.about import about
-from bench.forwarder_lab import serve
+from bench.forwarder_lab import start_nginx
 from gale.core.wireguard.peers import PeerChanges
 from gale.errors import HostError
 from gale.lab.cluster import Lab
@@ -33,7 +33,7 @@ GALE, ROUTER, ALONE = "gale", "plain router", "tunnel alone"
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TrafficPath:
     """Whence the traffic comes, and where it goes."""
 
     source: str
@@ -52,7 +52,7 @@ def main() -> int:
     try:
         lab.up(LabOptions(load_balancers=1, nodes=1, iperf=True, wireguard=True))
         lab.wait_routing(within_s=60)
-        serve(lab, lab.topology.node_instances[0])
+        start_nginx(lab, lab.topology.node_instances[0])
         route(lab)
         results = compare(lab, rounds, seconds)
     finally:
@@ -86,23 +86,23 @@ def compare(lab: Lab, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
     """Of each measure: the medians, and those of gale's ratios to the others in each round."""
     balancer, node = lab.topology.lbs[0], lab.topology.node_instances[0]
     iperf = next(service for service in lab.options.services if service.name.startswith("iperf"))
-    places = {
-        GALE: Place("client", lab.topology.endpoints[0], (str(balancer.public), iperf.port)),
-        ROUTER: Place("client", f"{node.private}:{NODE_HTTP_PORT}", (str(node.private), iperf.target_port)),
-        ALONE: Place(balancer.name, f"{node.private}:{NODE_HTTP_PORT}", (str(node.private), iperf.target_port)),
+    paths = {
+        GALE: TrafficPath("client", lab.topology.endpoints[0], (str(balancer.public), iperf.port)),
+        ROUTER: TrafficPath("client", f"{node.private}:{NODE_HTTP_PORT}", (str(node.private), iperf.target_port)),
+        ALONE: TrafficPath(balancer.name, f"{node.private}:{NODE_HTTP_PORT}", (str(node.private), iperf.target_port)),
     }
-    measures: dict[str, Callable[[Place], float]] = {
-        "requests/s": lambda place: requests(lab, place, seconds),
-        "up, Mbit/s": lambda place: bulk(lab, place, seconds, []),
-        "down, Mbit/s": lambda place: bulk(lab, place, seconds, ["--reverse"]),
+    measures: dict[str, Callable[[TrafficPath], float]] = {
+        "requests/s": lambda path: requests(lab, path, seconds),
+        "up, Mbit/s": lambda path: bulk(lab, path, seconds, []),
+        "down, Mbit/s": lambda path: bulk(lab, path, seconds, ["--reverse"]),
     }
     results = {}
     for name, measure in measures.items():
-        turns: dict[str, list[float]] = {who: [] for who in places}
+        turns: dict[str, list[float]] = {who: [] for who in paths}
         for number in range(rounds):
-            order = list(places)
+            order = list(paths)
             for who in order[number % 3 :] + order[: number % 3]:
-                turns[who].append(measure(places[who]))
+                turns[who].append(measure(paths[who]))
         results[name] = {who: statistics.median(figures) for who, figures in turns.items()}
         for other in (ROUTER, ALONE):
             ratios = [ours / theirs for ours, theirs in zip(turns[GALE], turns[other], strict=True)]
@@ -110,21 +110,21 @@ def compare(lab: Lab, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
     return results
 
 
-def requests(lab: Lab, place: Place, seconds: int) -> float:
+def requests(lab: Lab, path: TrafficPath, seconds: int) -> float:
     """A second, on kept connections. Raises HostError when one fails."""
-    output = _output(lab, place.source, ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", f"http://{place.web}/"])
+    output = _output(lab, path.source, ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", f"http://{path.web}/"])
     found = re.search(r"Requests/sec:\s+([\d.]+)", output)
     if not found or "Non-2xx" in output or "Socket errors" in output:
-        raise HostError(f"wrk at {place.web}: {' '.join(output.split())}")
+        raise HostError(f"wrk at {path.web}: {' '.join(output.split())}")
     return float(found[1])
 
 
-def bulk(lab: Lab, place: Place, seconds: int, direction: list[str]) -> float:
+def bulk(lab: Lab, path: TrafficPath, seconds: int, direction: list[str]) -> float:
     """Mbit/s of one stream that arrived."""
-    host, port = place.bulk
+    host, port = path.bulk
     command = ["iperf3", "--client", host, "--port", str(port), "--time", str(seconds), "--json", *direction]
     for _ in range(TRIES):
-        answer = json.loads(lab.run(place.source, command, timeout_s=60).stdout)
+        answer = json.loads(lab.run(path.source, command, timeout_s=60).stdout)
         if "error" not in answer:
             return float(answer["end"]["sum_received"]["bits_per_second"]) / 1e6
         time.sleep(1)  # the server has not ended the last test yet

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from bench import contestants, load_generators, packages
-from bench.forwarder_lab import FORWARDER_CORE, OTHERS_CORE, Stand, stand
+from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
 from e2e.labs import own_prefix
 
 pytestmark = [
@@ -14,23 +14,23 @@ pytestmark = [
         bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.traffic installs it"
     ),
     pytest.mark.skipif(
-        not {OTHERS_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
+        not {LOAD_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
     ),
 ]
 KEPT = "requests, kept"
 
 
-def asked(box: Stand, name: str) -> dict[str, load_generators.Figures]:
+def asked(testbed: ForwarderLab, name: str) -> dict[str, load_generators.Figures]:
     """Requests through all that one contestant's turn brings."""
-    with contestants.CONTESTANTS[name](box) as found:
-        box.wire()
-        return {it.contestant: load_generators.asked_cases()[KEPT](box, it, 1) for it in found}
+    with contestants.CONTESTANTS[name](testbed) as found:
+        testbed.tune_links()
+        return {it.contestant: load_generators.client_cases()[KEPT](testbed, it, 1) for it in found}
 
 
 def test_gale_and_haproxy_take_turns_in_one_box() -> None:
-    with stand(own_prefix("gale-bench")) as box:
-        contestants.detach_gale(box)
-        figures = asked(box, "HAProxy") | asked(box, "gale")
+    with forwarder_lab(own_prefix("gale-bench")) as testbed:
+        contestants.detach_gale(testbed)
+        figures = asked(testbed, "HAProxy") | asked(testbed, "gale")
     assert set(figures) == {"HAProxy", "gale l2", "gale l3", "gale l4"}
     for contestant, found in figures.items():
         assert found["requests"][1] > 0, contestant

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.capacity import Crowd
+from bench.capacity import RandomClients
 from bench.frames import frames, live_frames_refused
-from bench.growth import growth, judged, revision_of_figures, tree_of
+from bench.growth import compare_minima, growth, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
@@ -30,7 +30,7 @@ CASES_OF_L4 = CASES | {"back to the client", "back, verified by the card", "new"
 @pytest.mark.parametrize(("case_ns", "too_much"), [(150, False), (154, False), (155, True)])
 def test_a_figure_may_grow_by_a_fifth(case_ns: int, too_much: bool) -> None:
     """The figure was 100 ns above a floor of 30 ns. Rounding is allowed for, and the minimum of the runs counts."""
-    grown = judged("any", [(130, 31), (190, 60)], [(case_ns + 70, 30), (case_ns, 39)])
+    grown = compare_minima("any", [(130, 31), (190, 60)], [(case_ns + 70, 30), (case_ns, 39)])
     assert (grown.then_ns, grown.too_much) == (100, too_much)
 
 
@@ -47,11 +47,11 @@ def test_no_flow_is_lost_at_half_the_capacity_and_few_at_all_of_it() -> None:
     """Late probes for a SNAT port depend on the time, so the case of three nodes, in which few ports are free, is left
     to the benchmark.
     """
-    crowd = Crowd(seed=0)
+    clients = RandomClients(seed=0)
     for nodes in (5, 10, NODES):
-        assert crowd.connect(nodes, CAPACITY // 2) == {"refused": 0, "evicted": 0}
-    assert sum(crowd.connect(10, CAPACITY).values()) <= 2
-    assert crowd.connect(1, CAPACITY // 2) != {"refused": 0, "evicted": 0}, "one node has too few ports"
+        assert clients.connect(nodes, CAPACITY // 2) == {"refused": 0, "evicted": 0}
+    assert sum(clients.connect(10, CAPACITY).values()) <= 2
+    assert clients.connect(1, CAPACITY // 2) != {"refused": 0, "evicted": 0}, "one node has too few ports"
 
 
 def test_every_figure_is_there() -> None:

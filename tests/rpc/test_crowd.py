@@ -6,7 +6,7 @@ from asyncio.subprocess import PIPE, Process
 
 import pytest
 
-from bench.node_simulator import Conversation, Node, Tally, address_of
+from bench.node_simulator import CheckCounts, CheckStream, Node, address_of
 from gale.node.session import CHECKS_PER_ANSWER
 from tests.patience import WAIT_S
 
@@ -25,31 +25,31 @@ async def test_a_connected_node_needs_little_memory() -> None:
         server = await read_line(listening)
         await check_in(server, 1, FIRST)  # This creates the server's threads and buffers.
         before = await resident(listening)
-        tally = await check_in(server, FIRST + 1, NODES)
-        assert tally.replies == ANSWERS * NODES
+        counts = await check_in(server, FIRST + 1, NODES)
+        assert counts.replies == ANSWERS * NODES
         assert (await resident(listening) - before) / NODES < 1_000 * KILOBYTES_MAX
     finally:
         listening.stdin.close()
         assert await asyncio.wait_for(listening.wait(), WAIT_S) == 0
 
 
-async def check_in(server: str, first: int, count: int) -> Tally:
+async def check_in(server: str, first: int, count: int) -> CheckCounts:
     """Connect `count` nodes, each from its own address, and send checks. The connections stay open."""
-    tally, loop, (host, _, port) = Tally(), asyncio.get_running_loop(), server.rpartition(":")
+    counts, loop, (host, _, port) = CheckCounts(), asyncio.get_running_loop(), server.rpartition(":")
     nodes = [Node(number, [server], 1) for number in range(first, first + count)]
     for number, node in enumerate(nodes, first):
         own = address_of(number).replace("10.", "127.", 1)
-        _, node.conversations[server] = await loop.create_connection(
-            lambda: Conversation(server, "http", tally), host, int(port), local_addr=(own, 0)
+        _, node.streams[server] = await loop.create_connection(
+            lambda: CheckStream(server, "http", counts), host, int(port), local_addr=(own, 0)
         )
     for answers in range(1, ANSWERS + 1):
         for node in nodes:
             for _ in range(CHECKS_PER_ANSWER if answers > 1 else 1):
-                node.beat()
+                node.send_checks()
         async with asyncio.timeout(WAIT_S):
-            while tally.replies < answers * count:  # noqa: ASYNC110  what is waited for comes by the network
+            while counts.replies < answers * count:  # noqa: ASYNC110  what is waited for comes by the network
                 await asyncio.sleep(0.02)
-    return tally
+    return counts
 
 
 async def read_line(process: Process) -> str:

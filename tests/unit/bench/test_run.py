@@ -20,7 +20,7 @@ def _parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(runner, "PARTS", dict.fromkeys(parts, 60))
     monkeypatch.setattr(runner, "RESULTS", tmp_path / "results")
-    monkeypatch.setattr(runner, "TRIES", tmp_path / "tries")
+    monkeypatch.setattr(runner, "TRIALS", tmp_path / "tries")
 
 
 @pytest.mark.parametrize(

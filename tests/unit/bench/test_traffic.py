@@ -5,9 +5,9 @@ import json
 import pytest
 
 from bench import change, frames, load_generators, minimal_endpoints, traffic
-from bench.load_generators import Moment
+from bench.load_generators import CpuSample
 from bench.records import Records, rounded, spread
-from bench.scenarios import HOLDER_DIES, acts
+from bench.scenarios import HOLDER_DIES, scenarios
 from e2e.tools.flows import Broken
 from gale.errors import HostError
 from gale.lab.clients.request_stats import Failure, RequestCounts
@@ -21,22 +21,22 @@ intr 1
 
 
 def test_a_core_is_away_while_idle_waiting_nice_or_stolen() -> None:
-    assert load_generators.away_s(STAT, 1) == (10 + 2000 + 25 + 4) / load_generators.TICKS_PER_S
+    assert load_generators.unused_s(STAT, 1) == (10 + 2000 + 25 + 4) / load_generators.TICKS_PER_S
 
 
 def test_a_core_that_is_not_there_is_an_error_that_says_so() -> None:
     with pytest.raises(HostError, match="no cpu7"):
-        load_generators.away_s(STAT, 7)
+        load_generators.unused_s(STAT, 7)
 
 
 def test_what_a_core_was_not_away_it_was_busy() -> None:
-    assert Moment(12.0, 7.5).busy_s(Moment(10.0, 7.0)) == pytest.approx(1.5)
-    assert Moment(12.0, 9.1).busy_s(Moment(10.0, 7.0)) == 0.0  # ticks are coarser than the clock
+    assert CpuSample(12.0, 7.5).busy_s(CpuSample(10.0, 7.0)) == pytest.approx(1.5)
+    assert CpuSample(12.0, 9.1).busy_s(CpuSample(10.0, 7.0)) == 0.0  # ticks are coarser than the clock
 
 
 def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
     words = '{"requests": 200, "seconds": 2.0, "errors": 0, "p50_us": 500, "p99_us": 1500, "p999_us": 2500}'
-    assert load_generators.request_figures(load_generators.last_words(f"Running 2s test\n{words}\n"), busy_s=0.5) == {
+    assert load_generators.request_figures(load_generators.wrk_summary(f"Running 2s test\n{words}\n"), busy_s=0.5) == {
         "requests": ("/s", 100.0),
         "p50": ("ms", 0.5),
         "p99": ("ms", 1.5),
@@ -48,7 +48,7 @@ def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
 @pytest.mark.parametrize("said", ["", "unable to connect to 10.0.0.1:80 Connection refused\n"])
 def test_what_wrk_says_else_is_an_error(said: str) -> None:
     with pytest.raises(HostError, match="wrk: "):
-        load_generators.last_words(said)
+        load_generators.wrk_summary(said)
 
 
 def test_requests_that_failed_give_no_figure() -> None:
@@ -98,47 +98,47 @@ def test_records_keep_their_order_and_their_rounds() -> None:
 
 @pytest.mark.parametrize(("gale", "held"), [([9.5, 19.0], True), ([8.0, 19.0], True), ([8.0, 16.0], False)])
 def test_ratios_are_taken_round_by_round(gale: list[float], held: bool) -> None:
-    judged = traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.87).judged(
+    evaluate = traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.87).evaluate(
         records(none=[10, 20], gale_l4=gale)
     )
-    assert judged is not None
-    assert judged["held"] is held
-    assert judged["low"] == min(gale[0] / 10, gale[1] / 20)
+    assert evaluate is not None
+    assert evaluate["held"] is held
+    assert evaluate["low"] == min(gale[0] / 10, gale[1] / 20)
 
 
 def test_some_aims_are_bounds_from_above() -> None:
     aim = traffic.Aim("requests, kept", "requests", "gale l4", "HAProxy", 0.25, least=False)
     for gale, held in ((2.0, True), (3.0, False)):
-        judged = aim.judged(records(HAProxy=[10.0], gale_l4=[gale]))
-        assert judged is not None
-        assert (judged["held"], judged["at most"]) == (held, 0.25)
+        evaluate = aim.evaluate(records(HAProxy=[10.0], gale_l4=[gale]))
+        assert evaluate is not None
+        assert (evaluate["held"], evaluate["at most"]) == (held, 0.25)
 
 
 def test_what_was_not_measured_is_not_judged() -> None:
-    assert traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.9).judged(records(gale_l4=[1.0])) is None
+    assert traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.9).evaluate(records(gale_l4=[1.0])) is None
 
 
 def test_aims_are_about_cases_that_there_are() -> None:
     assert {aim.case for aim in traffic.aims()} == set(traffic.cases())
-    assert {aim.case for aim in change.aims()} == {act.name for act in (*acts(), HOLDER_DIES)}
+    assert {aim.case for aim in change.aims()} == {scenario.name for scenario in (*scenarios(), HOLDER_DIES)}
 
 
 def test_connections_of_a_dead_node_are_counted_apart() -> None:
-    tally = RequestCounts()
+    counts = RequestCounts()
     for _ in range(99):
-        tally.answered("node-0", 0.001)
-    tally.answered("node-0", 0.5)
-    tally.fail(Failure(100.25, "refused"))
+        counts.answered("node-0", 0.001)
+    counts.answered("node-0", 0.5)
+    counts.fail(Failure(100.25, "refused"))
     broken = [Broken(100.1, "node-2", "reset"), Broken(100.2, "node-1", "closed")]
     found = {
-        name: value for name, (_, value) in change.figures([RequestCounts(), tally], broken, 100.0, "node-2").items()
+        name: value for name, (_, value) in change.figures([RequestCounts(), counts], broken, 100.0, "node-2").items()
     }
     assert found["failed requests"] == 1
     assert found["last failed request"] == pytest.approx(0.25)
     assert found["p99"] < 1.1
     assert found["slowest"] > 490
     assert (found["broken connections"], found["broken connections of living nodes"]) == (2, 1)
-    alive = change.figures([RequestCounts(), tally], broken, 100.0, "")
+    alive = change.figures([RequestCounts(), counts], broken, 100.0, "")
     assert alive["broken connections of living nodes"] == ("", 2.0)
 
 

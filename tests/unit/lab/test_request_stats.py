@@ -16,7 +16,7 @@ from gale.lab.clients.request_stats import (
 from gale.lab.demo.incidents import Window, kinds, shares, unexpected_failures
 
 
-def tally(*latencies_ms: float, failures: int = 0) -> RequestCounts:
+def counts(*latencies_ms: float, failures: int = 0) -> RequestCounts:
     made = RequestCounts()
     for number, latency_ms in enumerate(latencies_ms):
         made.answered(f"node-{number % 2}", latency_ms / 1000)
@@ -31,7 +31,7 @@ def test_a_bucket_ends_at_most_five_percent_above_what_it_holds(latency_s: float
 
 
 def test_percentiles() -> None:
-    counted = tally(*[1.0] * 98, 50.0, 100.0)
+    counted = counts(*[1.0] * 98, 50.0, 100.0)
     assert counted.percentile_ms(50) == pytest.approx(1, rel=0.05)
     assert counted.percentile_ms(99) == pytest.approx(50, rel=0.05)
     assert counted.percentile_ms(100) == pytest.approx(100, rel=0.05)
@@ -39,7 +39,7 @@ def test_percentiles() -> None:
 
 
 def test_the_sum_of_intervals_is_the_whole() -> None:
-    parts = [tally(1, 2, 3), tally(4, failures=2), tally()]
+    parts = [counts(1, 2, 3), counts(4, failures=2), counts()]
     whole = sum_of(parts)
     assert (whole.ok, whole.failed) == (4, 2)
     assert whole.nodes == {"node-0": 3, "node-1": 1}
@@ -48,14 +48,14 @@ def test_the_sum_of_intervals_is_the_whole() -> None:
 
 
 def test_the_list_of_failures_is_bounded_and_their_count_is_not() -> None:
-    many = tally(failures=2 * FAILURES_LISTED_MAX)
-    many.add(tally(failures=1))
+    many = counts(failures=2 * FAILURES_LISTED_MAX)
+    many.add(counts(failures=1))
     assert len(many.listed) == FAILURES_LISTED_MAX
     assert many.failed == 2 * FAILURES_LISTED_MAX + 1
 
 
 def test_a_sample_survives_json() -> None:
-    sample = Sample(12.5, 0.2, {"10.77.1.10:8080": tally(1, 2, failures=3)}, final=True)
+    sample = Sample(12.5, 0.2, {"10.77.1.10:8080": counts(1, 2, failures=3)}, final=True)
     assert Sample.from_json(json.loads(json.dumps(sample.to_json()))) == sample
 
 
