@@ -45,7 +45,7 @@ def target(case: str, figure: str) -> float | None:
 
 
 def show(figures: dict[str, Figures]) -> None:
-    table = Table("case", "figure", "value", "at most", "", testbed=None)
+    table = Table("case", "figure", "value", "at most", "", box=None)
     for case, values in figures.items():
         for figure, value in values.items():
             most = target(case, figure)

@@ -93,7 +93,7 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
 def main(quick: bool, disk: Path, file: Path | None) -> None:
     """What the checks of many nodes cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    table = Table("figure", "unit", "nodes", "median", "least", "most", testbed=None)
+    table = Table("figure", "unit", "nodes", "median", "least", "most", box=None)
     points = []
     try:
         for nodes in sizes(quick):

@@ -105,7 +105,7 @@ def _with_retry(measurement: Measurement, progress: Callable[[str], None]) -> Me
 
 
 def table(records: Sequence[Record]) -> Table:
-    shown = Table("case", "contestant", "metric", "median", "least and most", "unit", testbed=None)
+    shown = Table("case", "contestant", "metric", "median", "least and most", "unit", box=None)
     for it in records:
         between = f"{it['low']:g} to {it['high']:g}"
         shown.add_row(it["case"], it["contestant"], it["metric"], f"{it['median']:g}", between, it["unit"])
@@ -113,7 +113,7 @@ def table(records: Sequence[Record]) -> Table:
 
 
 def aims_table(evaluate: Sequence[Record]) -> Table:
-    shown = Table("", "case", "aim", "bound", "median", "least and most", testbed=None)
+    shown = Table("", "case", "aim", "bound", "median", "least and most", box=None)
     for it in evaluate:
         bound = f"≥ {it['at least']:g}" if "at least" in it else f"≤ {it['at most']:g}"
         mark = "held" if it["held"] else "MISSED"
