@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from e2e.faults.floating import ctl, holder, leads, settled, under_flows
-from e2e.faults.scenes import others
+from e2e.faults.floating import ctl, holder, is_leader, under_flows, wait_for_holder
+from e2e.faults.helpers import others
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
 from gale.lab.cluster import Lab
@@ -33,8 +33,8 @@ def move(lab: Lab, to: str) -> None:
 
 def holding(lab: Lab, as_leader: bool) -> str:
     """The holder, after the address has been moved to a load balancer in this role."""
-    first = settled(lab)
-    name = next(each for each in (first, *others(lab, first)) if leads(lab, each) == as_leader)
+    first = wait_for_holder(lab)
+    name = next(each for each in (first, *others(lab, first)) if is_leader(lab, each) == as_leader)
     if name != first:
         move(lab, name)
     return name

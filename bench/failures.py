@@ -13,7 +13,7 @@ from bench.figures import report
 from bench.proxies import PORT, Proxies
 from bench.scenarios import LOAD_BALANCER, NODE, Setup, drain, undrain, wait_recovered
 from e2e.tools.clients import keep_flows
-from e2e.tools.listed import edit
+from e2e.tools.listed_nodes import edit
 from e2e.waiting import until
 from gale.lab.clients.request_stats import bucket
 from gale.lab.cluster import Lab

@@ -52,7 +52,7 @@ def survival(cluster: Cluster) -> Figures:
 def many_services(cluster: Cluster) -> Figures:
     """Each has its own address, and every fifth one is Local."""
     cluster.call("DELETE", "services?labelSelector=!component")
-    wait_for(lambda: not cluster.logged())
+    wait_for(lambda: not cluster.committed_services())
     cluster.kill_controllers()
 
     def add(number: int) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import Labs, own_prefix
+from e2e.labs import Labs, checkout_prefix
 from e2e.tools.faults import HostFaults
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
@@ -27,7 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "discards: the lab is not used again after this test")
     config.addinivalue_line(
-        "markers", "leaves_whole: everything in the lab runs and routes after this test as before it"
+        "markers", "leaves_healthy: everything in the lab runs and routes after this test as before it"
     )
     config.addinivalue_line("markers", "lab(options): the lab that this test wants, if not its file's OPTIONS")
     config.addinivalue_line("markers", "long_form: not in the short form")
@@ -41,7 +41,7 @@ def _machine() -> None:
 
 @pytest.fixture(scope="session")
 def labs() -> Iterator[Labs]:
-    labs = Labs(own_prefix("gale-e2e"))
+    labs = Labs(checkout_prefix("gale-e2e"))
     yield labs
     labs.discard()
 
@@ -49,10 +49,10 @@ def labs() -> Iterator[Labs]:
 @pytest.fixture
 def lab(labs: Labs, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """The lab for a test's OPTIONS; one marked `discards` leaves it of no use to others."""
-    lab = labs.whole(options_of(request.node))
-    labs.is_whole = False
+    lab = labs.get_healthy(options_of(request.node))
+    labs.is_healthy = False
     yield lab
-    labs.is_whole = request.node.get_closest_marker("leaves_whole") is not None
+    labs.is_healthy = request.node.get_closest_marker("leaves_healthy") is not None
     if request.node.get_closest_marker("discards"):
         labs.discard()
 
@@ -77,12 +77,12 @@ def long(pytestconfig: pytest.Config) -> bool:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests that want the same lab follow each other, those that spoil it come last; else the order is by chance."""
-    ours = [item for item in items if shares(item)]
-    labs = list(dict.fromkeys(options_of(item) for item in ours))
-    ours.sort(key=lambda item: (labs.index(options_of(item)), item.get_closest_marker("discards") is not None))
-    items[:] = [item for item in items if not shares(item)] + ours
+    lab_items = [item for item in items if uses_lab(item)]
+    labs = list(dict.fromkeys(options_of(item) for item in lab_items))
+    lab_items.sort(key=lambda item: (labs.index(options_of(item)), item.get_closest_marker("discards") is not None))
+    items[:] = [item for item in items if not uses_lab(item)] + lab_items
     if config.getoption("--faults") == "long":
-        for item in ours:
+        for item in lab_items:
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
     else:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long_form")])
@@ -93,7 +93,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True if collection_path.name == "test_monitoring.py" and not config.getoption("--monitoring") else None
 
 
-def shares(item: pytest.Item) -> bool:
+def uses_lab(item: pytest.Item) -> bool:
     return "lab" in getattr(item, "fixturenames", ())
 
 

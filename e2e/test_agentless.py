@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import view
@@ -32,7 +32,7 @@ def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
     return [view.phases(watch.latest[server]) for server in lab.servers if server in watch.latest]
 
 
-def is_everywhere(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str | None:
+def missing_phase(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str | None:
     now = [each.get(node, "unknown") for each in phases(watch, lab)]
     return None if len(now) == len(lab.servers) and set(now) <= set(wanted) else f"{node} {wanted}: it is {now}"
 
@@ -57,7 +57,7 @@ def tables(weights: dict[str, int]) -> str:
 
 def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         lab.kill("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=REMOVED_WITHIN_S)
         (failed,) = (node for node in ctl(lab, "node", "list") if node["id"] == "node-1")
@@ -68,14 +68,14 @@ def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
         assert not traffic.between(gone_s).failed
         assert not traffic.between(0).failures["refused"]
         lab.start("node-1")
-        until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
 
 
 def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, faults: HostFaults) -> None:
     with lab.watch(interval_s=0.05) as watch:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()
-        faults.part(["lb-1"], ["node-0", "node-1", "node-2"])
+        faults.partition(["lb-1"], ["node-0", "node-1", "node-2"])
         blind = f"{lab.topology.instance('lb-1').private}:9090"
 
         def missed() -> str | None:
@@ -83,8 +83,8 @@ def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, 
             return None if all(node["checks"][blind] == 0 for node in nodes) else f"lb-1 misses all: {nodes}"
 
         until(missed, within_s=10)
-        assert not scenes.fallen(watch, began_s, {"node-0", "node-1", "node-2"})
-        faults.deliver()
+        assert not helpers.removed_nodes(watch, began_s, {"node-0", "node-1", "node-2"})
+        faults.end_packet_loss()
 
 
 @pytest.mark.thorough("many commands")
@@ -114,24 +114,24 @@ def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) ->
     def weight() -> int:
         return next(node["weight"] for node in ctl(lab, "node", "list") if node["id"] == "node-1")
 
-    failed = [scenes.logged(lab, name, "to=failed") for name in order]
+    failed = [helpers.logged(lab, name, "to=failed") for name in order]
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=200) as traffic:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         with lab.traffic(rate=400, keep=True) as kept:
             until(lambda: None if sum(t.ok for t in kept.totals.values()) > 400 else "requests", within_s=10)
             reload_all({"node-0": 1, "node-1": 3})
-            until(lambda: is_everywhere(watch, lab, "node-2", "draining"), within_s=5)
+            until(lambda: missing_phase(watch, lab, "node-2", "draining"), within_s=5)
             assert weight() == 3
             settled_s = time.monotonic()
             until(lambda: None if traffic.between(settled_s).ok > 100 else "requests", within_s=10)
             assert "node-2" not in traffic.between(settled_s).nodes
             open_ones = "requests on open connections to node-2"
             until(lambda: None if "node-2" in kept.between(settled_s).nodes else open_ones, within_s=5)
-        until(lambda: is_everywhere(watch, lab, "node-2", "left"), within_s=10)
+        until(lambda: missing_phase(watch, lab, "node-2", "left"), within_s=10)
         reload_all({"node-0": 1, "node-1": 1, "node-2": 1})
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         assert weight() == 1
-    assert [scenes.logged(lab, name, "to=failed") for name in order] == failed
+    assert [helpers.logged(lab, name, "to=failed") for name in order] == failed
     for each in (kept, traffic):
         assert each.final is not None
         assert not each.final.total.failed, each.final.total.failures

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.cli.ctl import main
@@ -17,7 +17,7 @@ from gale.lab.cluster import Lab
 
 pytestmark = [pytest.mark.thorough("it installs load balancers again"), pytest.mark.discards]
 
-OPTIONS = patient_lab(nodes=4)
+OPTIONS = lenient_lab(nodes=4)
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), ("node-0", "node-1", "node-2", "node-3")
 BANNED_CLIENT = "10.77.1.201"
 
@@ -41,7 +41,7 @@ def succeeds(lab: Lab, *arguments: str, at: str = "lb-0") -> None:
     )
 
 
-def lose(lab: Lab, *names: str) -> None:
+def destroy(lab: Lab, *names: str) -> None:
     """Leave nothing of these load balancers: no process, no program in the kernel, and no disk."""
     for name in names:
         lab.kill(name)
@@ -90,7 +90,7 @@ def test_everything_comes_back_after_all_three_machines_are_lost_and_after_two_a
 
     for name in NODES[:3]:  # they check in only after the restore
         lab.kill(name)
-    lose(lab, *LBS)
+    destroy(lab, *LBS)
     assert not answers(lab, "lb-0", 81, 1, BANNED_CLIENT)
     for name in LBS:
         lab.start(name)
@@ -102,7 +102,7 @@ def test_everything_comes_back_after_all_three_machines_are_lost_and_after_two_a
 
     # Two machines begin a new log while the third is down. Only that one has the services, and gives them back.
     lab.kill("lb-2")
-    lose(lab, "lb-0", "lb-1")
+    destroy(lab, "lb-0", "lb-1")
     for name in ("lb-0", "lb-1"):
         lab.start(name)
     succeeds(lab, "config", "export")

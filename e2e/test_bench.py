@@ -6,7 +6,7 @@ import pytest
 
 from bench import contestants, load_generators, packages
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
-from e2e.labs import own_prefix
+from e2e.labs import checkout_prefix
 
 pytestmark = [
     pytest.mark.thorough("a benchmark"),
@@ -28,7 +28,7 @@ def asked(testbed: ForwarderLab, name: str) -> dict[str, load_generators.Figures
 
 
 def test_gale_and_haproxy_take_turns_in_one_box() -> None:
-    with forwarder_lab(own_prefix("gale-bench")) as testbed:
+    with forwarder_lab(checkout_prefix("gale-bench")) as testbed:
         contestants.detach_gale(testbed)
         figures = asked(testbed, "HAProxy") | asked(testbed, "gale")
     assert set(figures) == {"HAProxy", "gale l2", "gale l3", "gale l4"}

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import SITE, patient_lab
-from e2e.tools.listed import edit, page, phases, serving, unlike
+from e2e.labs import SITE, lenient_lab
+from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 
@@ -43,7 +43,7 @@ KINDS = {  # check -> why it fails
 }
 
 
-@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, agentless=True))
+@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, agentless=True))
 def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
     """Each is that of a node, which is one more address of node-0."""
     certificate, key = str(tmp_path / "crt"), str(tmp_path / "key")
@@ -57,7 +57,7 @@ def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
 
     def wrong() -> str | None:
         lab.check_running()
-        nodes = {node["name"]: node for node in page(lab)["nodes"]}
+        nodes = {node["name"]: node for node in status_page(lab)["nodes"]}
         for address, check in checks.items():
             node, why = nodes.get(address, {}), reasons[check]
             if node.get("phase") != ("joining" if why else "routing") or why not in node["why"]:
@@ -70,10 +70,10 @@ def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
             lambda text: text + "".join(f'[[node]]\naddress = "{a}"\ncheck = {{ {c} }}\n' for a, c in checks.items()),
         )
         until(wrong, within_s=15)
-    assert ":secret" not in lab.log("lb-0") + str(page(lab))
+    assert ":secret" not in lab.log("lb-0") + str(status_page(lab))
 
 
-def shut_out(lab: Lab, node: str) -> None:
+def block_floating_sources(lab: Lab, node: str) -> None:
     """The node's firewall drops what comes from the floating sources."""
     rules = "".join(
         f"{'ip6' if ':' in each else 'ip'} saddr {each} tcp dport 80 drop; " for each in lab.topology.sources
@@ -82,22 +82,22 @@ def shut_out(lab: Lab, node: str) -> None:
     assert not done.returncode, done.stderr
 
 
-def answering(lab: Lab) -> set[str]:
+def responding_nodes(lab: Lab) -> set[str]:
     curl = ["curl", "--silent", "--max-time", "5", f"http://{lab.topology.lbs[0].serves[0][1]}:8080/"]
     return {lab.run("client", curl).stdout.strip() for _ in range(30)}
 
 
 @pytest.mark.thorough("a lab of its own")
-@pytest.mark.lab(patient_lab(nodes=2, floating=True, agentless=True))
+@pytest.mark.lab(lenient_lab(nodes=2, floating=True, agentless=True))
 def test_the_holder_is_not_outvoted_about_its_source(lab: Lab) -> None:
-    shut_out(lab, "node-0")
-    until(lambda: unlike(phases(lab), {"node-0": "failed", "node-1": "routing"}), within_s=15)
-    until(lambda: unlike(answering(lab), {"node-1"}), within_s=15)
+    block_floating_sources(lab, "node-0")
+    until(lambda: mismatch(phases(lab), {"node-0": "failed", "node-1": "routing"}), within_s=15)
+    until(lambda: mismatch(responding_nodes(lab), {"node-1"}), within_s=15)
     assert phases(lab)["node-0"] == "failed"
     lab.run("node-0", ["nft", "delete table inet strict"])
     edit(lab, lambda text: text.replace('"node-', '"web-'))
-    until(lambda: unlike(phases(lab), {"web-0": "routing", "web-1": "routing"}), within_s=15)
-    until(lambda: unlike(answering(lab), {"node-0", "node-1"}), within_s=15)
+    until(lambda: mismatch(phases(lab), {"web-0": "routing", "web-1": "routing"}), within_s=15)
+    until(lambda: mismatch(responding_nodes(lab), {"node-0", "node-1"}), within_s=15)
 
 
 @pytest.mark.thorough("it waits for timeouts")
@@ -106,7 +106,7 @@ def test_closed_ways_of_every_mode_are_named(lab: Lab) -> None:
     """A killed gale-node leaves its machine prepared for l2 and l3, and a stopped one does not."""
     for name, how in (("node-0", signal.SIGKILL), ("node-1", signal.SIGTERM)):
         os.kill(lab.running(name)["agent"].pid, how)
-    until(lambda: unlike(phases(lab)["node-1"], "left"), within_s=15)
+    until(lambda: mismatch(phases(lab)["node-1"], "left"), within_s=15)
     tables = "".join(
         f'[[node]]\nname = "{node.name}"\naddress = "{node.private}"\naddress6 = "fd77:2::{100 + number}"\n'
         for number, node in enumerate(lab.topology.node_instances)
@@ -114,14 +114,16 @@ def test_closed_ways_of_every_mode_are_named(lab: Lab) -> None:
     edit(lab, lambda text: text + tables)
 
     def reasons() -> dict[str, tuple[bool, ...]]:
-        return {node["name"]: ("for l2" in node["why"], "for l3" in node["why"]) for node in page(lab)["nodes"]}
+        return {node["name"]: ("for l2" in node["why"], "for l3" in node["why"]) for node in status_page(lab)["nodes"]}
 
     def nodes() -> dict[str, int]:
-        return {service["name"]: service["nodes"] for service in page(lab)["services"]}
+        return {service["name"]: service["nodes"] for service in status_page(lab)["services"]}
 
-    until(lambda: unlike(reasons(), {"node-0": (False, False), "node-1": (True, True)}), within_s=15)
-    shut_out(lab, "node-1")
-    until(lambda: unlike(nodes(), {"default": 1, "l2": 2, "l3": 2}), within_s=15)
-    until(lambda: unlike(answering(lab), {"node-0"}), within_s=15)
+    until(lambda: mismatch(reasons(), {"node-0": (False, False), "node-1": (True, True)}), within_s=15)
+    block_floating_sources(lab, "node-1")
+    until(lambda: mismatch(nodes(), {"default": 1, "l2": 2, "l3": 2}), within_s=15)
+    until(lambda: mismatch(responding_nodes(lab), {"node-0"}), within_s=15)
     for each in lab.topology.lbs:
-        assert page(lab, each.name)["troubles"]["ways to nodes"].startswith("node node-1 answers checks, but not at")
+        assert status_page(lab, each.name)["troubles"]["ways to nodes"].startswith(
+            "node node-1 answers checks, but not at"
+        )

@@ -7,16 +7,16 @@ import time
 
 import pytest
 
-from e2e.labs import own_prefix
+from e2e.labs import checkout_prefix
 from e2e.waiting import until
 from gale.lab.cluster import Lab
-from tests.patience import PATIENCE, WAIT_S
+from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
 
-PREFIX = own_prefix("gale-demo")
+PREFIX = checkout_prefix("gale-demo")
 DEMO = [sys.executable, "-m", "gale.cli.lab", "--prefix", PREFIX, "demo", "--once"]
 
 
-def in_the_middle_of_the_start(demo: "subprocess.Popen[str]") -> None:
+def wait_until_half_started(demo: "subprocess.Popen[str]") -> None:
     """Wait until then, where most is half done."""
     assert demo.stdout is not None
     assert "Starting" in demo.stdout.readline()
@@ -24,10 +24,10 @@ def in_the_middle_of_the_start(demo: "subprocess.Popen[str]") -> None:
     time.sleep(0.5)
 
 
-@pytest.mark.timeout(2 * WAIT_S * PATIENCE)
+@pytest.mark.timeout(2 * WAIT_S * TIMEOUT_FACTOR)
 def test_one_round_ends_well_and_leaves_nothing() -> None:
     demo = subprocess.run(
-        [*DEMO, "--watched", "0.6"], capture_output=True, text=True, timeout=WAIT_S * PATIENCE, check=False
+        [*DEMO, "--watched", "0.6"], capture_output=True, text=True, timeout=WAIT_S * TIMEOUT_FACTOR, check=False
     )
     assert demo.returncode == 0, demo.stdout + demo.stderr
     assert "The demo has passed" in demo.stdout
@@ -38,7 +38,7 @@ def test_one_round_ends_well_and_leaves_nothing() -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_demo_that_is_ended_cleans_up(number: signal.Signals) -> None:
     with subprocess.Popen(DEMO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
-        in_the_middle_of_the_start(demo)
+        wait_until_half_started(demo)
         demo.send_signal(number)
         demo.communicate(timeout=WAIT_S)
     assert demo.returncode == 128 + number
@@ -48,7 +48,7 @@ def test_a_demo_that_is_ended_cleans_up(number: signal.Signals) -> None:
 @pytest.mark.thorough("more starts")
 def test_what_a_killed_demo_left_is_cleaned_up_by_the_next() -> None:
     with subprocess.Popen(DEMO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
-        in_the_middle_of_the_start(demo)
+        wait_until_half_started(demo)
         demo.kill()
     lab = Lab(PREFIX)
     assert lab.leftovers()

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import own_prefix
+from e2e.labs import checkout_prefix
 from e2e.waiting import until
-from tests.patience import PATIENCE
+from tests.timeouts import TIMEOUT_FACTOR
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 ROOT = Path(__file__).parents[1]
-PREFIX = own_prefix("gale-docs")
+PREFIX = checkout_prefix("gale-docs")
 TOUR = re.compile(r"<!-- tour -->\n```\n(.*?)```\n\n```text\n(.*?)```.*?\n```\n(.*?)```", re.DOTALL)
 """This matches the tour's first commands, the output of the last of them, and the commands that follow."""
 MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
@@ -39,7 +39,7 @@ IN_THE_LAB = {
 }
 LONG_RUNNING = re.compile(r"gale-ctl top|--follow|--watch|--interval 10")
 """These commands do not end by themselves, or not soon."""
-WITHIN_S = 60 * PATIENCE
+WITHIN_S = 60 * TIMEOUT_FACTOR
 FLOATING = "HIGH-AVAILABILITY.md Floating addresses"
 NEXT = "-- next block --"
 
@@ -155,7 +155,7 @@ def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str],
 
 @pytest.mark.timeout(300)
 def test_the_blocks_about_floating_addresses(tmp_path: Path) -> None:
-    prefix = own_prefix("gale-docf")
+    prefix = checkout_prefix("gale-docf")
 
     def unsettled() -> str | None:
         try:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.clients import keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -22,12 +22,12 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)"),
 ]
 
-OPTIONS = patient_lab(routed=True)
+OPTIONS = lenient_lab(routed=True)
 PAGE = Path(__file__).parents[1] / "docs" / "HIGH-AVAILABILITY.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client is the router here."""
-IN_THE_LAB = dict(
+LAB_ADDRESSES = dict(
     zip(
         ("198.51.100.20", "203.0.113.1", "203.0.113.2", "203.0.113.3", "203.0.113.4"),
         (SERVICE, ROUTER, *LOAD_BALANCERS.values()),
@@ -40,15 +40,15 @@ FRR = "/usr/lib/frr"
 needs_frr = pytest.mark.skipif(not Path(FRR, "bgpd").exists(), reason="FRR is not installed (Debian: frr)")
 
 
-def in_the_lab(text: str) -> str:
-    return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda found: IN_THE_LAB[found[0]], text)
+def with_lab_addresses(text: str) -> str:
+    return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda found: LAB_ADDRESSES[found[0]], text)
 
 
 def configurations(page: str) -> tuple[str, str, str]:
     """Of BIRD and of FRR on a load balancer, and of BIRD on the router."""
-    ours, routers = re.findall(r"```text\n(router id .*?)```", page, re.DOTALL)
+    lb_config, routers = re.findall(r"```text\n(router id .*?)```", page, re.DOTALL)
     (frr,) = re.findall(r"```text\n(ip prefix-list .*?)```", page, re.DOTALL)
-    return ours, frr, routers
+    return lb_config, frr, routers
 
 
 def bird_commands(name: str, file: Path) -> list[list[str]]:
@@ -65,16 +65,16 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
 
 
 @pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
-def routing(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
+def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """A daemon on each load balancer, and BIRD on the router, as the page has them."""
     bird, frr, routers = configurations(PAGE.read_text())
-    ours, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
+    lb_config, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
     started: list[subprocess.Popen[bytes]] = []
     try:
         for name, address in {**LOAD_BALANCERS, "client": ROUTER}.items():
             file = tmp_path / f"{name}.conf"
-            own = re.sub(r"203\.0\.113\.2\b", address, ours)
-            file.write_text(in_the_lab(routers if name == "client" else own))
+            own = re.sub(r"203\.0\.113\.2\b", address, lb_config)
+            file.write_text(with_lab_addresses(routers if name == "client" else own))
             for words in (bird_commands if name == "client" else commands)(name, file):
                 started.append(subprocess.Popen(lab.command(name, words), env=dict(os.environ)))
         yield
@@ -87,14 +87,14 @@ def routing(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterato
             shutil.rmtree(f"/run/frr/gale-{name}", ignore_errors=True)
 
 
-def next_hops(lab: Lab, *names: str) -> str | None:
+def missing_next_hops(lab: Lab, *names: str) -> str | None:
     """What the router has instead of ways through these load balancers."""
     routes = lab.run("client", ["ip", "route", "show", SERVICE, "proto", "bird"]).stdout
     found = set(re.findall(r"via (\S+)", routes))
     return None if found == {LOAD_BALANCERS[name] for name in names} else f"{names}, not {routes}"
 
 
-def unwatched(lab: Lab, directory: Path) -> str | None:
+def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
     """What the router says until BFD watches every load balancer."""
     sessions = lab.run("client", ["birdc", "-s", f"{directory}/client.ctl", "show", "bfd", "sessions"]).stdout
     return None if sessions.count(" Up ") == len(LOAD_BALANCERS) else sessions
@@ -102,25 +102,25 @@ def unwatched(lab: Lab, directory: Path) -> str | None:
 
 @pytest.mark.discards
 def test_connections_go_on_when_a_router_spreads_them_anew(
-    lab: Lab, routing: None, faults: HostFaults, tmp_path: Path
+    lab: Lab, routing_daemons: None, faults: HostFaults, tmp_path: Path
 ) -> None:
     lab.run("client", ["ip", "route", "delete", SERVICE])  # the lab's own
     lab.run("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"])
-    until(lambda: next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S)
-    until(lambda: unwatched(lab, tmp_path), STARTS_WITHIN_S)
+    until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S)
+    until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
     with keep_flows(lab, f"{SERVICE}:8080", FLOWS, interval_s=0.2) as flows:
         until(lambda: None if flows.last and flows.last.alive == FLOWS else "all flows to be open", STARTS_WITHIN_S)
         time.sleep(0.5)
 
         faults.isolate("lb-1")  # its machine dies
         lab.kill("lb-1")
-        until(lambda: next_hops(lab, "lb-0", "lb-2"), STARTS_WITHIN_S)
+        until(lambda: missing_next_hops(lab, "lb-0", "lb-2"), STARTS_WITHIN_S)
         asked_s = time.monotonic()
-        until(lambda: None if flows.asked_since(asked_s) else "a round more", STARTS_WITHIN_S)
+        until(lambda: None if flows.has_round_since(asked_s) else "a round more", STARTS_WITHIN_S)
         assert flows.broken == [], "its machine died"
 
         lab.stop("lb-2")
-        until(lambda: next_hops(lab, "lb-0"), STARTS_WITHIN_S)
+        until(lambda: missing_next_hops(lab, "lb-0"), STARTS_WITHIN_S)
         asked_s = time.monotonic()
-        until(lambda: None if flows.asked_since(asked_s) else "a round more", STARTS_WITHIN_S)
+        until(lambda: None if flows.has_round_since(asked_s) else "a round more", STARTS_WITHIN_S)
         assert flows.broken == [], "gale-lb was stopped"

@@ -11,15 +11,15 @@ from functools import partial
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.faults import HostFaults
-from e2e.tools.listed import edit, page, unlike
+from e2e.tools.listed_nodes import edit, mismatch, status_page
 from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
-OPTIONS = patient_lab()
+OPTIONS = lenient_lab()
 pytestmark = [pytest.mark.discards, pytest.mark.thorough("checks must fail, one after the other")]
 PORT, LISTED, OTHER = 7000, "10.77.2.120", "10.77.2.121"
 
@@ -41,10 +41,10 @@ def wait_for_members(lab: Lab, names: list[str], count: int) -> None:
     """Wait until each of these services has so many members with slots, in the kernel of every load balancer."""
 
     def missing(lb: str) -> str | None:
-        shown = page(lab, lb)
+        shown = status_page(lab, lb)
         found = {each["name"]: each["nodes"] for each in shown["services"] if each["name"] in names}
         written = shown["cluster"]["generation"] == shown["cluster"]["committed"]
-        return unlike((found, written), (dict.fromkeys(names, count), True))
+        return mismatch((found, written), (dict.fromkeys(names, count), True))
 
     for lb in lab.topology.lbs:
         until(partial(missing, lb.name), within_s=20, pause_s=0.2)
@@ -85,9 +85,9 @@ def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
         for thread in threads:
             thread.start()
         try:
-            until(lambda: unlike(answers["7101"] > 20, True), within_s=10)
+            until(lambda: mismatch(answers["7101"] > 20, True), within_s=10)
             edit(lab, lambda text: text.replace(old, new))
-            until(lambda: unlike(answers["7102"] > 20, True), within_s=20)
+            until(lambda: mismatch(answers["7102"] > 20, True), within_s=20)
         finally:
             done.set()
             threads[-1].join()
@@ -127,7 +127,7 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         for name, client in clients.items():
             servers[name].sendall(b"!")
             assert client.recv(1) == b"!", name
-        failures = {each["name"]: each["failures"] for each in page(lab)["services"]}
+        failures = {each["name"]: each["failures"] for each in status_page(lab)["services"]}
         assert all("Connection refused" in failures[name][0]["reason"] for name in services), failures
 
         for name in listeners:

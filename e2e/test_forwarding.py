@@ -29,7 +29,7 @@ def removed(watch: StatusFeed, lab: Lab, node: str) -> str | None:
     return view.missing_for_removal(watch.latest, lab.topology.api_servers, node)
 
 
-def routing(watch: StatusFeed, lab: Lab) -> str | None:
+def missing_routing(watch: StatusFeed, lab: Lab) -> str | None:
     return view.missing_for_routing(watch.latest, lab.topology.api_servers, NODES)
 
 
@@ -46,7 +46,7 @@ def test_every_load_balancer_forwards_and_spreads_over_all_nodes(lab: Lab) -> No
 
 def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
-        until(lambda: routing(watch, lab), within_s=10)
+        until(lambda: missing_routing(watch, lab), within_s=10)
         lab.kill("node-1")
         until(lambda: removed(watch, lab, "node-1"), within_s=REMOVED_WITHIN_S)
         gone_s = time.monotonic() + NOTICED_S
@@ -56,7 +56,7 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
         assert "node-1" not in after.nodes
         started_s = time.monotonic()
         lab.start("node-1")
-        until(lambda: routing(watch, lab), within_s=STARTS_WITHIN_S)
+        until(lambda: missing_routing(watch, lab), within_s=STARTS_WITHIN_S)
         assert time.monotonic() - started_s >= 2 * CHECKS_TIMEOUT_S / 3  # three checks, a third of the timeout apart
         until(lambda: None if "node-1" in traffic.between(gone_s).nodes else "a request to node-1", within_s=5)
 
@@ -64,7 +64,7 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
 def test_the_leader_dies_without_one_failed_request_and_is_level_when_it_returns(lab: Lab) -> None:
     servers = lab.topology.api_servers
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=300) as traffic:
-        until(lambda: routing(watch, lab), within_s=10)
+        until(lambda: missing_routing(watch, lab), within_s=10)
         first = leader(watch, lab)
         private = lab.topology.instance(first).private
         others = [server for server in servers if view.host(server) != private]
@@ -80,5 +80,5 @@ def test_the_leader_dies_without_one_failed_request_and_is_level_when_it_returns
         until(lambda: view.missing_for_removal(watch.latest, others, "node-0"), within_s=REMOVED_WITHIN_S)
         lab.start("node-0")
         lab.start(first)
-        until(lambda: routing(watch, lab), within_s=STARTS_WITHIN_S)
+        until(lambda: missing_routing(watch, lab), within_s=STARTS_WITHIN_S)
         until(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), within_s=10)

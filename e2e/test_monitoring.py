@@ -25,8 +25,8 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 MONITORING = Path(__file__).parents[1] / "monitoring"
-ASKED_AT = "127.0.0.1:9095"
-HOLDS_ONLY_WHEN_AMISS = re.compile(r" (?:==|>) [01]\b")
+PROMETHEUS = "127.0.0.1:9095"
+FAILURE_FILTER = re.compile(r" (?:==|>) [01]\b")
 OPTIONS = LabOptions(load_balancers=3, nodes=2, tls=True)
 
 Ask = Callable[..., Any]
@@ -65,13 +65,13 @@ def ask(lab: Lab, tmp_path: Path) -> Iterator[Ask]:
             "prometheus",
             f"--config.file={tmp_path / 'prometheus.yml'}",
             f"--storage.tsdb.path={tmp_path / 'data'}",
-            f"--web.listen-address={ASKED_AT}",
+            f"--web.listen-address={PROMETHEUS}",
             "--log.level=warn",
         ],
     )
 
     def ask(what: str, **arguments: str) -> Any:
-        address = f"http://{ASKED_AT}/api/v1/{what}?{urlencode(arguments)}"
+        address = f"http://{PROMETHEUS}/api/v1/{what}?{urlencode(arguments)}"
         reply = lab.run("lb-0", ["curl", "--silent", "--globoff", address])
         with suppress(json.JSONDecodeError):
             answer = json.loads(reply.stdout)
@@ -95,7 +95,7 @@ def not_up(ask: Ask) -> str | None:
     return "; ".join(down) or (None if len(targets) == 5 else "five targets")
 
 
-def found(ask: Ask, query: str) -> list[Any]:
+def run_query(ask: Ask, query: str) -> list[Any]:
     result = ask("query", query=query)
     assert "error" not in result, (query, result)
     return list(result["result"])
@@ -123,43 +123,43 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
     chosen = {"__rate_interval": "10s"}
     for variable in dashboard()["templating"]["list"]:
         if variable["type"] == "query":
-            asked = re.fullmatch(r"label_values\((.*), (\w+)\)", said(variable["definition"], chosen))
+            asked = re.fullmatch(r"label_values\((.*), (\w+)\)", expand_variables(variable["definition"], chosen))
             assert asked, variable["definition"]
             label = asked[2]
-            until(lambda: None if found(ask, asked[1]) else asked[1], within_s=10)  # noqa: B023  done before the next
-            values = {each["metric"][label] for each in found(ask, asked[1])}
+            until(lambda: None if run_query(ask, asked[1]) else asked[1], within_s=10)  # noqa: B023  done before the next
+            values = {each["metric"][label] for each in run_query(ask, asked[1])}
             chosen[variable["name"]] = "|".join(sorted(values))
     assert (chosen["job"], chosen["nodes"], chosen["instance"].count("|")) == ("gale", "gale-node", 2)
     queries = [
-        HOLDS_ONLY_WHEN_AMISS.sub("", said(target["expr"], chosen))
+        FAILURE_FILTER.sub("", expand_variables(target["expr"], chosen))
         for panel in dashboard()["panels"]
         for target in panel.get("targets", ())
     ]
-    order(lab, "drain")
+    node_command(lab, "drain")
     try:
         with lab.traffic(rate=50):
-            until(lambda: "; ".join(query for query in queries if not found(ask, query)) or None, within_s=20)
+            until(lambda: "; ".join(query for query in queries if not run_query(ask, query)) or None, within_s=20)
     finally:
-        order(lab, "undrain")
+        node_command(lab, "undrain")
 
 
-def order(lab: Lab, what: str) -> None:
+def node_command(lab: Lab, what: str) -> None:
     done = gale(lab, "client", "ctl", "node", what, "node-1", "--server", f"unix:{lab.store.state('lb-0')}.sock")
     assert done.returncode == 0, done.stderr
 
 
-def said(expression: str, chosen: dict[str, str]) -> str:
+def expand_variables(expression: str, chosen: dict[str, str]) -> str:
     """As Grafana asks, once the variables are chosen."""
     return re.sub(r"\$(\w+)", lambda name: chosen[name[1]], expression)
 
 
 def test_the_rules_see_a_load_balancer_die_and_nothing_before(lab: Lab, ask: Ask) -> None:
-    def unfit() -> str | None:
+    def unhealthy() -> str | None:
         rules = [rule for group in ask("rules")["groups"] for rule in group["rules"]]
-        unfit = [rule["name"] for rule in rules if rule["health"] != "ok"]
-        return ", ".join(unfit) or (None if rules else "rules")
+        unhealthy = [rule["name"] for rule in rules if rule["health"] != "ok"]
+        return ", ".join(unhealthy) or (None if rules else "rules")
 
-    until(unfit, within_s=10)
+    until(unhealthy, within_s=10)
     until(lambda: ", ".join(alerts(ask)) or None, within_s=15)
     lab.kill("lb-2")
     expected = {"GaleLoadBalancerDown", "GalePeerLost", "GaleChecksUnanswered"}

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from e2e.tools.commands import gale, one_line
+from e2e.tools.commands import assert_one_line_error, gale
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 
@@ -215,7 +215,7 @@ def test_sighup_takes_the_health_policy_and_names_what_needs_a_restart(lab: Lab)
         now = hashes()
         return None if len(now) == 1 and now != before else f"one other hash: {now}"
 
-    before, fallen = hashes(), [lab.log(name).count("to=failed") for name in names]
+    before, failures_before = hashes(), [lab.log(name).count("to=failed") for name in names]
     with lab.traffic(rate=200) as traffic:
         reload(lambda text: re.sub(r"(?m)^checks_before_routing = .*", "checks_before_routing = 2", text))
         until(lambda: all_but(before), within_s=10)
@@ -225,12 +225,14 @@ def test_sighup_takes_the_health_policy_and_names_what_needs_a_restart(lab: Lab)
         until(lambda: None if hashes() == before else "the first hash", within_s=10)
     assert traffic.final is not None
     assert not traffic.final.total.failed
-    assert [lab.log(name).count("to=failed") for name in names] == fallen
+    assert [lab.log(name).count("to=failed") for name in names] == failures_before
 
 
 def test_a_second_load_balancer_on_the_interface_is_refused(lab: Lab) -> None:
     config = lab.store.config("lb-0")
-    one_line(gale(lab, "lb-0", "lb", "--config", str(config)), "gale-lb", "another gale-lb runs on this interface")
+    assert_one_line_error(
+        gale(lab, "lb-0", "lb", "--config", str(config)), "gale-lb", "another gale-lb runs on this interface"
+    )
 
 
 @pytest.mark.parametrize(
@@ -248,7 +250,7 @@ def test_what_a_machine_lacks_is_one_line(
     assert before in text
     config = lab.store.config("wrong")
     config.write_text(text.replace(before, after))
-    one_line(gale(lab, "lb-0", "lb", "--config", str(config)), "gale-lb", words, codes)
+    assert_one_line_error(gale(lab, "lb-0", "lb", "--config", str(config)), "gale-lb", words, codes)
 
 
 @pytest.mark.parametrize("port", [7070, 5555, 9090])
@@ -262,14 +264,14 @@ def test_a_port_in_use_is_one_line(lab: Lab, port: int) -> None:
     )
     config = lab.store.config("lb-2")
     result = lab.run("lb-2", [sys.executable, "-c", occupy, "10.77.2.12", str(port), str(config)])
-    one_line(result, "gale-lb", "10.77.2.12")
+    assert_one_line_error(result, "gale-lb", "10.77.2.12")
 
 
 def test_not_root_is_one_line(lab: Lab) -> None:
     """The user is changed inside the interpreter: others may not be allowed to read the clone it is loaded from."""
     program = "import os, sys; from gale.cli.lb import main; os.setuid(65534); main(['--config', sys.argv[1]])"
     config = lab.store.config("lb-0")
-    one_line(lab.run("lb-0", [sys.executable, "-c", program, str(config)]), "gale-lb", "needs root")
+    assert_one_line_error(lab.run("lb-0", [sys.executable, "-c", program, str(config)]), "gale-lb", "needs root")
 
 
 def test_detach_takes_the_programs_off_and_forwarding_ends(lab: Lab) -> None:

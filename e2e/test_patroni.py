@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
-from e2e.tools.listed import edit, serving, unlike
+from e2e.tools.listed_nodes import edit, mismatch, serving
 from e2e.waiting import until
 from gale.config.writing import to_toml
 from gale.lab.cluster import Lab
 
-OPTIONS = patient_lab(load_balancers=1, agentless=True)
+OPTIONS = lenient_lab(load_balancers=1, agentless=True)
 PROGRAMS = max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
 SERVICES_PAGE = Path(__file__).parents[1] / "docs/SERVICES.md"
 pytestmark = [
@@ -74,18 +74,18 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
     services += imported_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:
-        place = f"host={lab.topology.lbs[0].public} port={port} user=postgres connect_timeout=5"
-        return lab.run("client", [f"{PROGRAMS}/psql", "-XAtc", query, place]).stdout.strip()
+        connection = f"host={lab.topology.lbs[0].public} port={port} user=postgres connect_timeout=5"
+        return lab.run("client", [f"{PROGRAMS}/psql", "-XAtc", query, connection]).stdout.strip()
 
-    def astray(primary: str) -> str | None:
+    def misrouted(primary: str) -> str | None:
         query = "select host(inet_server_addr()), pg_is_in_recovery()"
         wanted = [{f"{primary}|f"}, {f"{each}|t" for each in nodes.values() if each != primary}, {f"{primary}|f"}]
-        return unlike([{ask(port, query) for _ in range(10)} for port in (5432, 5433, 5000)], wanted)
+        return mismatch([{ask(port, query) for _ in range(10)} for port in (5432, 5433, 5000)], wanted)
 
     def switch(old: str, new: str) -> str | None:
-        order = json.dumps({"leader": old, "candidate": new})
-        said = lab.run("lb-0", ["curl", "--silent", "--data", order, f"{nodes[old]}:8008/switchover"], 90).stdout
-        return None if "Successfully" in said or "unknown" in said else said
+        request = json.dumps({"leader": old, "candidate": new})
+        reply = lab.run("lb-0", ["curl", "--silent", "--data", request, f"{nodes[old]}:8008/switchover"], 90).stdout
+        return None if "Successfully" in reply or "unknown" in reply else reply
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -93,11 +93,11 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         for name in nodes:
             stack.enter_context(serving(lab, name, patroni(folder, name, nodes), tmp_path / f"{name}.log"))
         edit(lab, lambda text: text + re.sub(r"db-(\d)", lambda found: f"node-{int(found[1]) - 1}", services))
-        until(lambda: unlike(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
+        until(lambda: mismatch(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
         primary = ask(5432, "select host(inet_server_addr())")
         old, new, _ = sorted(nodes, key=lambda name: nodes[name] != primary)
-        until(lambda: astray(primary), within_s=90)
+        until(lambda: misrouted(primary), within_s=90)
         until(lambda: switch(old, new), within_s=60)
-        until(lambda: astray(nodes[new]), within_s=90)
+        until(lambda: misrouted(nodes[new]), within_s=90)
         assert ask(5432, "insert into t values (7)") == "INSERT 0 1"
-        until(lambda: unlike(ask(5433, "select n from t"), "7"), within_s=30)
+        until(lambda: mismatch(ask(5433, "select n from t"), "7"), within_s=30)

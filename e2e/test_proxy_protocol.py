@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults.floating import has_moved, settled
-from e2e.labs import patient_lab
+from e2e.faults.floating import missing_new_holder, wait_for_holder
+from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
-from e2e.tools.listed import edit, page, phases, serving, unlike
+from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from tests.packet.network import namespace
@@ -112,7 +112,7 @@ def explained(lab: Lab, port: int) -> str:
 
 
 def routing_nodes(lab: Lab) -> Counter[str]:
-    return Counter({service["name"]: service["nodes"] for service in page(lab)["services"]})
+    return Counter({service["name"]: service["nodes"] for service in status_page(lab)["services"]})
 
 
 def unserved(lab: Lab) -> str | None:
@@ -147,7 +147,7 @@ def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
             for port, check in CHECKS.items()
         )
         edit(lab, lambda text: text + tables)
-        until(lambda: unlike({routing_nodes(lab)[f"at-{port}"] for port in PORTS}, {1}), within_s=30, pause_s=0.2)
+        until(lambda: mismatch({routing_nodes(lab)[f"at-{port}"] for port in PORTS}, {1}), within_s=30, pause_s=0.2)
         until(partial(unserved, lab), within_s=60)
         yield
 
@@ -166,10 +166,10 @@ def under_loss(lab: Lab) -> None:
         visit_all(lab, 6)
 
 
-@pytest.mark.lab(patient_lab(nodes=1, ipv6=True, floating=True))
+@pytest.mark.lab(lenient_lab(nodes=1, ipv6=True, floating=True))
 def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
     with servers(lab, tmp_path), ExitStack() as stack:
-        settled(lab)
+        wait_for_holder(lab)
         under_loss(lab)
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=2"]).check_returncode()
         for padding in (0, 4000):
@@ -183,19 +183,19 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
 
         told = opened()
         visit_all(lab)
-        gone = settled(lab)
+        gone = wait_for_holder(lab)
         with dropping(lab, "node-0", "tcp dport { 25, 81 } tcp sport > 1023 tcp flags psh"):
             half_open = opened()
             untold = [stack.enter_context(connect(lab, each, HAPROXY)) for each in (4, 6)]
             lab.kill(gone)
             faults.isolate(gone)
-            until(partial(has_moved, lab, gone), within_s=20)
+            until(partial(missing_new_holder, lab, gone), within_s=20)
         for connection in (*told, *untold, *half_open[::2]):
             ask(connection)
         visit_all(lab)
 
 
-@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, ipv6=True, wireguard=True))
+@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, ipv6=True, wireguard=True))
 def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) -> None:
     with servers(lab, tmp_path), ExitStack() as stack:
         under_loss(lab)
@@ -203,15 +203,15 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
         file = lab.store.config("node-0")
         file.write_text(file.read_text() + '[health]\nhttp = "https://127.0.0.1/"\nverify = false\ntimeout = "30s"\n')
         lab.start("node-0")
-        until(lambda: unlike(phases(lab), {"node-0": "routing"}), within_s=30)
+        until(lambda: mismatch(phases(lab), {"node-0": "routing"}), within_s=30)
         until(partial(unserved, lab), within_s=30)
-        until(lambda: unlike("PROXY header" in explained(lab, POSTFIX), True), within_s=120)
+        until(lambda: mismatch("PROXY header" in explained(lab, POSTFIX), True), within_s=120)
         assert gale(lab, "lb-0", "ctl", "service", "list").stdout.count("proxy_protocol") == len(PORTS)
         established = stack.enter_context(connect(lab, 6, POSTFIX))
         with dropping(lab, "node-0", "tcp dport 25 tcp flags psh"):
             half_open = stack.enter_context(connect(lab, 4, POSTFIX))
             edit(lab, lambda text: text.replace("proxy_protocol = true\ncheck = { tcp", "check = { tcp"))
-            until(lambda: unlike("PROXY header" in explained(lab, POSTFIX), False), within_s=30)
+            until(lambda: mismatch("PROXY header" in explained(lab, POSTFIX), False), within_s=30)
             lab.kill("lb-0")
             lab.start("lb-0")
             lab.wait_routing(60)
@@ -219,12 +219,12 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
         ask(established)
 
 
-@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True, floating=True))
+@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True, floating=True))
 def test_on_the_load_balancer_itself_beside_a_node_that_refuses(lab: Lab, tmp_path: Path) -> None:
     file = lab.store.config("lb-0")
     file.write_text(file.read_text().replace('services = ["default"]\n', "") + UNCHECKED)
     with servers(lab, tmp_path, "lb-0"):
-        until(lambda: unlike(routing_nodes(lab)["unchecked"], 2), within_s=30)
+        until(lambda: mismatch(routing_nodes(lab)["unchecked"], 2), within_s=30)
         for client, version in product(("client", "lb-0"), (4, 6)):
             for padding in (0, 4000) * 10:
                 with connect(lab, version, 91, client) as connection:

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 
@@ -39,7 +39,7 @@ def reload(lab: Lab, name: str, words: str) -> None:
     await_log(lab, name, words)
 
 
-@pytest.mark.lab(patient_lab(nodes=1))
+@pytest.mark.lab(lenient_lab(nodes=1))
 @pytest.mark.discards
 def test_edits_of_older_files_add_up_and_a_conflict_is_refused(lab: Lab) -> None:
     edit(lab, "lb-0", "\n[state]", f"{SHOP}\n[state]")

@@ -10,7 +10,7 @@ import pytest
 from e2e.faults.floating import holder
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.faults import HostFaults
-from e2e.tools.listed import edit
+from e2e.tools.listed_nodes import edit
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
@@ -21,9 +21,9 @@ pytestmark = [pytest.mark.thorough("several faults in a row"), pytest.mark.disca
 
 
 def ctl(lab: Lab, *words: str) -> str:
-    told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"], timeout_s=90)
-    assert told.returncode == 0, told.stderr
-    return told.stdout
+    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"], timeout_s=90)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def firewall(lab: Lab, node: str, action: str) -> None:
@@ -43,15 +43,15 @@ def connect(lab: Lab) -> Counter[str]:
 
 
 def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
-    def await_marks(marks: int) -> None:
-        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == marks else t, 10)
+    def await_ejections(ejections: int) -> None:
+        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == ejections else t, 10)
 
     for action in ("reject with tcp reset", "drop", "reject with icmpx host-unreachable"):
         firewall(lab, "node-1", action)
         assert connect(lab).keys() == {"node-0", "node-2"}, action
-        await_marks(2)
+        await_ejections(2)
         firewall(lab, "node-1", "accept")
-        await_marks(0)
+        await_ejections(0)
         assert connect(lab).keys() == {"node-0", "node-1", "node-2"}, action
     firewall(lab, "node-1", "reject with tcp reset")
     connect(lab)
@@ -59,8 +59,8 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
 
     def unexplained() -> str | None:
         packet = f"192.0.2.7:{next(ports)}", lab.topology.endpoints[0]
-        told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *packet, "-o", "json"], timeout_s=90)
-        return None if "owner node-1 takes no connections now" in told.stdout else told.stdout + told.stderr
+        result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *packet, "-o", "json"], timeout_s=90)
+        return None if "owner node-1 takes no connections now" in result.stdout else result.stdout + result.stderr
 
     until(unexplained, within_s=60)
     lab.kill("lb-0")
@@ -71,14 +71,14 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
     assert connect(lab) == {"": 120}
 
 
-def heard(lab: Lab, name: str) -> float:
+def received_flows(lab: Lab, name: str) -> float:
     metrics = lab.run(name, ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout
     return float(metrics.partition("\ngale_flows_heard_total ")[2].split()[0])
 
 
 def nodes_of(flows: FlowFeed) -> Counter[str]:
     now_s = time.monotonic()
-    until(lambda: None if flows.asked_since(now_s) else "a round of requests", within_s=20)
+    until(lambda: None if flows.has_round_since(now_s) else "a round of requests", within_s=20)
     assert flows.last
     assert not flows.broken
     return Counter(flows.last.nodes)
@@ -92,7 +92,10 @@ def test_balanced_flows_survive_their_holder_and_count_at_the_next(lab: Lab, fau
     until(lambda: None if "least_connections" in ctl(lab, "service", "list") else lab.log("lb-0"), within_s=10)
     with keep_flows(lab, at, 300) as first:
         nodes_of(first)
-        until(lambda: None if sorted(heard(lab, lb.name) for lb in lab.topology.lbs)[1] >= 300 else "told flows", 10)
+        until(
+            lambda: None if sorted(received_flows(lab, lb.name) for lb in lab.topology.lbs)[1] >= 300 else "told flows",
+            10,
+        )
         ctl(lab, "node", "undrain", "node-3")
         faults.isolate(holder(lab))
         before = nodes_of(first)

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
-from e2e.tools.listed import serving
+from e2e.tools.listed_nodes import serving
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.net.certificates import Pair, issue, write
@@ -24,7 +24,7 @@ from tests.unit import replay
 
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
 
-OPTIONS = patient_lab(load_balancers=2, nodes=1, floating=True, tls=True)
+OPTIONS = lenient_lab(load_balancers=2, nodes=1, floating=True, tls=True)
 MARKER = "Sesame"
 BANNED = "198.18.77.1"
 WITH_SECRETS = {"ExportConfig", "GetBackup"}

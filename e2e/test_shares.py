@@ -11,10 +11,10 @@ import pytest
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
-from tests.patience import PATIENCE
+from tests.timeouts import TIMEOUT_FACTOR
 
 OPTIONS = LabOptions(1, 3, learning_time="5s")
-WITHIN_S = 20.0 * PATIENCE
+WITHIN_S = 20.0 * TIMEOUT_FACTOR
 SLOW_START_S, SLOTS = 12, 16_384
 
 pytestmark = pytest.mark.thorough("a lab of its own")

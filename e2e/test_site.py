@@ -11,16 +11,16 @@ from http.client import HTTPResponse, IncompleteRead
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.labs import SITE
 from e2e.plane import clients
-from e2e.plane.clients import CELL_NAMES, CELLS, at
+from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.site import switch
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 OPTIONS = SITE
 CLIENTS = ("east", "west", "client")
@@ -29,7 +29,7 @@ SYNCHRONISED_S = 1.0
 LAST_ACK_S = 0.3
 
 
-def begin_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
+def start_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
     """Its window is small, so most of it stays on the node until it is read."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     with netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family)) as connection:
@@ -63,10 +63,10 @@ def missing_copies(lab: Lab, before: list[float], flows: int) -> str | None:
 @contextmanager
 def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     """Each client downloads in each mode and IP version. They read on when the function is called, and must get all."""
-    cases = [(client, *cell) for client in CLIENTS for cell in CELLS]
+    cases = [(client, *cell) for client in CLIENTS for cell in MATRIX]
     before = copied(lab)
     with ExitStack() as stack:
-        downloads = {case: stack.enter_context(closing(begin_download(lab, *case))) for case in cases}
+        downloads = {case: stack.enter_context(closing(start_download(lab, *case))) for case in cases}
         until(lambda: missing_copies(lab, before, sum("l4" in case for case in cases)), within_s=10)
         time.sleep(SYNCHRONISED_S)  # the counter includes other flows
         threads, ends = stack.enter_context(ThreadPoolExecutor(len(cases))), {}
@@ -75,19 +75,19 @@ def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     assert not [port for port, counted in switch.counters(lab.topology).items() if counted.invalid_source]
 
 
-def all_are_answered(lab: Lab) -> None:
+def assert_all_served(lab: Lab) -> None:
     for client in CLIENTS:
-        for cell in CELLS:
-            clients.curl(lab, at(lab, *cell), 5, client)
+        for cell in MATRIX:
+            clients.curl(lab, endpoint_of(lab, *cell), 5, client)
 
 
-@pytest.mark.leaves_whole
-@pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+@pytest.mark.leaves_healthy
+@pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> None:
     for sender in lab.topology.senders:  # they ask anew who has the address
         lab.run(sender.name, ["ip", "neighbour", "flush", "all"])
     for client in CLIENTS:
-        assert set(clients.curl(lab, at(lab, mode, version), 40, client)) == clients.nodes(lab)
+        assert set(clients.curl(lab, endpoint_of(lab, mode, version), 40, client)) == clients.nodes(lab)
 
 
 @pytest.mark.discards
@@ -96,29 +96,29 @@ def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, r
     """The load balancers' default route has one next hop, or several."""
     if routers == 1:
         lab.kill("router-1")
-    with under_downloads(lab) as read_on:
-        holder = scenes.holder(lab)
+    with under_downloads(lab) as resume_reading:
+        holder = helpers.holder(lab)
         faults.isolate(holder)
         # The switch would flood the clients' last frames to all. The new holder must hear the nodes first.
         for client in CLIENTS:
             faults.isolate(client)
-        read_on()
+        resume_reading()
         lab.kill(holder)
         time.sleep(LAST_ACK_S)
         for client in CLIENTS:
             faults.heal(client, lab.topology.instance(client).links[0].interface)
-    assert scenes.holder(lab, other_than=holder)
-    all_are_answered(lab)
+    assert helpers.holder(lab, other_than=holder)
+    assert_all_served(lab)
 
 
 @pytest.mark.thorough("another fault")
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 @pytest.mark.parametrize("router", ["router-0", "router-1"])
 def test_no_download_breaks_when_a_router_fails(lab: Lab, router: str) -> None:
     try:
-        with under_downloads(lab) as read_on:
+        with under_downloads(lab) as resume_reading:
             lab.kill(router)
-            read_on()
-        all_are_answered(lab)
+            resume_reading()
+        assert_all_served(lab)
     finally:
         lab.start(router)

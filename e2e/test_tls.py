@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from e2e.tools.commands import gale, one_line
-from e2e.tools.handshakes import shake
+from e2e.tools.commands import assert_one_line_error, gale
+from e2e.tools.handshakes import handshake
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import certificates
 from gale.lab.cluster import Lab
@@ -32,14 +32,14 @@ def test_each_port_takes_tls_1_3_with_a_certificate_of_the_authority_and_nothing
     holder = Identity(Role.LOAD_BALANCER, "10.77.2.11")
     write(tmp_path, "stranger", issue(make_ca(now), holder, now))
     number = PORTS[port]
-    assert shake(lab, number, "lb-1") == "TLSv1.3"
+    assert handshake(lab, number, "lb-1") == "TLSv1.3"
     refused = {
-        "TLS 1.2": shake(lab, number, "lb-1", version="TLSv1_2"),
-        "no certificate": shake(lab, number, ""),
-        "another authority": shake(lab, number, "stranger", directory=tmp_path),
+        "TLS 1.2": handshake(lab, number, "lb-1", version="TLSv1_2"),
+        "no certificate": handshake(lab, number, ""),
+        "another authority": handshake(lab, number, "stranger", directory=tmp_path),
     }
     if port == "Raft":
-        refused["a node"] = shake(lab, number, "node-0")
+        refused["a node"] = handshake(lab, number, "node-0")
     assert {what: how for what, how in refused.items() if how.startswith("TLSv")} == {}
     log = "raft connection refused" if port == "Raft" else "connection refused"
     until(lambda: None if log in lab.log("lb-0") else "a line in the log", within_s=8)
@@ -48,7 +48,7 @@ def test_each_port_takes_tls_1_3_with_a_certificate_of_the_authority_and_nothing
 def test_an_operator_is_known_by_the_certificate(lab: Lab) -> None:
     assert "3 of 3 nodes route" in gale(lab, "lb-0", "ctl", "cluster", "status").stdout
     bare = lab.run("lb-0", ["env", "-u", "GALE_CA", "-u", "GALE_CERT", "-u", "GALE_KEY", *ask()])
-    one_line(bare, "gale-ctl", "it closes the connection", codes=(3,))
+    assert_one_line_error(bare, "gale-ctl", "it closes the connection", codes=(3,))
 
 
 def ask() -> list[str]:
@@ -66,7 +66,7 @@ def test_a_new_authority_for_everybody_costs_no_request_and_no_check(lab: Lab, t
     tls = lab.store.tls
     certificates.issue_all(tmp_path, lab.topology)
     old, new = (tls / "ca.crt").read_bytes(), (tmp_path / "ca.crt").read_bytes()
-    fallen = [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs]
+    failures_before = [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs]
     with lab.traffic(rate=200) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 100 else "requests", within_s=10)
         (tls / "ca.crt").write_bytes(old + new)
@@ -81,7 +81,7 @@ def test_a_new_authority_for_everybody_costs_no_request_and_no_check(lab: Lab, t
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 400 else "requests", within_s=10)
     assert traffic.final is not None
     assert not traffic.final.total.failed
-    assert [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs] == fallen
+    assert [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs] == failures_before
     for name in ("lb-1", "node-0"):  # who starts again has to get through everywhere with what is new
         lab.kill(name)
         lab.start(name)

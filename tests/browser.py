@@ -15,10 +15,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.patience import WAIT_S, eventually
+from tests.timeouts import WAIT_S, eventually
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-MESSAGE_MAX = 64 * 1024 * 1024
+MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 FIRST_FREE = 10  # no number that the pipes are given as
 OPTIONS = (
     "--headless=new",
@@ -32,16 +32,16 @@ OPTIONS = (
     "--no-first-run",
     "--hide-scrollbars",
 )
-HASTE = "const wait = window.setTimeout; window.setTimeout = (what, ms) => wait(what, ms / 4);"
+FAST_TIMERS_SCRIPT = "const wait = window.setTimeout; window.setTimeout = (what, ms) => wait(what, ms / 4);"
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
 class Page:
     """One tab. `asked`: the URLs that it asked for; `complaints`: what it wrote to its console, and uncaught errors."""
 
-    def __init__(self, reader: asyncio.StreamReader, to_it: int) -> None:
+    def __init__(self, reader: asyncio.StreamReader, to_browser: int) -> None:
         self._reader = reader
-        self._to_it = to_it
+        self._to_browser = to_browser
         self._numbers = itertools.count(1)
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._tab: dict[str, str] = {}
@@ -62,20 +62,20 @@ class Page:
         number = next(self._numbers)
         self._answers[number] = asyncio.get_running_loop().create_future()
         message = {"id": number, "method": method, "params": params, **self._tab}
-        os.write(self._to_it, json.dumps(message).encode() + b"\0")
+        os.write(self._to_browser, json.dumps(message).encode() + b"\0")
         async with asyncio.timeout(WAIT_S):
             answer = await self._answers[number]
         if "error" in answer:
             raise RuntimeError(f"{method}: {answer['error']}")
         return dict(answer["result"])
 
-    async def begin(self) -> None:
+    async def open_tab(self) -> None:
         target = (await self.call("Target.createTarget", url="about:blank"))["targetId"]
         session = (await self.call("Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
         self._tab = {"sessionId": session}
         for part in ("Page", "Network", "Runtime", "Log"):
             await self.call(f"{part}.enable")
-        await self.call("Page.addScriptToEvaluateOnNewDocument", source=HASTE)
+        await self.call("Page.addScriptToEvaluateOnNewDocument", source=FAST_TIMERS_SCRIPT)
 
     async def open(self, url: str, width: int, height: int, phone: bool = False, dark: bool = False) -> None:
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": phone}
@@ -112,9 +112,9 @@ class Page:
 @asynccontextmanager
 async def chromium(folder: Path) -> AsyncIterator[Page]:
     """`folder`: for what it keeps."""
-    its_in, to_it = _pipe()
-    from_it, its_out = _pipe()
-    command = f'exec "$@" 3<&{its_in} 4>&{its_out}'
+    browser_in, to_browser = _pipe()
+    from_browser, browser_out = _pipe()
+    command = f'exec "$@" 3<&{browser_in} 4>&{browser_out}'
     program = await asyncio.create_subprocess_exec(
         "bash",
         "-c",
@@ -123,23 +123,23 @@ async def chromium(folder: Path) -> AsyncIterator[Page]:
         str(CHROMIUM),
         *OPTIONS,
         f"--user-data-dir={folder}",
-        pass_fds=(its_in, its_out),
+        pass_fds=(browser_in, browser_out),
         stderr=asyncio.subprocess.DEVNULL,
     )
-    os.close(its_in)
-    os.close(its_out)
-    reader = asyncio.StreamReader(limit=MESSAGE_MAX)
+    os.close(browser_in)
+    os.close(browser_out)
+    reader = asyncio.StreamReader(limit=MAX_MESSAGE_BYTES)
     protocol = asyncio.StreamReaderProtocol(reader)
-    transport, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, os.fdopen(from_it, "rb"))
-    page = Page(reader, to_it)
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, os.fdopen(from_browser, "rb"))
+    page = Page(reader, to_browser)
     listening = asyncio.create_task(page.listen())
     try:
-        await page.begin()
+        await page.open_tab()
         yield page
     finally:
         listening.cancel()
         transport.close()
-        os.close(to_it)
+        os.close(to_browser)
         program.kill()
         await program.wait()
 

@@ -24,7 +24,7 @@ PACKET_TESTS = Path(__file__).with_name("packet")
 
 
 @pytest.fixture(autouse=True)
-def own_log() -> Iterator[None]:
+def reset_logging() -> Iterator[None]:
     """The log's configuration is one for the whole process. It ends with the test that changed it."""
     yield
     structlog.reset_defaults()
@@ -37,7 +37,7 @@ async def steady_loop() -> AsyncIterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_stalls(request: pytest.FixtureRequest) -> None:
+def use_steady_clock(request: pytest.FixtureRequest) -> None:
     """Tests in an event loop get the steady clock. Packet tests share the kernel's."""
     if inspect.iscoroutinefunction(request.function) and not request.path.is_relative_to(PACKET_TESTS):
         request.getfixturevalue("steady_loop")

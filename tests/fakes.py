@@ -43,11 +43,11 @@ class MemoryFlows:
         self._rules = FlowRules()
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
-        flows = [flow for flow in self.all if _is_meant(flow, choice)]
+        flows = [flow for flow in self.all if _matches(flow, choice)]
         return flows[:most], len(flows) > most
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
-        flows = [flow for flow in self.all if _is_meant(flow, choice)]
+        flows = [flow for flow in self.all if _matches(flow, choice)]
         return Counter((flow.service, flow.protocol, flow.node, flow.state) for flow in flows)
 
     def settled(self, node: int) -> bool:
@@ -67,12 +67,12 @@ class MemoryFlows:
     async def kill(self, choice: FlowChoice, cause: str = "") -> int:
         self.cause = cause
         before = len(self.all)
-        self.all = [flow for flow in self.all if not _is_meant(flow, choice)]
+        self.all = [flow for flow in self.all if not _matches(flow, choice)]
         self.killed += before - len(self.all)
         return before - len(self.all)
 
 
-def _is_meant(flow: Flow, choice: FlowChoice) -> bool:
+def _matches(flow: Flow, choice: FlowChoice) -> bool:
     return (
         (choice.clients is None or ip_address(flow.client) in choice.clients)
         and choice.port in (0, flow.client_port)
@@ -98,16 +98,16 @@ class MemorySharing:
         self.adopted: set[int] = set()
         self.most = 1_000_000
         self.known = frozenset(self.LISTENERS.values())
-        self._untold: set[int] = set()
-        self._heard_s: dict[int, float] = {}
+        self._unsent: set[int] = set()
+        self._received_s: dict[int, float] = {}
 
     def open(self, *flows: int) -> None:
         self.own.update(flows)
-        self._untold.update(flows)
+        self._unsent.update(flows)
 
     def changes(self) -> Iterator[SharedFlows]:
-        while self._untold:
-            yield self._pack([self._untold.pop() for _ in range(min(self.PART, len(self._untold)))])
+        while self._unsent:
+            yield self._pack([self._unsent.pop() for _ in range(min(self.PART, len(self._unsent)))])
 
     def everything(self) -> Iterator[SharedFlows]:
         flows = sorted(self.own)
@@ -125,19 +125,19 @@ class MemorySharing:
             if len(self.adopted) < self.most:
                 flow = int.from_bytes(flows.entries[start : start + SHARED_FLOW_SIZE], "little")
                 self.adopted.add(flow)
-                self._heard_s[flow] = time.monotonic()
+                self._received_s[flow] = time.monotonic()
             else:
                 refused += 1
         return refused
 
     def age(self, seconds: float) -> None:
         """As if every adopted flow had been heard so much earlier."""
-        self._heard_s = {flow: heard_s - seconds for flow, heard_s in self._heard_s.items()}
+        self._received_s = {flow: received_s - seconds for flow, received_s in self._received_s.items()}
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
         if self.LISTENERS[1][0] not in addresses:
             return
-        old = {flow for flow in self.adopted if time.monotonic() - self._heard_s.get(flow, 0.0) >= quiet_s}
+        old = {flow for flow in self.adopted if time.monotonic() - self._received_s.get(flow, 0.0) >= quiet_s}
         self.adopted -= old
         yield len(old)
 
@@ -184,7 +184,7 @@ class MemoryDataplane:
         self.counted = Counters()
         self.explanations: dict[PacketQuery, Explanation] = {}
         self.differences: tuple[str, ...] = ()
-        self.hindrance = ""
+        self.attachment_error = ""
         self.served: dict[int, int] = {}
         self.others: set[int] = set()
         self.announced = False
@@ -226,8 +226,8 @@ class MemoryDataplane:
         return self.explanations.get(question, Explanation("no_service", "pass", "no service has this destination"))
 
     def check_attachment(self) -> tuple[str, ...]:
-        if self.hindrance:
-            raise DataplaneError(self.hindrance)
+        if self.attachment_error:
+            raise DataplaneError(self.attachment_error)
         return ()
 
     def verify(self) -> tuple[str, ...]:
@@ -307,7 +307,7 @@ class MemoryConsensus:
             self.leader = to or min(self.connected - {self._me})
 
 
-class SetClock:
+class ManualClock:
     """A clock that stands still until it is moved."""
 
     def __init__(self, now_ms: int = 1_000_000) -> None:

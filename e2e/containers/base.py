@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-WHERE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gale-machines"
+CACHE_DIRECTORY = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gale-machines"
 SUITES = ("bookworm", "trixie")
 """Debian 12 and 13."""
 LAYERS = {
@@ -22,7 +22,7 @@ LAYERS = {
     ),
     "operator": (),
 }
-FETCHED = ("keepalived", "wireguard-go")
+PREFETCHED = ("keepalived", "wireguard-go")
 """Packages that tests install where no mirror can be reached: apt finds them in its cache."""
 OPERATOR = ("ansible-core~=2.16.3", "pytest", "pytest-asyncio", "pytest-timeout")
 SETTINGS = ("/etc/pip.conf", "/etc/ssl/certs", "/etc/resolv.conf")
@@ -37,7 +37,7 @@ TOOLS = {
     "ethtool": "ethtool",
     "curl": "curl",
 }
-MADE_WITHIN_S = 3600
+BUILT_WITHIN_S = 3600
 
 
 def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
@@ -53,8 +53,8 @@ def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
         raise RuntimeError(f"this machine cannot make machines: apt-get install {' '.join(missing)}")
     names = list(LAYERS)
     below = names[: names.index(layer)]
-    base, done = WHERE / suite / layer, WHERE / suite / f"{layer}.done"
-    more = {"fresh": (), "packages": FETCHED, "operator": (*FETCHED, *OPERATOR)}[layer]
+    base, done = CACHE_DIRECTORY / suite / layer, CACHE_DIRECTORY / suite / f"{layer}.done"
+    more = {"fresh": (), "packages": PREFETCHED, "operator": (*PREFETCHED, *OPERATOR)}[layer]
     made_of = json.dumps([[name, LAYERS[name]] for name in [*below, layer]] + list(more))
     if done.exists() and done.read_text() == made_of:
         return base
@@ -69,12 +69,12 @@ def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
         packages = " ".join(LAYERS[layer])
         inside(base, f"apt-get update -q && apt-get install -y -q --no-install-recommends {packages} && apt-get clean")
     if layer == "packages":
-        inside(base, f"apt-get install -y -q --download-only {' '.join(FETCHED)}")
+        inside(base, f"apt-get install -y -q --download-only {' '.join(PREFETCHED)}")
     if layer == "operator":
         inside(base, f"python3 -m venv /opt/operator && /opt/operator/bin/pip install --quiet {' '.join(OPERATOR)}")
         inside(base, "useradd --create-home --shell /bin/bash vagrant")
     inside(base, "rm -f /etc/ssh/ssh_host_* /etc/machine-id")
-    _settle(base)  # ca-certificates has put its own list in the place of this machine's
+    _copy_host_settings(base)  # ca-certificates has put its own list in the place of this machine's
     done.write_text(made_of)
     return base
 
@@ -92,7 +92,7 @@ def inside(root: Path, script: str) -> str:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=MADE_WITHIN_S,
+        timeout=BUILT_WITHIN_S,
     )
     if done.returncode:
         raise RuntimeError(f"{script}: ended with {done.returncode}: {done.stdout[-2000:]}{done.stderr[-2000:]}")
@@ -103,21 +103,23 @@ def _bootstrap(suite: str, base: Path) -> None:
     base.parent.mkdir(parents=True, exist_ok=True)
     sources = dict(_sources(suite))
     command = ["debootstrap", "--variant=minbase", "--include=ca-certificates", suite, str(base), sources[suite]]
-    subprocess.run(command, check=True, timeout=MADE_WITHIN_S, stdout=subprocess.DEVNULL)
-    _settle(base)
+    subprocess.run(command, check=True, timeout=BUILT_WITHIN_S, stdout=subprocess.DEVNULL)
+    _copy_host_settings(base)
     lines = (f"deb [signed-by={KEYRING}] {address} {name} main\n" for name, address in sources.items())
     (base / "etc/apt/sources.list").write_text("".join(lines))
 
 
-def _settle(base: Path) -> None:
-    fetching = [path for path in APT_SETTINGS.iterdir() if "Acquire::" in path.read_text() and _is_of_no_package(path)]
+def _copy_host_settings(base: Path) -> None:
+    fetching = [
+        path for path in APT_SETTINGS.iterdir() if "Acquire::" in path.read_text() and _belongs_to_no_package(path)
+    ]
     for setting in (*map(Path, SETTINGS), *fetching):
         if setting.exists():
             copy = ["cp", "--archive", "--dereference", "--remove-destination", "-T"]
             subprocess.run([*copy, setting, base / setting.relative_to("/")], check=True)
 
 
-def _is_of_no_package(path: Path) -> bool:
+def _belongs_to_no_package(path: Path) -> bool:
     return subprocess.run(["dpkg", "--search", path], check=False, capture_output=True).returncode != 0
 
 

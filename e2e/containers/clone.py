@@ -24,7 +24,7 @@ def digest() -> str:
     return hashlib.sha256(content).hexdigest()[:16]
 
 
-def put_clone(machine: Machine) -> Path:
+def copy_clone(machine: Machine) -> Path:
     """A clone of these files at CLONE; gives the folder as this machine sees it."""
     clone = machine.root / CLONE[1:]
     clone.mkdir(parents=True)

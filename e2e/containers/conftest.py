@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import SUITES, WHERE, inside, make_base
-from e2e.containers.clone import CLONE, digest, put_clone
+from e2e.containers.base import CACHE_DIRECTORY, SUITES, inside, make_base
+from e2e.containers.clone import CLONE, copy_clone, digest
+from e2e.containers.doc_commands import GETTING_STARTED, blocks
 from e2e.containers.machines import Machine
-from e2e.containers.typed import GETTING_STARTED, blocks
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -24,12 +24,12 @@ def suite(request: pytest.FixtureRequest) -> str:
 def package(suite: str) -> Path:
     """Of this clone, built for the release on a machine that is fresh, as GETTING-STARTED.md says; kept until a file
     changes."""
-    folder = WHERE / "packages" / suite / digest()
+    folder = CACHE_DIRECTORY / "packages" / suite / digest()
     if not folder.exists():
         builder = Machine(f"{suite}-deb", 9, make_base(suite, "fresh"))
         builder.make()
         try:
-            clone = put_clone(builder)
+            clone = copy_clone(builder)
             (build,) = (block.text for block in blocks(GETTING_STARTED) if block.where == ("admin, in the clone",))
             inside(builder.root, f"cd {CLONE}\n{build}")
             shutil.rmtree(folder.parent, ignore_errors=True)

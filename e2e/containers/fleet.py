@@ -22,7 +22,7 @@ OPERATOR = (
     " PYTHONPATH=/usr/lib/gale/lib/python3.11/site-packages &&"
 )
 PLAYBOOKS = ("lb.yml", "node.yml")
-PLAYED_WITHIN_S = 3600.0
+PLAYBOOK_TIMEOUT_S = 3600.0
 AVAHI = "[server]\nuse-ipv6=no\nallow-interfaces=eth1\n[publish]\n"
 
 
@@ -31,28 +31,28 @@ class Fleet:
     operator: Machine
     machines: dict[str, Machine]
 
-    def type(self, what: str, command: str, within_s: float = PLAYED_WITHIN_S) -> str:
+    def type(self, what: str, command: str, within_s: float = PLAYBOOK_TIMEOUT_S) -> str:
         """What a command of the operator prints. Its time is printed at once."""
         began = time.monotonic()
-        told = self.operator.run(f"{OPERATOR} {command}", within_s=within_s)
+        output = self.operator.run(f"{OPERATOR} {command}", within_s=within_s)
         sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {what}")
         sys.stdout.flush()
-        return told
+        return output
 
     def play(self, playbook: str, inventory: str, what: str = "") -> dict[str, int]:
         """How much it has changed at each machine."""
-        told = self.type(what or playbook, f"ansible-playbook -i {inventory} ansible/playbooks/{playbook}")
+        output = self.type(what or playbook, f"ansible-playbook -i {inventory} ansible/playbooks/{playbook}")
         changed = {
-            name: int(count) for name, count in re.findall(r"^(\S+?)(?:\.local)? +: .*changed=(\d+)", told, re.M)
+            name: int(count) for name, count in re.findall(r"^(\S+?)(?:\.local)? +: .*changed=(\d+)", output, re.M)
         }
-        assert changed, told[-4000:]
+        assert changed, output[-4000:]
         return changed
 
     def test(self, inventory: str) -> None:
         """Run the tests of e2e/hosts, and print the end of what they print."""
         pytest = "python -m pytest -v --durations=0 --durations-min=1 e2e/hosts"
-        told = self.type("e2e/hosts", f"{pytest} --inventory {inventory}", PLAYED_WITHIN_S * 2)
-        sys.stdout.write(f"\n{told[-4000:]}")
+        output = self.type("e2e/hosts", f"{pytest} --inventory {inventory}", PLAYBOOK_TIMEOUT_S * 2)
+        sys.stdout.write(f"\n{output[-4000:]}")
 
 
 @contextmanager
@@ -65,7 +65,7 @@ def booted(package: Path) -> Iterator[Fleet]:
     watchers = []
     with network():
         try:
-            _equip(operator, package)
+            _prepare_operator(operator, package)
             key = (operator.root / "root/.ssh/id_ed25519.pub").read_text()
             for machine in machines.values():
                 machine.make()
@@ -75,7 +75,7 @@ def booted(package: Path) -> Iterator[Fleet]:
                 machine.write("/etc/avahi/avahi-daemon.conf", AVAHI)
                 machine.boot()
             for machine in machines.values():
-                watchers.append(threading.Thread(target=machine.boot_again, args=(ended,)))
+                watchers.append(threading.Thread(target=machine.handle_reboots, args=(ended,)))
                 watchers[-1].start()
             yield Fleet(operator, machines)
         finally:
@@ -86,7 +86,7 @@ def booted(package: Path) -> Iterator[Fleet]:
                 machine.destroy()
 
 
-def _equip(operator: Machine, package: Path) -> None:
+def _prepare_operator(operator: Machine, package: Path) -> None:
     """With this checkout, the package, and a key for SSH."""
     operator.make()
     built = operator.root / f"{CHECKOUT[1:]}/build/deb"

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from e2e.containers.base import WHERE
+from e2e.containers.base import CACHE_DIRECTORY
 from e2e.waiting import until
 from gale.lab import netns
 
@@ -41,7 +41,7 @@ NSPAWN = [
 ]
 ALLOWED = ["--system-call-filter=bpf"]
 # systemd-networkd would wait for udev, which a container does not have.
-WIRES_UNIT = """\
+INTERFACES_UNIT = """\
 [Unit]
 Before=network-online.target
 [Service]
@@ -72,13 +72,13 @@ def network(networks: Networks = NETWORKS) -> Iterator[None]:
     netns.remove(NAMESPACE)
     netns.create(NAMESPACE)
     try:
-        _wire(networks)
+        _create_bridges(networks)
         yield
     finally:
         netns.remove(NAMESPACE)
 
 
-def _wire(networks: Networks) -> None:
+def _create_bridges(networks: Networks) -> None:
     for bridge, prefix in networks.values():
         shell = (
             f"ip link add {bridge} type bridge mcast_snooping 0 && ip address add {prefix}.1/24 dev {bridge} &&"
@@ -112,7 +112,7 @@ class Machine:
         self._number = number
         self.addresses = {interface: f"{prefix}.{number}" for interface, (_, prefix) in networks.items()}
         self._networks = networks
-        self._folder = WHERE / "machines" / name
+        self._folder = CACHE_DIRECTORY / "machines" / name
         self._base = base
         self._groups = _control_groups(f"gale-{name}")
         self._nspawn: subprocess.Popen[bytes] | None = None
@@ -134,7 +134,7 @@ class Machine:
             f"ExecStart=ip link set {interface} up\nExecStart=ip address add {address}/24 dev {interface}"
             for interface, address in self.addresses.items()
         )
-        self.write("/etc/systemd/system/wires.service", WIRES_UNIT.format(commands="\n".join(commands)))
+        self.write("/etc/systemd/system/wires.service", INTERFACES_UNIT.format(commands="\n".join(commands)))
         masked = "systemd-networkd.service systemd-networkd.socket systemd-networkd-wait-online.service"
         units = f"systemctl enable --quiet wires; systemctl mask --quiet {masked}; ssh-keygen -A >/dev/null"
         subprocess.run(["chroot", self.root, "/bin/sh", "-ec", units], check=True, capture_output=True)
@@ -157,7 +157,7 @@ class Machine:
                 env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "1"},
                 start_new_session=True,
             )
-        until(self._not_begun, BOOTS_WITHIN_S)
+        until(self._not_started, BOOTS_WITHIN_S)
         for interface, (bridge, _) in self._networks.items():
             port = self._port(interface)
             shell = f"ethtool -K {port} gro on; ip link set {port} master {bridge} up"
@@ -165,12 +165,12 @@ class Machine:
         until(self._not_up, BOOTS_WITHIN_S)
         for interface in self._networks:
             subprocess.run(
-                self._in_its_network("ethtool", "-K", interface, "tx", "off"), check=True, capture_output=True
+                self._in_machine_network("ethtool", "-K", interface, "tx", "off"), check=True, capture_output=True
             )
 
     def connect(self) -> None:
         """Let it fetch packages, through this machine's network, until it is off."""
-        command = ["slirp4netns", "--configure", "--disable-host-loopback", str(self._leader()), "uplink"]
+        command = ["slirp4netns", "--configure", "--disable-host-loopback", str(self._init_pid()), "uplink"]
         self._uplink = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
@@ -178,7 +178,7 @@ class Machine:
 
     def run(self, script: str, *, check: bool = True, within_s: float = COMMAND_WITHIN_S) -> str:
         """What a shell in the machine prints, both streams. Raises RuntimeError with all of it when it fails."""
-        leader = self._leader()
+        leader = self._init_pid()
         if leader is None:
             raise RuntimeError(f"{self.name} is off: {script}")
         spaces = ["nsenter", f"--target={leader}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd"]
@@ -196,9 +196,9 @@ class Machine:
             raise RuntimeError(f"{self.name}: {script}: ended with {done.returncode}: {done.stdout[-4000:]}")
         return done.stdout
 
-    def _in_its_network(self, *command: str) -> list[str]:
+    def _in_machine_network(self, *command: str) -> list[str]:
         """This machine's own program, for one that the machine may not have."""
-        return ["nsenter", f"--target={self._leader()}", "--net", *command]
+        return ["nsenter", f"--target={self._init_pid()}", "--net", *command]
 
     def off(self) -> None:
         """Shut down in good order."""
@@ -206,12 +206,12 @@ class Machine:
 
     def cut(self) -> None:
         """The plug is pulled: nothing in the machine runs any more, nothing is told."""
-        leader = self._leader()
+        leader = self._init_pid()
         if leader is not None:
             subprocess.run(["kill", "-KILL", str(leader)], check=False)
         self._end(signal.SIGKILL)
 
-    def boot_again(self, ended: threading.Event) -> None:
+    def handle_reboots(self, ended: threading.Event) -> None:
         """Until told to end: boot whenever the machine has rebooted itself, as a machine does."""
         while not ended.wait(0.2):
             if self._nspawn is not None and self._nspawn.poll() == REBOOTED:
@@ -234,20 +234,20 @@ class Machine:
         """The end at the bridge. The kernel takes 15 characters, so the machine's name is not in it."""
         return f"{interface}-{self._number}"
 
-    def _not_begun(self) -> str | None:
+    def _not_started(self) -> str | None:
         """Raises AssertionError with what the console says when the machine went off by itself."""
         if self._nspawn is not None and self._nspawn.poll() is not None:
             console = (self._folder / "console.log").read_text(errors="replace")
             raise AssertionError(f"{self.name} did not boot: {console[-2000:]}")
-        return None if self._leader() else f"{self.name} has no first process"
+        return None if self._init_pid() else f"{self.name} has no first process"
 
     def _not_up(self) -> str | None:
-        if why := self._not_begun():
+        if why := self._not_started():
             return why
         state = self.run("systemctl is-system-running", check=False).strip()
         return None if state in ("running", "degraded") else f"{self.name} is {state}"
 
-    def _leader(self) -> str | None:
+    def _init_pid(self) -> str | None:
         """The machine's first process, as this machine numbers it."""
         if self._nspawn is None or self._nspawn.poll() is not None:
             return None

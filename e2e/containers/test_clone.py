@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from e2e.containers.base import ROOT, make_base
-from e2e.containers.clone import CLONE, put_clone
+from e2e.containers.clone import CLONE, copy_clone
+from e2e.containers.doc_commands import blocks
 from e2e.containers.machines import Machine, network
-from e2e.containers.typed import blocks
 
 pytestmark = pytest.mark.timeout(5400)
 COMMANDS = ("gale-lb", "gale-node", "gale-ctl", "gale-lab", "gale-kubernetes")
@@ -22,7 +22,7 @@ def machine(suite: str) -> Iterator[Machine]:
     with network():
         try:
             fresh.make()
-            put_clone(fresh)
+            copy_clone(fresh)
             fresh.boot()
             fresh.connect()
             yield fresh

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from e2e.containers.base import make_base
+from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, blocks
 from e2e.containers.machines import Machine, in_network, network
-from e2e.containers.typed import CLIENTS, GETTING_STARTED, blocks
 from e2e.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)

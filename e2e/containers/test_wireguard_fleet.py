@@ -28,7 +28,7 @@ def fleet(package: Path) -> Iterator[Fleet]:
         yield machines
 
 
-def list_nodes(fleet: Fleet, *nodes: str) -> None:
+def write_inventory(fleet: Fleet, *nodes: str) -> None:
     """The sample with these nodes. The machines' kernel may have no WireGuard."""
     others = {f"node-{number}.local" for number in range(3)} - {f"{node}.local" for node in nodes}
     lines = [line for line in SAMPLE.read_text().splitlines() if line not in others]
@@ -37,19 +37,19 @@ def list_nodes(fleet: Fleet, *nodes: str) -> None:
 
 
 def answered_by(lb: str, count: int = 40) -> Counter[str]:
-    where = f"http://{lb}:8080/n[1-{count}]"
-    asked = in_network("curl", "-sS", "--max-time", "10", "-H", "Connection: close", where)
+    target = f"http://{lb}:8080/n[1-{count}]"
+    asked = in_network("curl", "-sS", "--max-time", "10", "-H", "Connection: close", target)
     done = subprocess.run(asked, check=True, capture_output=True, text=True)
     return Counter(line.split()[0] for line in done.stdout.splitlines())
 
 
-def served_by(*nodes: str) -> str | None:
+def missing_nodes(*nodes: str) -> str | None:
     """None when every load balancer forwards to each of these nodes, and to no other."""
     seen = {lb: dict(answered_by(lb)) for lb in LBS}
     return None if all(set(each) == set(nodes) for each in seen.values()) else str(seen)
 
 
-def sent_privately() -> Counter[str]:
+def private_traffic() -> Counter[str]:
     """What machines send on the private network, during requests of clients."""
 
     def listen() -> socket.socket:
@@ -83,30 +83,30 @@ def test_a_fleet_in_a_wireguard_network(fleet: Fleet, capfd: pytest.CaptureFixtu
     """One test, because each part needs the one before."""
     lb, leaving = fleet.machines["lb-1"], fleet.machines["node-0"]
     with capfd.disabled():
-        list_nodes(fleet, "node-0", "node-1")
+        write_inventory(fleet, "node-0", "node-1")
         for playbook in PLAYBOOKS:
             assert all(fleet.play(playbook, INVENTORY).values())
-        until(lambda: served_by("node-0", "node-1"), SETTLES_WITHIN_S)
-        seen = sent_privately()
+        until(lambda: missing_nodes("node-0", "node-1"), SETTLES_WITHIN_S)
+        seen = private_traffic()
         assert set(seen) == {"WireGuard"}
         assert seen["WireGuard"] > 500
         for playbook in PLAYBOOKS:
             assert not any(fleet.play(playbook, INVENTORY, f"{playbook}, again").values())
 
-        list_nodes(fleet, "node-0", "node-1", "node-2")
+        write_inventory(fleet, "node-0", "node-1", "node-2")
         changed = fleet.play("node.yml", INVENTORY, "node.yml with another node")
         assert {name for name, count in changed.items() if count} == {"node-2"}
-        until(lambda: served_by("node-0", "node-1", "node-2"), SETTLES_WITHIN_S)
+        until(lambda: missing_nodes("node-0", "node-1", "node-2"), SETTLES_WITHIN_S)
 
         lb.run("gale-ctl node expel node-0")
-        until(lambda: served_by("node-1", "node-2"), SETTLES_WITHIN_S)
+        until(lambda: missing_nodes("node-1", "node-2"), SETTLES_WITHIN_S)
         leaving.run("apt-get purge -y -q gale")
         assert "gale0" not in leaving.run("ip link")
         assert not leaving.run("systemctl list-units --failed --no-legend")
-        list_nodes(fleet, "node-1", "node-2")
+        write_inventory(fleet, "node-1", "node-2")
         for playbook in PLAYBOOKS:
             assert not any(fleet.play(playbook, INVENTORY, f"{playbook} without a node").values())
 
-        list_nodes(fleet, "node-0", "node-1", "node-2")
+        write_inventory(fleet, "node-0", "node-1", "node-2")
         assert fleet.play("node.yml", INVENTORY, "node.yml with it again")["node-0"]
         fleet.test(INVENTORY)

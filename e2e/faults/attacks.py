@@ -21,10 +21,10 @@ KINDS = ("bytes", "gadgets", "oversize", "silence", "slow", "say", "flood")
 LENGTH = struct.Struct(">I")
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-FRAME_BYTES_MOST = 2_000
-TOGETHER = 16
+MAX_FRAME_BYTES = 2_000
+CONCURRENCY = 16
 OVERSIZE = 64 << 20
-PIECE = bytes(1 << 16)
+CHUNK = bytes(1 << 16)
 
 
 class Execute:
@@ -62,17 +62,17 @@ def http2_data(content: bytes) -> bytes:
     return len(content[:16_000]).to_bytes(3, "big") + bytes([0, 1, 0, 0, 0, 1]) + content[:16_000]
 
 
-def noise(count: int, chance: random.Random) -> Iterator[bytes]:
+def noise(count: int, rng: random.Random) -> Iterator[bytes]:
     """Random bytes, in no frame, in a right one, in one that lies about its length, and after an HTTP/2 preface."""
     for number in range(count):
-        content = chance.randbytes(chance.randrange(1, FRAME_BYTES_MOST))
+        content = rng.randbytes(rng.randrange(1, MAX_FRAME_BYTES))
         match number % 4:
             case 0:
                 yield content
             case 1:
                 yield frame(content)
             case 2:
-                yield LENGTH.pack(chance.randrange(1 << 32)) + content
+                yield LENGTH.pack(rng.randrange(1 << 32)) + content
             case _:
                 yield PREFACE + SETTINGS + content
 
@@ -94,7 +94,7 @@ class Attack:
 
     async def send(self, contents: Iterator[bytes]) -> None:
         """Each on a connection of its own, several at a time."""
-        await asyncio.gather(*(self._send(contents) for _ in range(TOGETHER)))
+        await asyncio.gather(*(self._send(contents) for _ in range(CONCURRENCY)))
 
     async def _send(self, contents: Iterator[bytes]) -> None:
         for content in contents:
@@ -118,8 +118,8 @@ class Attack:
                 _, writer = await asyncio.open_connection(self._ip, self._port)
                 self.connected += 1
                 writer.write(self._hello + LENGTH.pack(OVERSIZE))
-                for _ in range(OVERSIZE // len(PIECE)):
-                    writer.write(PIECE)
+                for _ in range(OVERSIZE // len(CHUNK)):
+                    writer.write(CHUNK)
                     await writer.drain()
                     self.sent += 1
                 writer.transport.abort()
@@ -151,7 +151,7 @@ class Attack:
 
         await asyncio.gather(*(one() for _ in range(count)))
 
-    async def say(self, frames: list[bytes], seconds: float) -> None:
+    async def send_as_peer(self, frames: list[bytes], seconds: float) -> None:
         """What somebody says who has a load balancer's place: its first frame, and then these."""
         reader, writer = await asyncio.open_connection(self._ip, self._port)
         self.connected += 1
@@ -212,7 +212,7 @@ async def attack(options: argparse.Namespace) -> Attack:
         case "silence" | "slow":
             await one.hold(options.count, options.seconds, drip=options.kind == "slow")
         case "say":
-            await one.say([bytes.fromhex(content) for content in options.frames.split(",")], options.seconds)
+            await one.send_as_peer([bytes.fromhex(content) for content in options.frames.split(",")], options.seconds)
         case "flood":
             await one.flood(options.name, options.rate, options.seconds)
     return one

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 
-from e2e.faults import scenes
-from e2e.tools.arp import Answers, asking
+from e2e.faults import helpers
+from e2e.tools.arp import ArpReplies, sending_arp_requests
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import ANSWER_TIMEOUT_S
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 RATE = 50  # new connections a second
 
@@ -30,17 +30,17 @@ def ctl(lab: Lab, name: str, *words: str) -> object:
 
 def holder(lab: Lab, asked: str | None = None) -> str:
     """The name of the load balancer that holds the address, as one that runs says; empty if none, or no answer yet."""
-    addresses = ctl(lab, asked or scenes.others(lab)[-1], "address", "list")
+    addresses = ctl(lab, asked or helpers.others(lab)[-1], "address", "list")
     if not isinstance(addresses, list) or not addresses[0]["holder"]:
         return ""
-    return scenes.name_of(lab, addresses[0]["holder"].rpartition(":")[0])
+    return helpers.name_of(lab, addresses[0]["holder"].rpartition(":")[0])
 
 
 @dataclass(slots=True)
-class Scene:
+class FailoverLoad:
     flows: FlowFeed
     traffic: TrafficFeed
-    answers: Answers
+    answers: ArpReplies
     began_s: float
 
     @property
@@ -53,32 +53,32 @@ class Scene:
 
 
 @contextmanager
-def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[Scene]:
+def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[FailoverLoad]:
     """Open connections that each ask again and again, new ones, and somebody who asks by ARP who has the address."""
     (at,) = lab.topology.endpoints
     client = lab.topology.client
     with (
         keep_flows(lab, at, count, interval_s=0.2, answer_within_s=answer_within_s) as flows,
         lab.traffic(rate=RATE) as traffic,
-        asking(client, "public", at.partition(":")[0]) as answers,
+        sending_arp_requests(client, "public", at.partition(":")[0]) as answers,
     ):
         until(lambda: None if flows.last and flows.last.alive == count else "all flows to be open", within_s=30)
-        yield Scene(flows, traffic, answers, time.monotonic())
+        yield FailoverLoad(flows, traffic, answers, time.monotonic())
         went_on_s = time.monotonic()
-        until(lambda: None if flows.asked_since(went_on_s) else "a round more", within_s=30)
+        until(lambda: None if flows.has_round_since(went_on_s) else "a round more", within_s=30)
 
 
-def has_moved(lab: Lab, name: str) -> str | None:
+def missing_new_holder(lab: Lab, name: str) -> str | None:
     """What is missing until another load balancer holds the address."""
-    return None if holder(lab, scenes.others(lab, name)[0]) not in ("", name) else "a new holder"
+    return None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder"
 
 
-def settled(lab: Lab) -> str:
+def wait_for_holder(lab: Lab) -> str:
     until(lambda: None if holder(lab) else "a holder", within_s=20)
     return holder(lab)
 
 
-def leads(lab: Lab, name: str) -> bool:
+def is_leader(lab: Lab, name: str) -> bool:
     status = ctl(lab, name, "cluster", "status")
     assert isinstance(status, dict)
-    return bool(scenes.name_of(lab, status["leader"].rpartition(":")[0]) == name)
+    return bool(helpers.name_of(lab, status["leader"].rpartition(":")[0]) == name)

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from e2e.tools.operators import OperatorCall
 
 
-def linearizable(orders: Sequence[OperatorCall], node: str) -> bool:
+def linearizable(calls: Sequence[OperatorCall], node: str) -> bool:
     """A command that was done happened at one moment between its begin and its end. One whose result is unknown
     happened at any moment after its begin, or never. A read finds the last command before it. The search tries all
     sequences (Wing and Gong) and remembers what it has tried (Lowe). Commands of unknown result differ only in what
     they command, so only their number counts."""
-    certain = sorted((o for o in orders if o.node == node and o.error is None), key=lambda order: order.began_s)
+    certain = sorted((o for o in calls if o.node == node and o.error is None), key=lambda call: call.began_s)
     maybe = {
-        effect: sorted(o.began_s for o in orders if o.node == node and o.error is not None and o.kind == kind)
+        effect: sorted(o.began_s for o in calls if o.node == node and o.error is not None and o.kind == kind)
         for effect, kind in ((True, "drain"), (False, "undrain"))
     }
     seen = set()

@@ -9,8 +9,8 @@ import time
 
 _NUMBER = struct.Struct("!Q")
 _LAST_WAIT_S = 3.0
-_TURN_S = 0.002
-_LATE_S = 0.05
+_TICK_S = 0.002
+_MAX_LAG_S = 0.05
 _BUFFER = 8 << 20
 _SO_RCVBUFFORCE = 33
 
@@ -23,25 +23,25 @@ def main(address: str, port: int, rate: float) -> None:
         probe.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
         probe.connect((address, port))
         probe.setblocking(False)
-        back = bytearray()
+        received = bytearray()
         begin = time.monotonic()
         while not stop:
             now = time.monotonic()
-            begin = max(begin, now - _LATE_S - len(back) / rate)
+            begin = max(begin, now - _MAX_LAG_S - len(received) / rate)
             due = int((now - begin) * rate)
-            for _ in range(len(back), due):
-                probe.send(_NUMBER.pack(len(back)))
-                back.append(0)
-            receive(probe, back)
-            time.sleep(_TURN_S)
+            for _ in range(len(received), due):
+                probe.send(_NUMBER.pack(len(received)))
+                received.append(0)
+            receive(probe, received)
+            time.sleep(_TICK_S)
         end = time.monotonic() + _LAST_WAIT_S
-        while not all(back) and time.monotonic() < end:
-            receive(probe, back)
-    runs = bytes(back).split(b"\1")
-    sys.stdout.write(f"{len(back)} {back.count(0)} {max(map(len, runs))}\n")
+        while not all(received) and time.monotonic() < end:
+            receive(probe, received)
+    runs = bytes(received).split(b"\1")
+    sys.stdout.write(f"{len(received)} {received.count(0)} {max(map(len, runs))}\n")
 
 
-def receive(probe: socket.socket, back: bytearray) -> None:
+def receive(probe: socket.socket, received: bytearray) -> None:
     """What is there. An echo ends with what was sent. The first datagrams may find nobody who listens yet."""
     while select.select([probe], [], [], 0)[0]:
         try:
@@ -49,7 +49,7 @@ def receive(probe: socket.socket, back: bytearray) -> None:
         except ConnectionRefusedError:
             continue
         (number,) = _NUMBER.unpack(answer[-_NUMBER.size :])
-        back[number] = 1
+        received[number] = 1
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ LATEST = ROOT / "build/faults"
 """A file for each test, with the rows of its latest run."""
 
 
-def counted(counts: Mapping[str, int]) -> str:
+def as_text(counts: Mapping[str, int]) -> str:
     """In words: "kill 7, cut 4"."""
     return ", ".join(f"{name} {count}" for name, count in counts.items())
 
@@ -46,7 +46,7 @@ class Results:
             self._late_test = _test()
         return held or not self.timed
 
-    def judge(self, fault: str, done: str, bound: str, measured: str, held: bool) -> None:
+    def check(self, fault: str, done: str, bound: str, measured: str, held: bool) -> None:
         """Note it whatever came out, and fail the test when the bound was not kept."""
         form = "long" if self.timed else "short"
         origin = "{form} form, commit {commit}, {date}, Linux {kernel}, {machine}".format(form=form, **about("pytest"))

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools.handshakes import shake
+from e2e.tools.handshakes import handshake
 from e2e.waiting import until
 from gale.lab import certificates, view
 from gale.lab.cluster import Lab
@@ -51,7 +51,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-def wrong_certificates(lab: Lab, directory: Path) -> None:
+def write_wrong_certificates(lab: Lab, directory: Path) -> None:
     now = datetime.now(UTC)
     tls = lab.store.tls
     ca = Pair((tls / "ca.crt").read_bytes(), (tls / "ca.key").read_bytes())
@@ -60,38 +60,42 @@ def wrong_certificates(lab: Lab, directory: Path) -> None:
     write(directory, "expired", issue(ca, lb, now - timedelta(days=60), days=30))
 
 
-def shake_all(lab: Lab, port: int, directory: Path) -> dict[str, str]:
+def try_wrong_certificates(lab: Lab, port: int, directory: Path) -> dict[str, str]:
     """What comes of each wrong certificate at a port of lb-0."""
     tried = {
-        "none": shake(lab, port, ""),
-        "another authority's": shake(lab, port, "stranger", directory=directory),
-        "an expired one": shake(lab, port, "expired", directory=directory),
-        "TLS 1.2": shake(lab, port, "lb-1", version="TLSv1_2"),
+        "none": handshake(lab, port, ""),
+        "another authority's": handshake(lab, port, "stranger", directory=directory),
+        "an expired one": handshake(lab, port, "expired", directory=directory),
+        "TLS 1.2": handshake(lab, port, "lb-1", version="TLSv1_2"),
     }
     if port == PORTS["raft"]:
-        tried["a node's"] = shake(lab, port, "node-0")
-        tried["an operator's"] = shake(lab, port, "operator")
+        tried["a node's"] = handshake(lab, port, "node-0")
+        tried["an operator's"] = handshake(lab, port, "operator")
     return tried
 
 
 def test_wrong_certificates_are_refused_at_every_port(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
-    wrong_certificates(lab, tmp_path)
+    write_wrong_certificates(lab, tmp_path)
     before, began_s = refusals(lab), time.monotonic()
     accepted = []
     for name, port in PORTS.items():
-        accepted += [f"{what} at {name}" for what, how in shake_all(lab, port, tmp_path).items() if how[:4] == "TLSv"]
-        assert shake(lab, port, "lb-1") == "TLSv1.3"
+        accepted += [
+            f"{what} at {name}"
+            for what, how in try_wrong_certificates(lab, port, tmp_path).items()
+            if how[:4] == "TLSv"
+        ]
+        assert handshake(lab, port, "lb-1") == "TLSv1.3"
         at = f"{lab.topology.instance('lb-0').private}:{port}"
         for kind in ("bytes", "gadgets"):  # plain, where TLS is spoken
-            attack = [sys.executable, "-P", str(scenes.ATTACKS), f"--kind={kind}", f"--at={at}"]
-            place = lab.topology.instance("lb-1").namespace
-            command = namespace_command(place, [*attack, f"--count={20_000 if long else 300}"])
+            attack = [sys.executable, "-P", str(helpers.ATTACKS), f"--kind={kind}", f"--at={at}"]
+            namespace = lab.topology.instance("lb-1").namespace
+            command = namespace_command(namespace, [*attack, f"--count={20_000 if long else 300}"])
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=300)
     until(lambda: None if refusals(lab) > before else "a line in the log", within_s=10)
     lines, seconds = refusals(lab) - before, time.monotonic() - began_s
     with lab.watch(0.1, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=10)
-    results.judge(
+        helpers.wait_caught_up(watch, lab.servers, within_s=10)
+    results.check(
         "wrong certificates",
         "at every port: none, a stranger's, an expired one, TLS 1.2, plain bytes; on Raft a node's and an operator's",
         "0 accepted; at most a line a second and port in the log",
@@ -106,7 +110,7 @@ def refusals(lab: Lab) -> int:
 
 def test_a_node_speaks_for_itself_only(lab: Lab, results: Results) -> None:
     with lab.watch(0.1) as watch:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()
         files = certificates.files(lab.store.tls, "node-0")
         server = f"{lab.topology.instance('lb-0').private}:{PORTS['checks']}"
@@ -118,9 +122,9 @@ def test_a_node_speaks_for_itself_only(lab: Lab, results: Results) -> None:
             answers[name] = json.loads(done.stdout)
         time.sleep(0.5)
         known = {node for report in watch.since(began_s) for node in view.phases(report)}
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
     taken = [name for name, (phase, refusal) in answers.items() if phase != "error" and not refusal]
-    results.judge(
+    results.check(
         "a node that poses as another",
         "node-0's certificate, checks in the names of node-1 and of one that is not there",
         "only its own checks are accepted",

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -27,14 +27,14 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
 ) -> None:
     for lb in lab.topology.lbs:
         lab.stop(lb.name)
-        faults.give_clock(lb.name)
+        faults.use_fake_clock(lb.name)
         lab.start(lb.name)
     strobes = 100 if long else 10
     with lab.watch(0.05) as watch:
-        until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
         began_s = time.monotonic()
         lab.kill("node-2")
-        until(lambda: None if standing(watch, "node-2") == {"banned"} else "a ban everywhere", within_s=10)
+        until(lambda: None if phases_of(watch, "node-2") == {"banned"} else "a ban everywhere", within_s=10)
         banned_s = time.monotonic()
         lab.start("node-2")
         for lb in lab.topology.lbs:
@@ -47,11 +47,11 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
             time.sleep(0.05)
         for lb in lab.topology.lbs:
             faults.shift_clock(lb.name, 0)
-        until(lambda: None if lifted(watch, banned_s) else "the end of the ban", within_s=4 * EXPIRY_S)
-        lifted_s = lifted(watch, banned_s) - banned_s
-        lost = scenes.fallen(watch, began_s, {"node-0", "node-1"})
+        until(lambda: None if ban_lifted_at(watch, banned_s) else "the end of the ban", within_s=4 * EXPIRY_S)
+        lifted_s = ban_lifted_at(watch, banned_s) - banned_s
+        lost = helpers.removed_nodes(watch, began_s, {"node-0", "node-1"})
     early_s, late_s = 1.0, 1.0
-    results.judge(
+    results.check(
         "clock jumps",
         f"every wall clock by ±{JUMP_S} s, then there and back {strobes} times",
         f"0 nodes removed or banned; a ban of {EXPIRY_S:g} s ends -{early_s:g} to +{late_s:g} s after that",
@@ -62,7 +62,7 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
     )
 
 
-def lifted(watch: StatusFeed, banned_s: float) -> float:
+def ban_lifted_at(watch: StatusFeed, banned_s: float) -> float:
     """When the last of the load balancers first said that the ban is no more, which may be while clocks still jump; 0
     before that."""
     ended: dict[str, float] = {}
@@ -72,5 +72,5 @@ def lifted(watch: StatusFeed, banned_s: float) -> float:
     return max(ended.values()) if len(ended) == len(watch.latest) else 0.0
 
 
-def standing(watch: StatusFeed, node: str) -> set[str]:
+def phases_of(watch: StatusFeed, node: str) -> set[str]:
     return {view.phases(report).get(node, "unknown") for report in watch.latest.values() if report.status}

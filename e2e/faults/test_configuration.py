@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -54,7 +54,7 @@ def missing_log(lab: Lab, name: str) -> str | None:
     return None if "checks_timeout" in lab.log(name) else f"{name} has not logged the change"
 
 
-def change(lab: Lab, name: str) -> int:
+def restart_with_change(lab: Lab, name: str) -> int:
     """Restart one with the new configuration; returns what failed through the others meanwhile."""
     others = [e for lb, e in zip(lab.topology.lbs, lab.topology.endpoints, strict=True) if lb.name != name]
     with lab.traffic(others, rate=100) as traffic:
@@ -68,18 +68,18 @@ def change(lab: Lab, name: str) -> int:
 
 def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str) -> None:
     """Change the rest, one after the other, and judge the whole change."""
-    failed += sum(change(lab, name) for name in names)
+    failed += sum(restart_with_change(lab, name) for name in names)
     with lab.watch(0.1) as watch:
-        until(lambda: scenes.routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
-        until(lambda: one_hash(watch), within_s=10)
-        with run_operators(lab, ["node-1"], clients=3, count=5) as orders:
-            until(lambda: None if len(orders.all) == 15 else "15 orders", within_s=15)
-    results.judge(
+        until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
+        until(lambda: missing_common_hash(watch), within_s=10)
+        with run_operators(lab, ["node-1"], clients=3, count=5) as calls:
+            until(lambda: None if len(calls.all) == 15 else "15 orders", within_s=15)
+    results.check(
         "rolling change",
         f"all three, one after the other, {how}",
         "0 failed requests through the others; one configuration at the end",
-        f"{failed} failed requests; one configuration, {len(orders.done())} of 15 commands committed",
-        not failed and len(orders.done()) == 15,
+        f"{failed} failed requests; one configuration, {len(calls.done())} of 15 commands committed",
+        not failed and len(calls.done()) == 15,
     )
 
 
@@ -88,32 +88,32 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
 def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
     """The first step of a rolling change is a load balancer that differs; the last takes the leader."""
     with lab.watch(0.1, local=True) as watch:
-        first = scenes.leader(lab, watch)
-    one, other = scenes.others(lab, first)
-    failed = change(lab, one)
+        first = helpers.leader(lab, watch)
+    one, other = helpers.others(lab, first)
+    failed = restart_with_change(lab, one)
     with lab.watch(0.05, inside=one, local=True) as alone:
         until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
         up_s = time.monotonic() - 0.5  # which it has been at least since its first word
         until(lambda: missing_ignored(lab, other, one), within_s=10)
         took_s = time.monotonic() - up_s
         until(lambda: missing_ignored(lab, one, other), within_s=10)
-        before = scenes.own(alone)["applied_index"]
-        with run_operators(lab, ["node-1"], names=[first, other], count=20) as orders:
-            until(lambda: None if len(orders.all) == 20 else "20 orders", within_s=10)
+        before = helpers.own_status(alone)["applied_index"]
+        with run_operators(lab, ["node-1"], names=[first, other], count=20) as calls:
+            until(lambda: None if len(calls.all) == 20 else "20 orders", within_s=10)
         with run_operators(lab, ["node-1"], inside=one, count=1) as refused:
             until(lambda: None if refused.all else "an answer", within_s=10)
-        applied = scenes.own(alone)["applied_index"] - before
+        applied = helpers.own_status(alone)["applied_index"] - before
     told = all("checks_timeout" in lab.log(name) for name in (one, other, first))
-    results.judge(
+    results.check(
         "configuration differs, enforced",
         "one starts with another checks_timeout",
         f"the others ignore it within {IGNORED_WITHIN_S:g} s, both sides say why; 0 commits from it, the others go on",
         f"ignored after {took_s:.1f} s; reason in every log: {'yes' if told else 'no'}, in both statuses;"
-        f" {len(orders.done())} of 20 commands committed through the others, {len(refused.done())} of 1 through it,"
+        f" {len(calls.done())} of 20 commands committed through the others, {len(refused.done())} of 1 through it,"
         f" {applied} applied there",
         results.in_time(took_s <= IGNORED_WITHIN_S)
         and told
-        and (len(orders.done()), applied, refused.done()) == (20, 0, []),
+        and (len(calls.done()), applied, refused.done()) == (20, 0, []),
     )
     roll_out(lab, results, [other, first], failed, "equal ones enforced")
 
@@ -122,25 +122,25 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
 @pytest.mark.discards
 def test_one_that_differs_joins_and_changes_the_cluster_where_nothing_is_enforced(lab: Lab, results: Results) -> None:
     with lab.watch(0.1, local=True) as watch:
-        first = scenes.leader(lab, watch)
-    one, other = scenes.others(lab, first)
-    failed = change(lab, one)
-    with run_operators(lab, ["node-1"], names=[one], count=5) as orders:
-        until(lambda: None if len(orders.all) == 5 else "five orders", within_s=10)
+        first = helpers.leader(lab, watch)
+    one, other = helpers.others(lab, first)
+    failed = restart_with_change(lab, one)
+    with run_operators(lab, ["node-1"], names=[one], count=5) as calls:
+        until(lambda: None if len(calls.all) == 5 else "five orders", within_s=10)
     for name in (one, other, first):  # the edit is in force, and the other files merely lag behind
         until(partial(missing_log, lab, name), within_s=10)
     warned = [name for name in (one, other, first) if entry(lab, other, name)["reason"]]
-    results.judge(
+    results.check(
         "configuration differs, told only",
         "one starts with another checks_timeout",
         "it joins, every log names the change, and the status warns of no file",
-        f"{len(orders.done())} of 5 commands committed through it; the status warns of {len(warned)} of 3 files",
-        len(orders.done()) == 5 and not warned,
+        f"{len(calls.done())} of 5 commands committed through it; the status warns of {len(warned)} of 3 files",
+        len(calls.done()) == 5 and not warned,
     )
     roll_out(lab, results, [other, first], failed, "differences allowed")
 
 
-def one_hash(watch: StatusFeed) -> str | None:
+def missing_common_hash(watch: StatusFeed) -> str | None:
     statuses = [report.status for report in watch.latest.values()]
     entries = [lb for status in statuses if status for lb in status["load_balancers"]]
     hashes, roles = {lb["config_hash"] for lb in entries}, {lb["role"] for lb in entries}

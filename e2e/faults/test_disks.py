@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.history import linearizable
 from e2e.faults.results import Results
 from e2e.tools import disks
@@ -33,31 +33,31 @@ def can_mount() -> None:
         pytest.skip(f"this machine mounts no disks: {reason}")
 
 
-def restart_on(lab: Lab, give: Callable[[str], None]) -> None:
+def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
     """Give every load balancer another disk."""
     for name in NAMES:
         lab.stop(name)
-        give(name)
+        attach_disk(name)
         lab.start(name)
     with lab.watch(0.1, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
 
 
 def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) -> tuple[list[OperatorCall], int]:
     """What operators were told before, through and after a cut of all three, and the term then."""
-    with run_operators(lab, ["node-1", "node-2"], clients=8, interval_s=0.01, reads=0.2, seed=seed) as orders:
-        until(lambda: None if len(orders.done()) >= 100 else "orders", within_s=10)
+    with run_operators(lab, ["node-1", "node-2"], clients=8, interval_s=0.01, reads=0.2, seed=seed) as calls:
+        until(lambda: None if len(calls.done()) >= 100 else "orders", within_s=10)
         time.sleep(after_s)
         faults.cut_power(*NAMES)
         for name in NAMES:
             lab.start(name)
     with lab.watch(0.1, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
-        term = max(term for term, _ in scenes.leaderships(watch, 0))
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        term = max(term for term, _ in helpers.leaderships(watch, 0))
     with run_operators(lab, ["node-1", "node-2"], clients=2, count=4, reads=1.0) as reads:
         until(lambda: None if len(reads.all) == 8 else "eight answers", within_s=15)
     assert len(reads.done()) == 8, reads.all
-    return [*orders.all, *reads.all], term
+    return [*calls.all, *reads.all], term
 
 
 @pytest.mark.usefixtures("can_mount")
@@ -65,22 +65,22 @@ def test_what_was_acknowledged_survives_that_all_lose_power(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """Every order ever given is in one history: what is read after the last cut must be explained by it."""
-    rounds, chance = 34 if long else 1, random.Random(4)
-    restart_on(lab, faults.give_own_disk)
+    rounds, rng = 34 if long else 1, random.Random(4)
+    restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
         lab.stop(name)  # what is ordered of a node that does not route moves no slot, and is done soon
     told: list[OperatorCall] = []
     terms = [0]
     for number in range(rounds):
-        orders, term = cut_power_of_all(lab, faults, chance.uniform(0, 0.5), seed=number)
-        told += orders
+        calls, term = cut_power_of_all(lab, faults, rng.uniform(0, 0.5), seed=number)
+        told += calls
         terms.append(term)
     lost = [node for node in ("node-1", "node-2") if not linearizable(told, node)]
-    results.judge(
+    results.check(
         "power cut",
         f"ext4 shut down under all three at once, {rounds} times",
         "0 acknowledged commands lost, terms only grow",
-        f"{sum(order.error is None for order in told)} commands acknowledged, not linearizable: {lost or 'none'},"
+        f"{sum(call.error is None for call in told)} commands acknowledged, not linearizable: {lost or 'none'},"
         f" terms {'grow' if terms == sorted(terms) else 'FELL'}",
         not lost and terms == sorted(terms),
     )
@@ -90,33 +90,33 @@ def test_what_was_acknowledged_survives_that_all_lose_power(
 def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    restart_on(lab, lambda name: faults.give_small_disk(name, kilobytes=8_192))
+    restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=8_192))
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
+        first = helpers.leader(lab, watch)
         with (
-            scenes.under_load(lab, first, long) as load,
-            run_operators(lab, ["node-1"], names=scenes.others(lab, first), clients=2, interval_s=0.05) as orders,
+            helpers.under_load(lab, first, long) as load,
+            run_operators(lab, ["node-1"], names=helpers.others(lab, first), clients=2, interval_s=0.05) as calls,
         ):
-            until(lambda: None if orders.done() else "an order", within_s=10)
+            until(lambda: None if calls.done() else "an order", within_s=10)
             ballast = [faults.fill_disk(first)]
             full_s = time.monotonic()
-            rest, private = scenes.servers(lab, scenes.others(lab, first)), lab.topology.instance(first).private
+            rest, private = helpers.servers(lab, helpers.others(lab, first)), lab.topology.instance(first).private
             until(lambda: view.missing_for_leader(watch.latest, rest, private), within_s=10)
             led_s = time.monotonic() - full_s
-            until(lambda: scenes.missing_order(orders, full_s + led_s), within_s=10)
+            until(lambda: helpers.missing_commit(calls, full_s + led_s), within_s=10)
             ballast += [faults.fill_disk(name) for name in NAMES if name != first]
             time.sleep(1)
             all_full_s = time.monotonic()
             time.sleep(2)
-            acknowledged = len(orders.done(all_full_s))
+            acknowledged = len(calls.done(all_full_s))
             lab.check_running(*NAMES)
             for file in ballast:
                 file.unlink()
             freed_s = time.monotonic()
-            until(lambda: None if orders.done(freed_s) else "an order after there is room", within_s=30)
-            took_s = min(order.ended_s for order in orders.done(freed_s)) - freed_s
-        scenes.until_level(watch, lab.servers, within_s=20)
-    results.judge(
+            until(lambda: None if calls.done(freed_s) else "an order after there is room", within_s=30)
+            took_s = min(call.ended_s for call in calls.done(freed_s)) - freed_s
+        helpers.wait_caught_up(watch, lab.servers, within_s=20)
+    results.check(
         "disk full, then freed",
         "the leader's, then all three, 8 MiB tmpfs",
         f"another leads; no command acknowledged while all are full; 0 failed requests;"
@@ -167,14 +167,14 @@ DAMAGES = [
     ("meta", empty, REFUSED),
     ("meta", flipped, REFUSED),
 ]
-IN_SHORT = 3
+SHORT_FORM_DAMAGES = 3
 
 
-def judge_damage(lab: Lab, name: str, file: str, harm: Callable[[Path], None], expected: str) -> str:
+def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Path], None], expected: str) -> str:
     """What is wrong with how a load balancer starts on a damaged file; empty when nothing is."""
     lab.stop(name)
     before = len(lab.log(name))
-    harm(lab.store.state(name) / file)
+    damage(lab.store.state(name) / file)
     if expected == REFUSED:
         result = lab.run(name, [sys.executable, "-m", "gale.cli.lb", "--config", str(lab.store.config(name))])
         lines = result.stderr.strip().splitlines() or [""]
@@ -188,7 +188,7 @@ def judge_damage(lab: Lab, name: str, file: str, harm: Callable[[Path], None], e
         wrong = ""
     lab.start(name)
     with lab.watch(0.1, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
     said = lab.log(name)[before:]
     if "Traceback" in said or (expected == REPAIRED and "torn" not in said):
         wrong = said
@@ -198,16 +198,16 @@ def judge_damage(lab: Lab, name: str, file: str, harm: Callable[[Path], None], e
 def test_a_damaged_file_is_told_as_such_and_forwarding_goes_on(lab: Lab, results: Results, long: bool) -> None:
     """On the real program; every byte of every file is a matter of tests/raft."""
     name = "lb-2"
-    damages = DAMAGES if long else DAMAGES[:IN_SHORT]
+    damages = DAMAGES if long else DAMAGES[:SHORT_FORM_DAMAGES]
     wrong = {}
     with lab.traffic([lab.topology.endpoints[0], lab.topology.endpoints[1]], rate=200) as traffic:
-        for file, harm, expected in damages:
-            if words := judge_damage(lab, name, file, harm, expected):
-                wrong[f"{file} {harm.__name__}"] = words
+        for file, damage, expected in damages:
+            if words := check_start_with_damage(lab, name, file, damage, expected):
+                wrong[f"{file} {damage.__name__}"] = words
     assert traffic.final is not None
-    results.judge(
+    results.check(
         "damage on the disk",
-        ", ".join(f"{file} {harm.__name__}" for file, harm, _ in damages),
+        ", ".join(f"{file} {damage.__name__}" for file, damage, _ in damages),
         "the damage is named, one line that says what to do, exit code 1, no traceback; 0 failed requests",
         f"{len(damages) - len(wrong)} of {len(damages)} handled as required, wrong: {wrong or 'none'},"
         f" {traffic.final.total.failed} of {traffic.final.total.ok} requests failed",

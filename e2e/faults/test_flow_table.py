@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import at
+from e2e.plane.clients import endpoint_of
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import Broken
 from e2e.waiting import until
@@ -24,18 +24,18 @@ from gale.lab import netns
 from gale.lab.clients.feed import python
 from gale.lab.cluster import Lab
 from gale.lab.options import server_arguments
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
 FLOOD = Path(__file__).with_name("flood.py")
-SMALL_TABLE = patient_lab(load_balancers=1, nodes=1, ipv6=True, flows=2048)
-USUAL_TABLE = patient_lab(load_balancers=1, nodes=1)
-PLACES_PER_FLOW = 4
+SMALL_TABLE = lenient_lab(load_balancers=1, nodes=1, ipv6=True, flows=2048)
+DEFAULT_TABLE = lenient_lab(load_balancers=1, nodes=1)
+ENTRIES_PER_FLOW = 4
 ESTABLISHED = 1_000
 LIVE_SHARE = 0.99
-TWINS = 400
+SHARED_PORTS = 400
 PORTS = 64_512  # those of one node that are not well-known ones
 CONNECTIONS = 15_000  # of one process: machines allow 20,000 open files and more
 OPEN_WITHIN_S, OPEN_ALL_WITHIN_S = 15, 240
@@ -59,15 +59,15 @@ def kernel_warnings(since_s: float) -> list[str]:
     return [text for text in told if any(word in text for word in ("WARNING", "BUG:", "Oops", "lockup", "Call Trace"))]
 
 
-def flood(lab: Lab, where: str, count: int, acks: float) -> int:
+def flood(lab: Lab, target: str, count: int, acks: float) -> int:
     """SYNs a second."""
-    words = [sys.executable, "-P", str(FLOOD), f"--at={where}", f"--count={count}", f"--acks={acks}"]
+    words = [sys.executable, "-P", str(FLOOD), f"--at={target}", f"--count={count}", f"--acks={acks}"]
     done = lab.run("client", words, timeout_s=60 + count / 10_000)
     assert done.returncode == 0, done.stderr
     return int(done.stdout)
 
 
-def give_addresses(lab: Lab, count: int) -> list[str]:
+def add_client_addresses(lab: Lab, count: int) -> list[str]:
     """The client's addresses, its own one and further ones."""
     own = str(lab.topology.client.public)
     more = [f"{own.rpartition('.')[0]}.{201 + i}" for i in range(count - 1)]
@@ -80,21 +80,21 @@ def give_addresses(lab: Lab, count: int) -> list[str]:
 @pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long_form)])
 @pytest.mark.lab(SMALL_TABLE)
 def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, long: bool, version: int) -> None:
-    where, places = at(lab, "l4", version), SMALL_TABLE.flows * PLACES_PER_FLOW
-    memory = scenes.usage(lab, "lb-0").resident
+    target, entries = endpoint_of(lab, "l4", version), SMALL_TABLE.flows * ENTRIES_PER_FLOW
+    memory = helpers.usage(lab, "lb-0").resident
     began_s = time.monotonic()
-    with keep_flows(lab, where, ESTABLISHED) as kept:  # a handful may share a set of places that is too small for them
+    with keep_flows(lab, target, ESTABLISHED) as kept:  # a handful may share a set of places that is too small for them
         until(lambda: None if kept.last else "the first answers", OPEN_WITHIN_S)
-        clients.asked(kept, time.monotonic())
-        rate = flood(lab, where, (100 if long else 10) * places, acks=0.5)
-        clients.asked(kept, time.monotonic())
+        clients.wait_for_round(kept, time.monotonic())
+        rate = flood(lab, target, (100 if long else 10) * entries, acks=0.5)
+        clients.wait_for_round(kept, time.monotonic())
     assert kept.last is not None
-    grown = scenes.usage(lab, "lb-0").resident - memory
-    new = sum(clients.curl(lab, where, 50).values())
+    grown = helpers.usage(lab, "lb-0").resident - memory
+    new = sum(clients.curl(lab, target, 50).values())
     warnings = kernel_warnings(began_s)
-    results.judge(
+    results.check(
         "SYN flood",
-        f"IPv{version}: {100 if long else 10} times the table's {places} places, half with forged ACKs, {rate}/s",
+        f"IPv{version}: {100 if long else 10} times the table's {entries} places, half with forged ACKs, {rate}/s",
         f"≥ {LIVE_SHARE:.0%} of {ESTABLISHED} established flows survive, new ones open, 0 kernel warnings",
         f"{kept.last.alive} survived, {new} of 50 new ones answered, {len(warnings)} kernel warnings,"
         f" gale-lb grew by {grown // 1024} KiB",
@@ -102,27 +102,29 @@ def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, lon
     )
 
 
-@pytest.mark.lab(USUAL_TABLE)
+@pytest.mark.lab(DEFAULT_TABLE)
 def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Results) -> None:
     """All at one node, where their flows differ in nothing but the port that gale gives them."""
-    sources = give_addresses(lab, 3)
+    sources = add_client_addresses(lab, 3)
     before_s = time.monotonic()
-    with keep_flows(lab, at(lab, "l4", 4), len(sources) * TWINS, sources=sources, first_port=20_000) as kept:
+    with keep_flows(
+        lab, endpoint_of(lab, "l4", 4), len(sources) * SHARED_PORTS, sources=sources, first_port=20_000
+    ) as kept:
         until(lambda: None if kept.last else "the first answers", OPEN_WITHIN_S)
-        clients.asked(kept, time.monotonic())
+        clients.wait_for_round(kept, time.monotonic())
     assert kept.last is not None
-    results.judge(
+    results.check(
         "the same source ports",
-        f"{len(sources)} clients with {TWINS} ports, the same ones, to one node",
+        f"{len(sources)} clients with {SHARED_PORTS} ports, the same ones, to one node",
         "all open, 0 answers to the wrong client",
         f"{kept.last.alive} open, {kept.last.crossed} answers to the wrong client,"
         f" after {kept.last.ended_s - before_s:.1f} s",
-        kept.last.alive == len(sources) * TWINS and not kept.last.crossed,
+        kept.last.alive == len(sources) * SHARED_PORTS and not kept.last.crossed,
     )
 
 
 @contextmanager
-def more_servers(lab: Lab, many: int) -> Iterator[None]:
+def more_servers(lab: Lab, count: int) -> Iterator[None]:
     """On the node, at the ports of its own one, which shares them."""
     command = lab.command(
         "node-0", python("gale.lab.clients.server", "--name", "node-0", *server_arguments(lab.options))
@@ -131,39 +133,39 @@ def more_servers(lab: Lab, many: int) -> Iterator[None]:
 
     def missing() -> str | None:
         listening = lab.run("node-0", ["ss", "-Hltn", f"sport = :{port}"]).stdout.splitlines()
-        return None if len(listening) > many else f"{many + 1} servers: {listening}"
+        return None if len(listening) > count else f"{count + 1} servers: {listening}"
 
     with ExitStack() as stack:
-        for _ in range(many):
+        for _ in range(count):
             stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
         until(missing, OPEN_WITHIN_S)
         yield
 
 
 @pytest.mark.long_form
-@pytest.mark.lab(USUAL_TABLE)
+@pytest.mark.lab(DEFAULT_TABLE)
 def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
-    sources, where = give_addresses(lab, 3), at(lab, "l4", 4)
+    sources, target = add_client_addresses(lab, 3), endpoint_of(lab, "l4", 4)
     groups = -(-(PORTS + 3_000) // CONNECTIONS)
     each = (PORTS + 3_000) // groups
     with more_servers(lab, groups - 1), ExitStack() as stack:
         kept = [
-            stack.enter_context(keep_flows(lab, where, each, sources=sources, interval_s=5.0, seed=str(group)))
+            stack.enter_context(keep_flows(lab, target, each, sources=sources, interval_s=5.0, seed=str(group)))
             for group in range(groups)
         ]
         until(lambda: None if all(group.last for group in kept) else "an attempt at each", OPEN_ALL_WITHIN_S)
         opened = sum(group.rounds[0].opened for group in kept)
         refused = verdicts(lab).get("no_port", 0)
         for group in kept:
-            clients.asked(group, time.monotonic(), within_s=60)
+            clients.wait_for_round(group, time.monotonic(), within_s=60)
     crossed = sum(group.last.crossed for group in kept if group.last)
-    broken = [broken for group in kept for broken in later(group)]
+    broken = [broken for group in kept for broken in broken_after_opening(group)]
     began_s = time.monotonic()
-    with keep_flows(lab, where, 5_000, sources=sources) as again:
+    with keep_flows(lab, target, 5_000, sources=sources) as again:
         until(lambda: None if again.last else "the flows after", OPEN_ALL_WITHIN_S)
     recovered_s = time.monotonic() - began_s
     alive, refusals = again.rounds[0].alive, Counter(broken.kind for broken in again.broken)
-    results.judge(
+    results.check(
         "ports run out",
         f"{groups * each} connections to one node, then 5000 more once these are closed",
         f"no answer to the wrong client, none broken, refusals are counted, recovery ≤ {RECOVERED_WITHIN_S} s",
@@ -179,6 +181,6 @@ def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
     )
 
 
-def later(kept: FlowFeed) -> list[Broken]:
+def broken_after_opening(kept: FlowFeed) -> list[Broken]:
     """What broke of the flows that had been open."""
     return [broken for broken in kept.broken if broken.node]

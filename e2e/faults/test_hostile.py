@@ -12,21 +12,21 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.processes import namespace_command
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
 PORTS = {"raft": 9090, "checks": 7070, "api": 5555}
-GROWTH_MOST = 64 << 20
+MAX_GROWTH = 64 << 20
 WRITE_P99_S = 0.020
-AGAIN_WITHIN_S = 3.0
+RECOVERS_WITHIN_S = 3.0
 OFFERED_PER_S = 50_000
 FLOODED_P99_S = 0.050
 DESCRIPTORS = 256
@@ -56,7 +56,7 @@ class Attacker:
         options = {"kind": kind, "at": at, "canary": self.canary, **settings}
         arguments = [f"--{key}={value}" for key, value in options.items()]
         command = namespace_command(
-            namespace, [*nice(self.long), sys.executable, "-P", str(scenes.ATTACKS), *arguments]
+            namespace, [*nice(self.long), sys.executable, "-P", str(helpers.ATTACKS), *arguments]
         )
         self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
 
@@ -77,108 +77,108 @@ class Attacker:
 
 
 @dataclass(slots=True)
-class Watched:
+class Baseline:
     """How a load balancer was before an attack, and how far decisions came meanwhile."""
 
-    before: scenes.Usage
+    before: helpers.Usage
     term: int
-    orders: OperatorFeed
+    calls: OperatorFeed
     began_s: float
 
 
 @contextmanager
-def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tuple[Attacker, Watched]]:
+def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tuple[Attacker, Baseline]]:
     attacker = Attacker(lab, target, tmp_path / "executed", long)
     lab.stop("node-2")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
     with lab.watch(0.2, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=10)
+        helpers.wait_caught_up(watch, lab.servers, within_s=10)
         term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     with (
-        run_operators(lab, ["node-2"], names=[target], interval_s=0.01, keep=True) as orders,
+        run_operators(lab, ["node-2"], names=[target], interval_s=0.01, keep=True) as calls,
     ):
-        until(lambda: None if len(orders.done()) >= 10 else "ten orders", within_s=STARTS_WITHIN_S)
-        watched = Watched(scenes.usage(lab, target), term, orders, time.monotonic())
+        until(lambda: None if len(calls.done()) >= 10 else "ten orders", within_s=STARTS_WITHIN_S)
+        baseline = Baseline(helpers.usage(lab, target), term, calls, time.monotonic())
         try:
-            yield attacker, watched
+            yield attacker, baseline
         finally:
             attacker.finish(within_s=1)
 
 
-def judge(lab: Lab, results: Results, what: str, attacker: Attacker, watched: Watched, connected: int) -> None:
+def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: Baseline, connected: int) -> None:
     """After an attack that is over."""
     target = attacker.target
     with lab.watch(0.1, local=True) as watch:
-        again_s = scenes.until_level(watch, lab.servers, within_s=10)
+        recovered_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
         term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
-    growth = scenes.usage(lab, target).resident - watched.before.resident
-    took = [order.took_s for order in watched.orders.all if order.began_s >= watched.began_s]
-    failed = sum(order.error is not None for order in watched.orders.all)
-    percent, slow_s = scenes.slow_s(took)
-    executed = attacker.canary.exists() or bool(scenes.children(lab, target))
+    growth = helpers.usage(lab, target).resident - baseline.before.resident
+    took = [call.took_s for call in baseline.calls.all if call.began_s >= baseline.began_s]
+    failed = sum(call.error is not None for call in baseline.calls.all)
+    percent, latency_s = helpers.latency_s(took)
+    executed = attacker.canary.exists() or bool(helpers.children(lab, target))
     lab.check_running(target)
-    results.judge(
+    results.check(
         "hostile bytes",
         f"{what}: {connected} connections",
         f"no code runs, memory grows ≤ 64 MiB, commands take p{percent} ≤ {1000 * WRITE_P99_S:.0f} ms and none fails,"
         f" no term change,"
-        f" healthy within {AGAIN_WITHIN_S:g} s",
+        f" healthy within {RECOVERS_WITHIN_S:g} s",
         f"{'CODE' if executed else 'no code'} ran, memory {growth / (1 << 20):+.0f} MiB,"
-        f" p{percent} {1000 * slow_s:.1f} ms of {len(took)} commands, {failed} failed,"
-        f" term {watched.term} before, {term} after, healthy after {again_s:.1f} s",
+        f" p{percent} {1000 * latency_s:.1f} ms of {len(took)} commands, {failed} failed,"
+        f" term {baseline.term} before, {term} after, healthy after {recovered_s:.1f} s",
         not executed
-        and growth <= GROWTH_MOST
-        and results.in_time(slow_s <= WRITE_P99_S)
+        and growth <= MAX_GROWTH
+        and results.in_time(latency_s <= WRITE_P99_S)
         and not failed
-        and results.in_time(term == watched.term)  # a leader that stalls is deposed too
-        and results.in_time(again_s <= AGAIN_WITHIN_S),
+        and results.in_time(term == baseline.term)  # a leader that stalls is deposed too
+        and results.in_time(recovered_s <= RECOVERS_WITHIN_S),
     )
 
 
 def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
     count = 100_000 if long else 1_000
-    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
         for port in PORTS.values():
             attacker.start(lab.topology.switch_namespace, port, "gadgets")
             attacker.start(lab.topology.switch_namespace, port, "bytes", count=count)
         connected = attacker.finish(within_s=1_200)
         what = f"a stranger at every port at once, {count} random messages each and pickled code"
-        judge(lab, results, what, attacker, watched, connected)
+        check(lab, results, what, attacker, baseline, connected)
 
 
 def follower_to_pose_as(lab: Lab) -> tuple[str, str]:
     """One that does not lead, for who speaks in the leader's name can have another elected; and its first frame."""
     with lab.watch(0.1, local=True) as watch:
-        name = "lb-1" if scenes.leader(lab, watch) == "lb-2" else "lb-2"
-    return name, scenes.first_frame(lab, name, "lb-0").hex()
+        name = "lb-1" if helpers.leader(lab, watch) == "lb-2" else "lb-2"
+    return name, helpers.hello_frame(lab, name, "lb-0").hex()
 
 
 def test_a_listed_address_that_lost_its_mind_does_no_more(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     count = 20_000 if long else 300
-    posed, greeting = follower_to_pose_as(lab)
-    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
-        place = lab.topology.instance(posed).namespace
-        attacker.start(place, PORTS["raft"], "bytes", count=count)
-        attacker.start(place, PORTS["raft"], "gadgets")
-        attacker.start(place, PORTS["raft"], "gadgets", hello=greeting)
-        attacker.start(place, PORTS["raft"], "bytes", count=count, seed=2, hello=greeting)
-        attacker.start(place, PORTS["raft"], "oversize", count=2, hello=greeting)
+    posed, hello = follower_to_pose_as(lab)
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
+        namespace = lab.topology.instance(posed).namespace
+        attacker.start(namespace, PORTS["raft"], "bytes", count=count)
+        attacker.start(namespace, PORTS["raft"], "gadgets")
+        attacker.start(namespace, PORTS["raft"], "gadgets", hello=hello)
+        attacker.start(namespace, PORTS["raft"], "bytes", count=count, seed=2, hello=hello)
+        attacker.start(namespace, PORTS["raft"], "oversize", count=2, hello=hello)
         connected = attacker.finish(within_s=600)
-        judge(lab, results, "raft port, from a listed address", attacker, watched, connected)
+        check(lab, results, "raft port, from a listed address", attacker, baseline, connected)
 
 
 def test_frames_without_end_and_connections_that_say_nothing(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     seconds = 20 if long else 3
-    with attacked(lab, tmp_path, "lb-0", long) as (attacker, watched):
+    with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
         for port in PORTS.values():
             attacker.start(lab.topology.switch_namespace, port, "oversize", count=2)
             attacker.start(lab.topology.switch_namespace, port, "slow", count=100, seconds=seconds)
         connected = attacker.finish(within_s=120)
         what = f"64 MiB frames, and 100 slow connections for {seconds} s, at every port at once"
-        judge(lab, results, what, attacker, watched, connected)
+        check(lab, results, what, attacker, baseline, connected)
 
 
 def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
@@ -189,36 +189,36 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
     resource.prlimit(lab.running("lb-0")["lb"].pid, resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
     attacker = Attacker(lab, "lb-0", tmp_path / "executed", long)
     with lab.watch(0.1, local=True) as watch:
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
         term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
         with (
-            run_operators(lab, ["node-1"], names=["lb-1"], interval_s=0.02) as orders,
-            scenes.under_load(lab, "lb-0", long) as load,
+            run_operators(lab, ["node-1"], names=["lb-1"], interval_s=0.02) as calls,
+            helpers.under_load(lab, "lb-0", long) as load,
         ):
-            until(lambda: None if orders.done() else "an order", within_s=STARTS_WITHIN_S)
-            before = scenes.usage(lab, "lb-0")
+            until(lambda: None if calls.done() else "an order", within_s=STARTS_WITHIN_S)
+            before = helpers.usage(lab, "lb-0")
             for port in PORTS.values():
                 attacker.start(lab.topology.switch_namespace, port, "silence", count=count, seconds=seconds)
             connected = attacker.finish(within_s=120)
             ended_s = time.monotonic()
-            until(lambda: scenes.answering(watch, lab.servers, ended_s), within_s=20)
-            again_s = time.monotonic() - ended_s
+            until(lambda: helpers.missing_quorum(watch, lab.servers, ended_s), within_s=20)
+            recovered_s = time.monotonic() - ended_s
             lab.kill("lb-1")
             lab.start("lb-1")
             started_s = time.monotonic()
-            until(lambda: scenes.answering(watch, lab.servers, started_s), within_s=STARTS_WITHIN_S)
+            until(lambda: helpers.missing_quorum(watch, lab.servers, started_s), within_s=STARTS_WITHIN_S)
         after = max(report.status["term"] for report in watch.last_reply.values() if report.status)
-    growth = scenes.usage(lab, "lb-0").resident - before.resident
+    growth = helpers.usage(lab, "lb-0").resident - before.resident
     lab.check_running("lb-0")
     lab.stop("lb-0")  # the next test starts it again, with descriptors enough
-    results.judge(
+    results.check(
         "descriptors used up",
         f"RLIMIT_NOFILE {DESCRIPTORS}, {len(PORTS) * count:,} connections held for {seconds} s: {connected} in all",
-        f"0 failed requests, memory grows ≤ 64 MiB, accepts again ≤ {AGAIN_WITHIN_S:g} s after,"
+        f"0 failed requests, memory grows ≤ 64 MiB, accepts again ≤ {RECOVERS_WITHIN_S:g} s after,"
         f" a peer that starts comes back",
-        f"{load.failed} failed requests, memory {growth / (1 << 20):+.0f} MiB, accepts after {again_s:.1f} s,"
+        f"{load.failed} failed requests, memory {growth / (1 << 20):+.0f} MiB, accepts after {recovered_s:.1f} s,"
         f" the peer is back, term {term} before, {after} after",
-        not load.failed and growth <= GROWTH_MOST and results.in_time(again_s <= AGAIN_WITHIN_S),
+        not load.failed and growth <= MAX_GROWTH and results.in_time(recovered_s <= RECOVERS_WITHIN_S),
     )
 
 
@@ -230,35 +230,35 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
         *nice(long),
         sys.executable,
         "-P",
-        str(scenes.ATTACKS),
+        str(helpers.ATTACKS),
         "--kind=flood",
         f"--at={at}",
         f"--seconds={seconds}",
     ]
     options = [f"--rate={OFFERED_PER_S}", "--name=node-2"]
     lab.stop("node-1")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
-    with lab.watch(0.1) as watch, run_operators(lab, ["node-1"], names=[target], interval_s=0.05, keep=True) as orders:
-        until(lambda: None if len(orders.done()) > 5 else "orders", within_s=10)
-        before, began_s = scenes.usage(lab, target), time.monotonic()
-        place = lab.topology.instance("node-2").namespace
+    with lab.watch(0.1) as watch, run_operators(lab, ["node-1"], names=[target], interval_s=0.05, keep=True) as calls:
+        until(lambda: None if len(calls.done()) > 5 else "orders", within_s=10)
+        before, began_s = helpers.usage(lab, target), time.monotonic()
+        namespace = lab.topology.instance("node-2").namespace
         flood = subprocess.run(
-            namespace_command(place, [*command, *options]),
+            namespace_command(namespace, [*command, *options]),
             capture_output=True,
             text=True,
             timeout=seconds + WAIT_S,
             check=True,
         )
-        after = scenes.usage(lab, target)
-        lost = scenes.fallen(watch, began_s, {"node-0"})
-        percent, slow_s = scenes.slow_s([order.took_s for order in orders.all if order.began_s >= began_s])
-        failed = [order for order in orders.all if order.error]
+        after = helpers.usage(lab, target)
+        lost = helpers.removed_nodes(watch, began_s, {"node-0"})
+        percent, latency_s = helpers.latency_s([call.took_s for call in calls.all if call.began_s >= began_s])
+        failed = [call for call in calls.all if call.error]
     sent = json.loads(flood.stdout)["sent"] / seconds
     cores = (after.cpu_s - before.cpu_s) / (after.at_s - before.at_s)
-    results.judge(
+    results.check(
         "flood of checks",
         f"{OFFERED_PER_S}/s offered from one node for {seconds} s, {sent:.0f}/s accepted",
         f"0 other nodes removed, ≤ 1 core, commands take p{percent} ≤ {1000 * FLOODED_P99_S:.0f} ms",
-        f"removed: {sorted(lost) or 'none'}; {cores:.2f} cores; commands take p{percent} {1000 * slow_s:.1f} ms,"
+        f"removed: {sorted(lost) or 'none'}; {cores:.2f} cores; commands take p{percent} {1000 * latency_s:.1f} ms,"
         f" {len(failed)} failed",
-        not lost and cores <= 1.0 and results.in_time(slow_s <= FLOODED_P99_S) and not failed,
+        not lost and cores <= 1.0 and results.in_time(latency_s <= FLOODED_P99_S) and not failed,
     )

@@ -11,26 +11,26 @@ from gale.lab.topology import CLIENTS_PORT, address, endpoint
 
 OPTIONS = LabOptions(load_balancers=1, nodes=1)
 LB = "lb-0"
-AGAIN_WITHIN_S = 15.0
+RECOVERS_WITHIN_S = 15.0
 """For a busy machine, where the kernel takes seconds to verify programs."""
 OTHER_HOST = 99
 
 pytestmark = [pytest.mark.thorough("repeated faults under load"), pytest.mark.discards]
 
 
-def ready(lab: Lab) -> str:
+def readyz(lab: Lab) -> str:
     return lab.run(LB, ["curl", "-s", "-m", "2", "http://127.0.0.1:5556/readyz"]).stdout.strip()
 
 
-def until_answered(lab: Lab, where: str) -> None:
+def until_answered(lab: Lab, target: str) -> None:
     def missing() -> str | None:
-        answered = lab.run("client", ["curl", "-s", "-m", "1", "-o", "/dev/null", f"http://{where}/"]).returncode == 0
-        return None if answered else f"an answer from {where}; /readyz: {ready(lab)}"
+        answered = lab.run("client", ["curl", "-s", "-m", "1", "-o", "/dev/null", f"http://{target}/"]).returncode == 0
+        return None if answered else f"an answer from {target}; /readyz: {readyz(lab)}"
 
-    until(missing, AGAIN_WITHIN_S)
+    until(missing, RECOVERS_WITHIN_S)
 
 
-def make_anew(lab: Lab, interface: str) -> None:
+def recreate_interface(lab: Lab, interface: str) -> None:
     """With the MAC address that it had, as a bond, a bridge or a VLAN has it again."""
     namespace, port = lab.topology.instance(LB).namespace, f"{LB}-{interface[:3]}"
     own = getattr(lab.topology.instance(LB), interface)
@@ -45,18 +45,18 @@ def make_anew(lab: Lab, interface: str) -> None:
             ethtool -K {port} gro on'
         ip address add {own}/24 dev {interface}
         ip link set {interface} address $mac up"""
-    told = lab.run(LB, ["sh", "-ec", shell])
-    assert told.returncode == 0, told.stderr
-    assert f"there is no interface '{interface}'" in told.stdout
+    result = lab.run(LB, ["sh", "-ec", shell])
+    assert result.returncode == 0, result.stderr
+    assert f"there is no interface '{interface}'" in result.stdout
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
 def test_an_interface_that_is_made_anew(lab: Lab, interface: str) -> None:
-    where = endpoint(lab.topology.instance(LB))
-    until_answered(lab, where)
-    make_anew(lab, interface)
-    until_answered(lab, where)
-    until(lambda: None if (now := ready(lab)) == "ready" else now, AGAIN_WITHIN_S)
+    target = endpoint(lab.topology.instance(LB))
+    until_answered(lab, target)
+    recreate_interface(lab, interface)
+    until_answered(lab, target)
+    until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)
 
 
 def test_own_addresses_that_come_and_go(lab: Lab) -> None:
@@ -67,7 +67,7 @@ def test_own_addresses_that_come_and_go(lab: Lab) -> None:
     until_answered(lab, f"{other}:{CLIENTS_PORT}")
     until_answered(lab, first)
     lab.run(LB, ["ip", "address", "flush", "dev", "public"])
-    until(lambda: None if "has no IPv4 address for service" in ready(lab) else ready(lab), AGAIN_WITHIN_S)
+    until(lambda: None if "has no IPv4 address for service" in readyz(lab) else readyz(lab), RECOVERS_WITHIN_S)
     lab.run(LB, ["ip", "address", "add", f"{lab.topology.instance(LB).public}/24", "dev", "public"])
     until_answered(lab, first)
-    until(lambda: None if (now := ready(lab)) == "ready" else now, AGAIN_WITHIN_S)
+    until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.history import linearizable
 from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
@@ -17,26 +17,26 @@ pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
 MEDIAN_S, WORST_S = 0.6, 1.2
-LONGEST_ORDER_S = 4.0
+COMMAND_TIMEOUT_S = 4.0
 
 
-def kill_the_leader(lab: Lab, long: bool) -> tuple[float, scenes.UnderLoad]:
+def kill_the_leader(lab: Lab, long: bool) -> tuple[float, helpers.LoadResult]:
     """Seconds from the kill to the first order that was given after it and done, and the load on the killed one."""
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        rest = scenes.others(lab, first)
+        first = helpers.leader(lab, watch)
+        rest = helpers.others(lab, first)
         with (
-            scenes.under_load(lab, first, long) as load,
-            run_operators(lab, ["node-2"], names=rest, clients=2, interval_s=0.02) as orders,
+            helpers.under_load(lab, first, long) as load,
+            run_operators(lab, ["node-2"], names=rest, clients=2, interval_s=0.02) as calls,
         ):
-            until(lambda: None if orders.done() else "an order", within_s=STARTS_WITHIN_S)
+            until(lambda: None if calls.done() else "an order", within_s=STARTS_WITHIN_S)
             killed_s = time.monotonic()
             lab.kill(first)
-            until(lambda: None if orders.done(killed_s) else "an order after the kill", within_s=10)
-            took_s = min(order.ended_s for order in orders.done(killed_s)) - killed_s
+            until(lambda: None if calls.done(killed_s) else "an order after the kill", within_s=10)
+            took_s = min(call.ended_s for call in calls.done(killed_s)) - killed_s
             time.sleep(0.5)
         lab.start(first)
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
     return took_s, load
 
 
@@ -47,7 +47,7 @@ def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: 
     least = min(load.rate for _, load in rounds)
     median_s, worst_s = statistics.median(took), max(took)
     of_many = f"median ≤ {MEDIAN_S} s, " if long else ""  # the short form has one, which is its worst
-    results.judge(
+    results.check(
         "kill -9 of the leader under load",
         f"kills: {len(rounds)}, ≥ {least:.0f} requests/s through the killed one",
         f"0 failed requests; next commit {of_many}worst ≤ {WORST_S} s",
@@ -65,28 +65,28 @@ def test_what_is_tried_again_is_done_once(lab: Lab, results: Results, long: bool
     kills = 8 if long else 1
     with (
         lab.watch(0.05, local=True) as watch,
-        run_operators(lab, ["node-1", "node-2"], clients=6, interval_s=0.05, reads=0.4) as orders,
+        run_operators(lab, ["node-1", "node-2"], clients=6, interval_s=0.05, reads=0.4) as calls,
     ):
         for _ in range(kills):
-            kill_and_start(lab, watch, orders)
-    hung = [order for order in orders.all if order.took_s > LONGEST_ORDER_S]
-    unknown = len(orders.all) - len(orders.done())
-    unexplained = [node for node in ("node-1", "node-2") if not linearizable(orders.all, node)]
-    results.judge(
+            kill_and_start(lab, watch, calls)
+    hung = [call for call in calls.all if call.took_s > COMMAND_TIMEOUT_S]
+    unknown = len(calls.all) - len(calls.done())
+    unexplained = [node for node in ("node-1", "node-2") if not linearizable(calls.all, node)]
+    results.check(
         "retry storm",
         f"6 operators at once, kills: {kills}",
-        f"no command is applied twice, each ends within {LONGEST_ORDER_S:g} s",
-        f"{len(orders.done())} acknowledged, {unknown} with unknown outcome; not linearizable: {unexplained or 'none'};"
+        f"no command is applied twice, each ends within {COMMAND_TIMEOUT_S:g} s",
+        f"{len(calls.done())} acknowledged, {unknown} with unknown outcome; not linearizable: {unexplained or 'none'};"
         f" {len(hung)} took longer",
         not unexplained and results.in_time(not hung),
     )
 
 
-def kill_and_start(lab: Lab, watch: StatusFeed, orders: OperatorFeed) -> None:
-    first = scenes.leader(lab, watch)
+def kill_and_start(lab: Lab, watch: StatusFeed, calls: OperatorFeed) -> None:
+    first = helpers.leader(lab, watch)
     killed_s = time.monotonic()
     lab.kill(first)
-    until(lambda: None if orders.done(killed_s) else "an order after the kill", within_s=10)
+    until(lambda: None if calls.done(killed_s) else "an order after the kill", within_s=10)
     time.sleep(0.2)
     lab.start(first)
-    scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+    helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)

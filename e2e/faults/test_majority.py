@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -23,9 +23,9 @@ OPTIONS = LabOptions()
 NODES = ("node-0", "node-1", "node-2")
 
 
-def fallen(lab: Lab, watch: StatusFeed, names: list[str], since_s: float) -> set[str]:
+def removed_nodes(lab: Lab, watch: StatusFeed, names: list[str], since_s: float) -> set[str]:
     """Nodes that one of these load balancers has said not to route since then."""
-    asked = set(scenes.servers(lab, names))
+    asked = set(helpers.servers(lab, names))
     reports = [report for report in watch.since(since_s) if report.server in asked]
     assert reports
     return {node for report in reports for node, phase in view.phases(report).items() if phase != "routing"}
@@ -34,23 +34,23 @@ def fallen(lab: Lab, watch: StatusFeed, names: list[str], since_s: float) -> set
 def cut_private_link(lab: Lab, faults: HostFaults, name: str, away_s: float) -> tuple[set[str], int]:
     """What fell out of routing on the others, and the fails that were counted."""
     with lab.watch(0.05) as watch:
-        until(lambda: missing_vouching(lab, watch), within_s=10)
-        rest = scenes.others(lab, name)
-        before, fell_before = fails(watch, lab.servers[0]), falls(lab, rest)
+        until(lambda: missing_passed_checks(lab, watch), within_s=10)
+        rest = helpers.others(lab, name)
+        before, fell_before = fails(watch, lab.servers[0]), logged_removals(lab, rest)
         faults.cut(name)
         time.sleep(away_s)
         faults.heal(name)
         time.sleep(CHECKS_TIMEOUT_S)
-        until(lambda: missing_vouching(lab, watch), within_s=10)
+        until(lambda: missing_passed_checks(lab, watch), within_s=10)
         after = fails(watch, lab.servers[0])
-        fell = {node for _, node in falls(lab, rest) - fell_before}
+        fell = {node for _, node in logged_removals(lab, rest) - fell_before}
         return fell, sum(after.values()) - sum(before.values())
 
 
-def missing_vouching(lab: Lab, watch: StatusFeed) -> str | None:
+def missing_passed_checks(lab: Lab, watch: StatusFeed) -> str | None:
     """What is missing until every load balancer has heard every node often enough. Sooner the next one that is cut off
     would be the second that does not hear them."""
-    if missing := scenes.routing(lab, watch):
+    if missing := helpers.missing_routing(lab, watch):
         return missing
     for report in watch.latest.values():
         for node in report.status["nodes"] if report.status else ():
@@ -59,13 +59,13 @@ def missing_vouching(lab: Lab, watch: StatusFeed) -> str | None:
     return None
 
 
-def falls(lab: Lab, names: list[str]) -> Counter[tuple[str, str]]:
+def logged_removals(lab: Lab, names: list[str]) -> Counter[tuple[str, str]]:
     """How often these load balancers have written that a node routes no more: none is too short for that."""
     return Counter(
         (name, node)
         for name in names
         for node in NODES
-        for _, change in scenes.transitions(lab, name, node)
+        for _, change in helpers.transitions(lab, name, node)
         if change.startswith("routing -> ")
     )
 
@@ -83,7 +83,7 @@ def test_a_cut_private_link_of_one_load_balancer_removes_no_node(
     rounds = [cut_private_link(lab, faults, lb, away_s) for lb in (("lb-0", "lb-1", "lb-2") if long else ("lb-0",))]
     lost = set[str]().union(*(fell for fell, _ in rounds))
     counted = sum(more for _, more in rounds)
-    results.judge(
+    results.check(
         "majority health",
         f"private link of a load balancer cut for {away_s} s, rounds: {len(rounds)}",
         "no node is removed",
@@ -96,19 +96,19 @@ def test_a_node_that_two_of_three_do_not_hear_is_removed_and_by_one_is_kept(
     lab: Lab, faults: HostFaults, results: Results
 ) -> None:
     with lab.watch(0.05) as watch:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()
-        faults.lose("node-1", "lb-0")
+        faults.drop_packets("node-1", "lb-0")
         time.sleep(CHECKS_TIMEOUT_S + 1)
-        by_one = fallen(lab, watch, ["lb-0", "lb-1", "lb-2"], began_s)
-        faults.lose("node-1", "lb-1")
+        by_one = removed_nodes(lab, watch, ["lb-0", "lb-1", "lb-2"], began_s)
+        faults.drop_packets("node-1", "lb-1")
         cut_s = time.monotonic()
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=10)
         took_s = time.monotonic() - cut_s
-        faults.deliver()
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        faults.end_packet_loss()
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
     within_s = CHECKS_TIMEOUT_S + 0.5
-    results.judge(
+    results.check(
         "majority health",
         "a node unheard by one, then by two of three",
         f"kept, then removed within {within_s} s",
@@ -122,7 +122,7 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
 ) -> None:
     through = endpoint(lab.topology.instance("lb-2"))
     with lab.watch(0.05) as watch:
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         with lab.traffic([through], rate=300) as traffic:
             until(
                 lambda: None if traffic.totals and traffic.totals[through].ok > 100 else "requests",
@@ -143,9 +143,9 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
             lab.start(name)
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=STARTS_WITHIN_S)
         lab.start("node-1")
-        until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
     within_s = CHECKS_TIMEOUT_S + 0.5
-    results.judge(
+    results.check(
         "degraded mode",
         "two of three killed, then a node",
         f"0 failed requests before the node dies; it is avoided within {within_s} s",

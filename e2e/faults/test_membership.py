@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import view
@@ -19,14 +19,14 @@ from gale.lab.topology import api_server, endpoint
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
 
-OPTIONS = patient_lab(load_balancers=5, members=3)
+OPTIONS = lenient_lab(load_balancers=5, members=3)
 
 
 def endpoints(lab: Lab, names: Sequence[str]) -> list[str]:
     return [endpoint(lab.topology.instance(name)) for name in names]
 
 
-def roll(lab: Lab, running: Sequence[str], members: Sequence[str]) -> int:
+def rolling_restart(lab: Lab, running: Sequence[str], members: Sequence[str]) -> int:
     """Give those that run the new list, one after the other; returns what failed through the others meanwhile."""
     failed = 0
     for name in running:
@@ -46,10 +46,10 @@ def settle(lab: Lab, names: Sequence[str]) -> None:
     servers = [api_server(lab.topology.instance(name)) for name in names]
     with lab.watch(0.1, local=True) as watch:
         time.sleep(0.5)
-        scenes.until_level(watch, servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, servers, within_s=STARTS_WITHIN_S)
 
 
-def tell_nodes(lab: Lab, members: Sequence[str]) -> None:
+def reconfigure_nodes(lab: Lab, members: Sequence[str]) -> None:
     """Nodes send their checks to the new list from now on; one restarts after the other."""
     for node in lab.topology.node_instances:
         lab.configure(node.name, members)
@@ -57,20 +57,20 @@ def tell_nodes(lab: Lab, members: Sequence[str]) -> None:
         lab.start(node.name)
         servers = [api_server(lab.topology.instance(name)) for name in members if lab.running(name)]
         with lab.watch(0.1) as watch:
-            until(partial(routes, watch, servers, node.name), STARTS_WITHIN_S)
+            until(partial(missing_route, watch, servers, node.name), STARTS_WITHIN_S)
 
 
-def routes(watch: StatusFeed, servers: Sequence[str], node: str) -> str | None:
+def missing_route(watch: StatusFeed, servers: Sequence[str], node: str) -> str | None:
     return view.missing_for_routing({s: watch.latest[s] for s in servers if s in watch.latest}, servers, [node])
 
 
-def decide(lab: Lab, names: Sequence[str]) -> int:
+def count_commits(lab: Lab, names: Sequence[str]) -> int:
     """Orders that are done, of five through each of these."""
-    with run_operators(lab, ["node-1"], names=names, clients=5, count=len(names)) as orders:
-        until(lambda: None if len(orders.all) == 5 * len(names) else "every order", STARTS_WITHIN_S)
+    with run_operators(lab, ["node-1"], names=names, clients=5, count=len(names)) as calls:
+        until(lambda: None if len(calls.all) == 5 * len(names) else "every order", STARTS_WITHIN_S)
     with run_operators(lab, ["node-1"], names=names, kinds=["undrain"], interval_s=0.1) as undrain:
-        until(lambda: scenes.missing_order(undrain), within_s=10)
-    return len(orders.done())
+        until(lambda: helpers.missing_commit(undrain), within_s=10)
+    return len(calls.done())
 
 
 @pytest.mark.discards
@@ -81,18 +81,18 @@ def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: 
         grown = [*members, new]
         lab.configure(new, grown)
         lab.start(new)
-        failed += roll(lab, members, grown)
+        failed += rolling_restart(lab, members, grown)
         settle(lab, grown)
-        tell_nodes(lab, grown)
+        reconfigure_nodes(lab, grown)
         members = grown
-        done, asked = done + decide(lab, members), asked + 5 * len(members)
+        done, asked = done + count_commits(lab, members), asked + 5 * len(members)
     killed = members[: len(members) - 3]
     for name in killed:
         lab.kill(name)
     rest = [name for name in members if name not in killed]
     settle(lab, rest)
-    alone = decide(lab, rest)
-    results.judge(
+    alone = count_commits(lab, rest)
+    results.check(
         "membership",
         f"3 to {len(members)} load balancers, each list rolled out one by one, then {len(killed)} killed",
         "0 failed requests through the others; all commit, and so does the majority that is left",
@@ -107,18 +107,18 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
     lab.kill("lb-2")
     settle(lab, ["lb-0", "lb-1"])
     two = ["lb-0", "lb-1"]
-    failed = roll(lab, two, two)
+    failed = rolling_restart(lab, two, two)
     three = [*two, "lb-3"]
     lab.configure("lb-3", three)
     lab.start("lb-3")
-    failed += roll(lab, two, three)
+    failed += rolling_restart(lab, two, three)
     settle(lab, three)
-    tell_nodes(lab, three)
-    done = decide(lab, three)
+    reconfigure_nodes(lab, three)
+    done = count_commits(lab, three)
     lab.kill("lb-0")
     settle(lab, ["lb-1", "lb-3"])
-    after = decide(lab, ["lb-1", "lb-3"])
-    results.judge(
+    after = count_commits(lab, ["lb-1", "lb-3"])
+    results.check(
         "membership",
         "lb-2 is dead: taken off the list, lb-3 put on it, then lb-0 killed",
         "0 failed requests through the other; all commit; the new one carries the majority",
@@ -128,7 +128,7 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
 
 
 @pytest.mark.discards
-@pytest.mark.lab(patient_lab(load_balancers=3, members=1))
+@pytest.mark.lab(lenient_lab(load_balancers=3, members=1))
 def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) -> None:
     """The first restarts between the two new ones. Its programs stay attached, so it forwards on."""
     names = ["lb-0", "lb-1", "lb-2"]
@@ -140,7 +140,7 @@ def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) 
             lab.start(name)
             settle(lab, ["lb-0"])
         settle(lab, names)
-        grown = decide(lab, names)
+        grown = count_commits(lab, names)
         for stays in (names[:2], names[:1]):
             lab.stop(names[len(stays)])
             for name in stays:
@@ -148,10 +148,10 @@ def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) 
                 lab.stop(name)
                 lab.start(name)
             settle(lab, stays)
-        alone = decide(lab, names[:1])
+        alone = count_commits(lab, names[:1])
     assert traffic.final is not None
     failed = traffic.final.total.failed
-    results.judge(
+    results.check(
         "membership",
         "1 to 3 load balancers and back to 1, one restart after the other",
         "0 failed requests through the first; all three commit, then the one that is left",
@@ -169,7 +169,7 @@ def test_a_list_that_differs_by_more_than_one_is_explained(lab: Lab, results: Re
     until(lambda: "lb-2 runs" if lab.running("lb-2") else None, STARTS_WITHIN_S)
     said = lab.log("lb-2")[before:].strip().splitlines()
     lab.configure("lb-2")
-    results.judge(
+    results.check(
         "membership",
         "two entries of the list change at once",
         "refused at the start in one line",

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.history import linearizable
-from e2e.faults.results import Results, counted
+from e2e.faults.results import Results, as_text
 from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -28,12 +28,12 @@ CLIENTS = 8
 CONVERGED_WITHIN_S = 3.0
 
 
-def trouble(lab: Lab, faults: HostFaults, chance: random.Random) -> str:
+def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
     """One fault and its end, at a time when all is well; returns what it was."""
     names = [lb.name for lb in lab.topology.lbs]
-    name, other = chance.sample(names, 2)
-    kind = chance.choice(["kill", "kill two", "pause", "cut", "one way", "loss"])
-    for_s = chance.uniform(0.3, 2.0)
+    name, other = rng.sample(names, 2)
+    kind = rng.choice(["kill", "kill two", "pause", "cut", "one way", "loss"])
+    for_s = rng.uniform(0.3, 2.0)
     match kind:
         case "kill" | "kill two":
             down = [name, other] if kind == "kill two" else [name]
@@ -52,16 +52,16 @@ def trouble(lab: Lab, faults: HostFaults, chance: random.Random) -> str:
             time.sleep(for_s)
             faults.heal(name)
         case "one way":
-            faults.lose(name, other)
+            faults.drop_packets(name, other)
             time.sleep(for_s)
-            faults.deliver()
+            faults.end_packet_loss()
         case "loss":
             for source in names:
                 for target in set(names) - {source}:
-                    faults.lose(source, target, 30)
+                    faults.drop_packets(source, target, 30)
             time.sleep(for_s)
-            faults.deliver()
-    time.sleep(chance.uniform(0, 1.0))
+            faults.end_packet_loss()
+    time.sleep(rng.uniform(0, 1.0))
     return kind
 
 
@@ -71,7 +71,7 @@ def replicas(watch: StatusFeed) -> dict[str, Any]:
     return {server: (status["generation"], status["nodes"]) for server, status in statuses.items()}
 
 
-def differ(lab: Lab, watch: StatusFeed) -> str | None:
+def missing_agreement(lab: Lab, watch: StatusFeed) -> str | None:
     held = replicas(watch)
     if len(held) < len(lab.servers):
         return f"{len(held)} of {len(lab.servers)} answer"
@@ -83,39 +83,39 @@ def differ(lab: Lab, watch: StatusFeed) -> str | None:
     return None if set(maps.values()) == {first[0]} else f"the maps are not of generation {first[0]}: {maps}"
 
 
-def unstarted(lab: Lab, watch: StatusFeed) -> str | None:
+def missing_replies(lab: Lab, watch: StatusFeed) -> str | None:
     """What is missing until all answer, with a quorum or without: how long a start takes is not measured here."""
     silent = [server for server, report in watch.latest.items() if not report.status]
     return f"an answer of {silent}" if silent else None
 
 
-def live_through(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[OperatorFeed, dict[str, int], float]:
+def run_nemesis(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[OperatorFeed, dict[str, int], float]:
     """What was told, which faults there were, and how long after the end all hold the same."""
-    chance, troubles = random.Random(seed), Counter[str]()
+    rng, injected = random.Random(seed), Counter[str]()
     with lab.watch(0.1) as watch:
-        until(lambda: scenes.routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
-        with run_operators(lab, NODES, clients=CLIENTS, interval_s=0.1, reads=0.4, seed=seed) as orders:
+        until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
+        with run_operators(lab, NODES, clients=CLIENTS, interval_s=0.1, reads=0.4, seed=seed) as calls:
             end_s = time.monotonic() + for_s
             while time.monotonic() < end_s:
-                troubles[trouble(lab, faults, chance)] += 1
+                injected[inject_fault(lab, faults, rng)] += 1
             faults.repair()
-            until(lambda: unstarted(lab, watch), within_s=STARTS_WITHIN_S)
+            until(lambda: missing_replies(lab, watch), within_s=STARTS_WITHIN_S)
             healed_s = time.monotonic()
-            until(lambda: scenes.missing_order(orders, healed_s), within_s=15)
-        level_s = until(lambda: differ(lab, watch), within_s=15)
-    return orders, dict(troubles), level_s
+            until(lambda: helpers.missing_commit(calls, healed_s), within_s=15)
+        caught_up_s = until(lambda: missing_agreement(lab, watch), within_s=15)
+    return calls, dict(injected), caught_up_s
 
 
 def test_no_history_is_without_an_explanation(lab: Lab, faults: HostFaults, results: Results, long: bool) -> None:
     for seed in range(5 if long else 1):
         for_s = 60 if long else 5
-        orders, troubles, level_s = live_through(lab, faults, seed, for_s)
-        unexplained = [node for node in NODES if not linearizable(orders.all, node)]
-        results.judge(
+        calls, injected, caught_up_s = run_nemesis(lab, faults, seed, for_s)
+        unexplained = [node for node in NODES if not linearizable(calls.all, node)]
+        results.check(
             "history under a nemesis",
-            f"seed {seed}, {for_s} s, {CLIENTS} operators, {sum(troubles.values())} faults: {counted(troubles)}",
+            f"seed {seed}, {for_s} s, {CLIENTS} operators, {sum(injected.values())} faults: {as_text(injected)}",
             f"commands are linearizable; replicas and kernel tables agree within {CONVERGED_WITHIN_S:g} s",
-            f"{len(orders.done())} commands acknowledged, {len(orders.all) - len(orders.done())} with unknown outcome;"
-            f" not linearizable: {unexplained or 'none'}; all agree after {level_s:.1f} s",
-            not unexplained and results.in_time(level_s <= CONVERGED_WITHIN_S),
+            f"{len(calls.done())} commands acknowledged, {len(calls.all) - len(calls.done())} with unknown outcome;"
+            f" not linearizable: {unexplained or 'none'}; all agree after {caught_up_s:.1f} s",
+            not unexplained and results.in_time(caught_up_s <= CONVERGED_WITHIN_S),
         )

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.tools.faults import HostFaults
@@ -28,31 +28,31 @@ COMPACTED_AFTER = 5_500  # orders; the log is compacted once it has 5,000 entrie
 
 def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
     """What is missing until these load balancers name one of themselves."""
-    asked = scenes.servers(lab, names)
+    asked = helpers.servers(lab, names)
     if missing := view.missing_for_leader(watch.latest, asked, None):
         return missing
     named = view.leader(watch.latest[server] for server in asked)
-    return None if scenes.name_of(lab, named) in names else f"{named} is still named"
+    return None if helpers.name_of(lab, named) in names else f"{named} is still named"
 
 
-def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, bool]:
+def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[float, bool]:
     """Seconds from the heal until it is level, and whether leader and term stayed as they were."""
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        (of_leader,) = scenes.servers(lab, [first])
-        follower, other = scenes.others(lab, first)
+        first = helpers.leader(lab, watch)
+        (of_leader,) = helpers.servers(lab, [first])
+        follower, other = helpers.others(lab, first)
         before = watch.last_reply[of_leader].status
         assert before is not None
         with lab.watch(0.02, inside=follower, local=True) as alone:
             until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
             faults.cut(follower)
-            with run_operators(lab, ["node-1"], names=[first, other], interval_s=0.5) as orders:
-                time.sleep(away_s)
-            assert not [order for order in orders.all if order.error], orders.all
-            assert not scenes.own(alone)["quorum"]
+            with run_operators(lab, ["node-1"], names=[first, other], interval_s=0.5) as calls:
+                time.sleep(isolated_s)
+            assert not [call for call in calls.all if call.error], calls.all
+            assert not helpers.own_status(alone)["quorum"]
 
             def behind() -> str | None:
-                theirs, mine = watch.last_reply[of_leader].status, scenes.own(alone)
+                theirs, mine = watch.last_reply[of_leader].status, helpers.own_status(alone)
                 if not theirs or not mine.get("quorum"):
                     return "it sees no quorum"
                 applied = mine["applied_index"], theirs["applied_index"]
@@ -67,15 +67,15 @@ def follower_away(lab: Lab, faults: HostFaults, away_s: float) -> tuple[float, b
 
 
 @pytest.mark.parametrize(
-    "away_s", [5, pytest.param(40, marks=pytest.mark.long_form), pytest.param(120, marks=pytest.mark.long_form)]
+    "isolated_s", [5, pytest.param(40, marks=pytest.mark.long_form), pytest.param(120, marks=pytest.mark.long_form)]
 )
 def test_a_follower_comes_back_at_once_however_long_it_was_away(
-    lab: Lab, faults: HostFaults, results: Results, away_s: float
+    lab: Lab, faults: HostFaults, results: Results, isolated_s: float
 ) -> None:
-    took_s, same = follower_away(lab, faults, away_s)
-    results.judge(
+    took_s, same = isolate_follower(lab, faults, isolated_s)
+    results.check(
         "partition of a follower",
-        f"cut off for {away_s} s",
+        f"cut off for {isolated_s} s",
         f"catches up within {REJOINS_WITHIN_S:g} s after the repair, leader and term unchanged",
         f"caught up after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
         results.in_time(took_s <= REJOINS_WITHIN_S and same),  # a leader that stalls is deposed too
@@ -86,16 +86,16 @@ def test_a_follower_comes_back_at_once_however_long_it_was_away(
 class StaleLeader:
     stepped_down_s: float
     elected_s: float
-    level_s: float
+    caught_up_s: float
     stale_reads: int
     false_writes: int
 
 
-def leader_away(lab: Lab, faults: HostFaults) -> StaleLeader:
+def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
     """The leader is cut off while it is asked and told on its own machine."""
     with lab.watch(0.02, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        rest = scenes.others(lab, first)
+        first = helpers.leader(lab, watch)
+        rest = helpers.others(lab, first)
         with (
             lab.watch(0.02, inside=first, local=True) as alone,
             run_operators(lab, ["node-1"], inside=first, interval_s=0.02, reads=1.0, clients=4) as reads,
@@ -107,37 +107,37 @@ def leader_away(lab: Lab, faults: HostFaults) -> StaleLeader:
             faults.cut(first)
             cut_s = time.monotonic()
             stepped_down_s = until(
-                lambda: "it still sees a quorum" if scenes.own(alone).get("quorum") else None, within_s=5
+                lambda: "it still sees a quorum" if helpers.own_status(alone).get("quorum") else None, within_s=5
             )
             until(lambda: missing_leader(lab, watch, rest), within_s=5)
             elected_s = time.monotonic() - cut_s
             with (
-                run_operators(lab, ["node-1"], names=rest, count=4, interval_s=0) as orders,
+                run_operators(lab, ["node-1"], names=rest, count=4, interval_s=0) as calls,
                 run_operators(lab, ["node-2"], inside=first, count=1) as refused,
             ):
-                until(lambda: None if len(orders.all) == 4 and refused.all else "an answer to all orders", within_s=20)
-            assert orders.done(), orders.all
-            committed_s = orders.done()[0].ended_s
+                until(lambda: None if len(calls.all) == 4 and refused.all else "an answer to all orders", within_s=20)
+            assert calls.done(), calls.all
+            committed_s = calls.done()[0].ended_s
             time.sleep(0.3)
         stale = sum(read.began_s > committed_s for read in reads.done())
         faults.heal(first)
-        level_s = scenes.until_level(watch, lab.servers, within_s=10)
-    return StaleLeader(stepped_down_s, elected_s, level_s, stale, len(refused.done()))
+        caught_up_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
+    return StaleLeader(stepped_down_s, elected_s, caught_up_s, stale, len(refused.done()))
 
 
 def test_a_leader_that_is_cut_off_answers_as_one_no_more(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    rounds = [leader_away(lab, faults) for _ in range(10 if long else 1)]
+    rounds = [isolate_leader(lab, faults) for _ in range(10 if long else 1)]
     down_s, stale = max(r.stepped_down_s for r in rounds), sum(r.stale_reads for r in rounds)
     false = sum(r.false_writes for r in rounds)
-    results.judge(
+    results.check(
         "stale leader",
         f"leader cut off, rounds: {len(rounds)}",
         f"steps down within {STEPS_DOWN_WITHIN_S} s, refuses commands, 0 strong reads served stale",
         f"stepped down after {down_s:.2f} s, {false} commands accepted, {stale} stale reads;"
         f" another leads after {max(r.elected_s for r in rounds):.2f} s at most,"
-        f" caught up {max(r.level_s for r in rounds):.2f} s after the repair",
+        f" caught up {max(r.caught_up_s for r in rounds):.2f} s after the repair",
         results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false,
     )
 
@@ -149,34 +149,34 @@ class Pending:
     snapshots: int
 
 
-def leader_away_with_orders(lab: Lab, faults: HostFaults, away_s: float, count: int) -> Pending:
+def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_s: float, count: int) -> Pending:
     """Operators at a leader that nobody hears order node-2 about; the others give `count` orders about node-1."""
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        rest = scenes.others(lab, first)
-        with run_operators(lab, ["node-2"], inside=first, count=3, interval_s=0) as orders:
-            until(lambda: None if len(orders.done()) == 3 else "three orders", within_s=STARTS_WITHIN_S)
-        drained = orders.all[-1].kind == "drain"
+        first = helpers.leader(lab, watch)
+        rest = helpers.others(lab, first)
+        with run_operators(lab, ["node-2"], inside=first, count=3, interval_s=0) as calls:
+            until(lambda: None if len(calls.done()) == 3 else "three orders", within_s=STARTS_WITHIN_S)
+        drained = calls.all[-1].kind == "drain"
         faults.cut(first)
         cut_s = time.monotonic()
         with run_operators(lab, ["node-2"], inside=first, clients=3, count=2, interval_s=0, seed=int(cut_s)) as pending:
             until(lambda: missing_leader(lab, watch, rest), within_s=5)
-            snapshots = order(lab, rest, count)
-            time.sleep(max(0.0, cut_s + away_s - time.monotonic()))
+            snapshots = call(lab, rest, count)
+            time.sleep(max(0.0, cut_s + isolated_s - time.monotonic()))
             faults.heal(first)
-            scenes.until_level(watch, lab.servers, within_s=10)
+            helpers.wait_caught_up(watch, lab.servers, within_s=10)
             until(lambda: None if len(pending.all) == 6 else "an answer to all", within_s=15)
         with run_operators(lab, ["node-2"], count=3, interval_s=0, reads=1.0) as reads:
             until(lambda: None if len(reads.done()) == 3 else "three reads", within_s=STARTS_WITHIN_S)
     final = {read.drained for read in reads.all}
     assert len(final) == 1, reads.all
-    acknowledged = [order for order in pending.all if order.error is None]
-    undecided = {order.kind == "drain" for order in pending.all if order.error}
-    possible = {order.kind == "drain" for order in acknowledged} or {drained}
+    acknowledged = [call for call in pending.all if call.error is None]
+    undecided = {call.kind == "drain" for call in pending.all if call.error}
+    possible = {call.kind == "drain" for call in acknowledged} or {drained}
     return Pending(len(acknowledged), int(not final <= possible | undecided), snapshots)
 
 
-def order(lab: Lab, names: list[str], count: int) -> int:
+def call(lab: Lab, names: list[str], count: int) -> int:
     """Give so many orders; returns how many load balancers wrote a snapshot."""
     files = [lab.store.state(name) / "snapshot" for name in names]
 
@@ -184,9 +184,9 @@ def order(lab: Lab, names: list[str], count: int) -> int:
         return [file.stat().st_mtime_ns if file.exists() else 0 for file in files]
 
     before = written()
-    with run_operators(lab, ["node-1"], names=names, clients=16, interval_s=0, keep=True) as orders:
-        until(lambda: None if len(orders.all) >= count else f"{len(orders.all)} orders", within_s=120)
-        assert len(orders.done()) > 0.99 * len(orders.all)
+    with run_operators(lab, ["node-1"], names=names, clients=16, interval_s=0, keep=True) as calls:
+        until(lambda: None if len(calls.all) >= count else f"{len(calls.all)} orders", within_s=120)
+        assert len(calls.done()) > 0.99 * len(calls.all)
     time.sleep(0.2)
     return sum(old != new for old, new in zip(before, written(), strict=True))
 
@@ -195,13 +195,13 @@ def test_what_an_isolated_leader_could_not_commit_is_told_to_nobody_as_done(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """In the long form the others compact meanwhile, so that the isolated one is filled by a snapshot."""
-    away_s, count = (8, COMPACTED_AFTER) if long else (3, 100)
+    isolated_s, count = (8, COMPACTED_AFTER) if long else (3, 100)
     lab.stop("node-1")  # what is ordered of a node that does not route moves no slot, and is done soon
-    rounds = [leader_away_with_orders(lab, faults, away_s, count) for _ in range(20 if long else 1)]
+    rounds = [isolate_leader_with_pending_commands(lab, faults, isolated_s, count) for _ in range(20 if long else 1)]
     false, told = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
-    results.judge(
+    results.check(
         "isolated leader with pending orders",
-        f"cut off ≥ {away_s} s while the others commit {count} commands, rounds: {len(rounds)}",
+        f"cut off ≥ {isolated_s} s while the others commit {count} commands, rounds: {len(rounds)}",
         "no lost command is acknowledged" + ("; the majority compacts meanwhile" if long else ""),
         f"{false} lost yet acknowledged, {told} of {6 * len(rounds)} pending commands acknowledged;"
         f" {sum(r.snapshots for r in rounds)} snapshots",
@@ -222,37 +222,37 @@ def test_half_broken_networks_do_not_stop_decisions(
 ) -> None:
     for_s = 60 if long else 5
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        one, other = scenes.others(lab, first)
+        first = helpers.leader(lab, watch)
+        one, other = helpers.others(lab, first)
         began_s = time.monotonic()
         match kind:
             case "one way is cut":
-                faults.lose(one, first)
+                faults.drop_packets(one, first)
             case "30 % are lost":
                 for source in (first, one, other):
                     for target in {first, one, other} - {source}:
-                        faults.lose(source, target, 30)
+                        faults.drop_packets(source, target, 30)
             case _:
-                faults.part([one], [other])
-        with run_operators(lab, ["node-1"], interval_s=0.1, clients=3) as orders:
-            until(lambda: scenes.missing_order(orders), within_s=STARTS_WITHIN_S)
+                faults.partition([one], [other])
+        with run_operators(lab, ["node-1"], interval_s=0.1, clients=3) as calls:
+            until(lambda: helpers.missing_commit(calls), within_s=STARTS_WITHIN_S)
             first_s = time.monotonic()
             time.sleep(for_s)
-        faults.deliver()
-        changes = len(scenes.leaderships(watch, began_s)) - 1
-        level_s = scenes.until_level(watch, lab.servers, within_s=10)
-    gap_s, done = longest_gap(orders, first_s, first_s + for_s), len(orders.done(first_s))
-    results.judge(
+        faults.end_packet_loss()
+        changes = len(helpers.leaderships(watch, began_s)) - 1
+        caught_up_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
+    gap_s, done = longest_gap(calls, first_s, first_s + for_s), len(calls.done(first_s))
+    results.check(
         "half-broken network",
         f"{kind}, {for_s} s",
         "≥ 1 commit a second, ≤ 3 leader changes",
         f"{done / for_s:.1f} commits a second, longest gap {gap_s:.2f} s, {changes} leader changes,"
-        f" caught up {level_s:.2f} s after the repair",
+        f" caught up {caught_up_s:.2f} s after the repair",
         results.in_time(done >= for_s and changes <= 3),
     )
 
 
-def longest_gap(orders: OperatorFeed, begin_s: float, end_s: float) -> float:
+def longest_gap(calls: OperatorFeed, begin_s: float, end_s: float) -> float:
     """The longest time within which no order was told as done."""
-    times = [begin_s, *sorted(order.ended_s for order in orders.done() if order.ended_s < end_s), end_s]
+    times = [begin_s, *sorted(call.ended_s for call in calls.done() if call.ended_s < end_s), end_s]
     return max(after - before for before, after in itertools.pairwise(times))

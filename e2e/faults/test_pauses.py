@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
@@ -18,37 +18,37 @@ STOPPED_S = {False: 3, True: 10}
 CONVERGED_WITHIN_S = 1.0
 
 
-def pause_the_leader(lab: Lab, faults: HostFaults, long: bool) -> tuple[float, int, scenes.UnderLoad]:
+def pause_the_leader(lab: Lab, faults: HostFaults, long: bool) -> tuple[float, int, helpers.LoadResult]:
     """Seconds from the end of the pause until all are level, terms with two leaders, and the load on it."""
     with lab.watch(0.05, local=True) as watch:
-        first = scenes.leader(lab, watch)
-        (of_first,) = scenes.servers(lab, [first])
-        rest = scenes.others(lab, first)
-        with scenes.under_load(lab, first, long) as load:
+        first = helpers.leader(lab, watch)
+        (of_first,) = helpers.servers(lab, [first])
+        rest = helpers.others(lab, first)
+        with helpers.under_load(lab, first, long) as load:
             old = watch.latest[of_first].status
             assert old is not None
             faults.pause(first)
             stopped_s = time.monotonic()
-            with run_operators(lab, ["node-1"], names=rest, interval_s=0.1) as orders:
-                until(lambda: None if orders.done(stopped_s) else "an order of the others", within_s=5)
+            with run_operators(lab, ["node-1"], names=rest, interval_s=0.1) as calls:
+                until(lambda: None if calls.done(stopped_s) else "an order of the others", within_s=5)
                 time.sleep(max(0.0, stopped_s + STOPPED_S[long] - time.monotonic()))
             faults.resume(first)
             resumed_s = time.monotonic()
             with run_operators(lab, ["node-2"], names=[first], count=20, interval_s=0.01):
-                scenes.until_level(watch, lab.servers, within_s=10)
-                level_s = time.monotonic() - resumed_s
+                helpers.wait_caught_up(watch, lab.servers, within_s=10)
+                caught_up_s = time.monotonic() - resumed_s
             time.sleep(0.5)
-    terms = [term for term, _ in scenes.leaderships(watch, resumed_s)]
+    terms = [term for term, _ in helpers.leaderships(watch, resumed_s)]
     assert max(terms) > old["term"], "nobody else was elected"
-    return level_s, len(terms) - len(set(terms)), load
+    return caught_up_s, len(terms) - len(set(terms)), load
 
 
 def test_a_leader_that_was_stopped_leads_no_more(lab: Lab, faults: HostFaults, results: Results, long: bool) -> None:
     rounds = [pause_the_leader(lab, faults, long) for _ in range(5 if long else 1)]
     least = min(load.rate for _, _, load in rounds)
-    worst_s, twice = max(level_s for level_s, _, _ in rounds), sum(twice for _, twice, _ in rounds)
+    worst_s, twice = max(caught_up_s for caught_up_s, _, _ in rounds), sum(twice for _, twice, _ in rounds)
     failed = sum(load.failed for _, _, load in rounds)
-    results.judge(
+    results.check(
         "SIGSTOP of the leader",
         f"{STOPPED_S[long]} s, then SIGCONT, rounds: {len(rounds)}, ≥ {least:.0f} requests/s",
         f"catches up within {CONVERGED_WITHIN_S:g} s, never two leaders in a term, 0 failed requests",

@@ -6,14 +6,14 @@ import time
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.faults.results import Results, counted
+from e2e.faults import helpers
+from e2e.faults.results import Results, as_text
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
 from gale.lab.cluster import Lab
 from gale.lab.processes import namespace_command
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 
@@ -24,39 +24,39 @@ NEXT_COMMIT_S = 0.1
 
 def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Results, long: bool) -> None:
     """It comes from one that speaks as lb-2, from its address, while lb-2 is down: gale itself cannot make it."""
-    greeting = scenes.first_frame(lab, "lb-2", "lb-0").hex()
+    hello = helpers.hello_frame(lab, "lb-2", "lb-0").hex()
     lab.stop("lb-2")
     poison = raft_messages.encode({"type": "apply_command", "command": b"\0" + b"\xff poison"})
     with lab.watch(0.1, local=True) as watch:
-        rest = scenes.servers(lab, ["lb-0", "lb-1"])
-        scenes.until_level(watch, rest, within_s=10)
-        leading = scenes.leader(lab, watch, among=["lb-0", "lb-1"])
-        at = f"{lab.topology.instance(leading).private}:{scenes.RAFT_PORT}"
-        command = [sys.executable, "-P", str(scenes.ATTACKS), "--kind=say", f"--at={at}", f"--hello={greeting}"]
-        with run_operators(lab, ["node-1"], names=[leading], interval_s=0.01) as orders:
-            until(lambda: scenes.missing_order(orders), within_s=STARTS_WITHIN_S)
-            place = lab.topology.instance("lb-2").namespace
+        rest = helpers.servers(lab, ["lb-0", "lb-1"])
+        helpers.wait_caught_up(watch, rest, within_s=10)
+        leading = helpers.leader(lab, watch, among=["lb-0", "lb-1"])
+        at = f"{lab.topology.instance(leading).private}:{helpers.RAFT_PORT}"
+        command = [sys.executable, "-P", str(helpers.ATTACKS), "--kind=say", f"--at={at}", f"--hello={hello}"]
+        with run_operators(lab, ["node-1"], names=[leading], interval_s=0.01) as calls:
+            until(lambda: helpers.missing_commit(calls), within_s=STARTS_WITHIN_S)
+            namespace = lab.topology.instance("lb-2").namespace
             began_s = time.monotonic()
             subprocess.run(
-                namespace_command(place, [*command, f"--frames={poison.hex()}", "--seconds=1"]),
+                namespace_command(namespace, [*command, f"--frames={poison.hex()}", "--seconds=1"]),
                 timeout=WAIT_S,
                 check=True,
             )
             until(lambda: None if skipped(lab, "lb-0") and skipped(lab, "lb-1") else "the poison", within_s=10)
             skipped_s = time.monotonic()
-            until(lambda: scenes.missing_order(orders, skipped_s), within_s=10)
+            until(lambda: helpers.missing_commit(calls, skipped_s), within_s=10)
             time.sleep(0.3)
-        met = [order for order in orders.all if order.ended_s >= began_s]
-        failed = sum(order.error is not None for order in met)
-        percent, gap_s = (100, max(order.took_s for order in met)) if long else scenes.slow_s([o.took_s for o in met])
+        met = [call for call in calls.all if call.ended_s >= began_s]
+        failed = sum(call.error is not None for call in met)
+        percent, gap_s = (100, max(call.took_s for call in met)) if long else helpers.latency_s([o.took_s for o in met])
         lab.start("lb-2")
-        scenes.until_level(watch, lab.servers, within_s=STARTS_WITHIN_S)
+        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
     counts = {name: skipped(lab, name) for name in NAMES}
-    results.judge(
+    results.check(
         "poison command",
         "an entry that is no command, from a peer that poses as a load balancer",
         f"each skips it once, next commits ≤ {1000 * NEXT_COMMIT_S:.0f} ms (p{percent}), 0 fail",
-        f"entries skipped: {counted(counts)}; p{percent} {1000 * gap_s:.0f} ms of {len(met)} commits, {failed} failed",
+        f"entries skipped: {as_text(counts)}; p{percent} {1000 * gap_s:.0f} ms of {len(met)} commits, {failed} failed",
         set(counts.values()) == {1} and results.in_time(gap_s <= NEXT_COMMIT_S) and not failed,
     )
 

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 import gale
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.faults.starts import start
+from e2e.faults.startup import start
 from e2e.tools.clients import keep_flows
 from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 OPTIONS = LabOptions(udp=True)
 LB = "lb-0"
@@ -42,9 +42,9 @@ class Probe:
 
 
 @contextmanager
-def probing(lab: Lab, where: str, rate: int) -> Iterator[Probe]:
+def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
     """Datagrams at an even pace, from the client to the echo behind a load balancer, and back."""
-    address, _, port = where.rpartition(":")
+    address, _, port = target.rpartition(":")
     command = lab.command("client", [sys.executable, str(PROBE), address, port, str(rate)])
     found = Probe()
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -56,52 +56,52 @@ def probing(lab: Lab, where: str, rate: int) -> Iterator[Probe]:
         found.sent, found.lost, found.longest = map(int, said.split())
 
 
-def troubled(
-    lab: Lab, results: Results, long: bool, fault: str, trouble: Callable[[], None], bound_lost: bool = True
+def check_under_load(
+    lab: Lab, results: Results, long: bool, fault: str, inject_fault: Callable[[], None], forbid_loss: bool = True
 ) -> None:
     """Under requests on kept and new connections, flows that are kept, and datagrams: nothing fails."""
-    where = endpoint(lab.topology.instance(LB))
+    target = endpoint(lab.topology.instance(LB))
     with (
-        keep_flows(lab, where, KEPT, interval_s=0.2) as kept,
-        scenes.under_load(lab, LB, long) as load,
-        probing(lab, where, PROBES_PER_S[long]) as probe,
+        keep_flows(lab, target, KEPT, interval_s=0.2) as kept,
+        helpers.under_load(lab, LB, long) as load,
+        probing(lab, target, PROBES_PER_S[long]) as probe,
     ):
         until(lambda: None if kept.last else "flows", within_s=20)
         time.sleep(1)
-        trouble()
+        inject_fault()
         time.sleep(1)
         asked = time.monotonic()
-        until(lambda: None if kept.asked_since(asked) else "an answer on every flow", within_s=20)
+        until(lambda: None if kept.has_round_since(asked) else "an answer on every flow", within_s=20)
         broken = kept.broken
         alive = kept.last.alive if kept.last else 0
-    results.judge(
+    results.check(
         "takeover",
         f"{fault}, {PROBES_PER_S[long]} datagrams/s",
-        f"0 failed requests, 0 of {KEPT} flows broken" + (", 0 datagrams lost" if bound_lost else ""),
-        f"{load.told}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost",
-        not load.failed and not broken and alive == KEPT and (not bound_lost or not probe.lost),
+        f"0 failed requests, 0 of {KEPT} flows broken" + (", 0 datagrams lost" if forbid_loss else ""),
+        f"{load.summary}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost",
+        not load.failed and not broken and alive == KEPT and (not forbid_loss or not probe.lost),
     )
 
 
 def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
     times = 20 if long else 2
 
-    def trouble() -> None:
+    def inject_fault() -> None:
         for _ in range(times):
             lab.kill(LB)
             start(lab, LB)
 
-    troubled(lab, results, long, f"kill -9 and start, rounds: {times}", trouble)
+    check_under_load(lab, results, long, f"kill -9 and start, rounds: {times}", inject_fault)
 
 
 @pytest.mark.thorough("more restarts")
 @pytest.mark.long_form
 def test_stop_and_start(lab: Lab, results: Results, long: bool) -> None:
-    def trouble() -> None:
+    def inject_fault() -> None:
         lab.stop(LB)
         start(lab, LB)
 
-    troubled(lab, results, long, "stop and start", trouble)
+    check_under_load(lab, results, long, "stop and start", inject_fault)
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def other_build(tmp_path: Path) -> Path:
 def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, long: bool) -> None:
     path = os.pathsep.join([str(other_build), *filter(None, [os.environ.get("PYTHONPATH")])])
 
-    def trouble() -> None:
+    def inject_fault() -> None:
         for environment in ({"PYTHONPATH": path}, {}):
             lab.kill(LB)
             with lab.edit_record() as notes:
@@ -134,25 +134,25 @@ def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, l
             start(lab, LB)
             assert lab.log(LB).count("table=flows") > converted
 
-    troubled(lab, results, long, "a build with other tables, and back", trouble, bound_lost=False)
+    check_under_load(lab, results, long, "a build with other tables, and back", inject_fault, forbid_loss=False)
 
 
 @pytest.mark.thorough("more restarts")
 @pytest.mark.long_form
 def test_another_size_and_back(lab: Lab, results: Results, long: bool) -> None:
-    def trouble() -> None:
+    def inject_fault() -> None:
         for flows in (1 << 19, 0):  # and not fewer than usual first: ports that two flows share there would be lost
             lab.configure(LB, flows=flows)
             lab.kill(LB)
             start(lab, LB)
 
-    troubled(lab, results, long, "tables of another size, and back", trouble, bound_lost=False)
+    check_under_load(lab, results, long, "tables of another size, and back", inject_fault, forbid_loss=False)
 
 
 # Other services
 
 
-def change(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> None:
+def change_modes(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> None:
     """The service that is under load is of the first mode from now on; of the others there may be none."""
     lab.configure(LB, modes=modes)
     file = lab.store.config(LB)
@@ -169,29 +169,34 @@ def change(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> None:
 @pytest.mark.long_form
 @pytest.mark.lab(LabOptions(load_balancers=1, modes=("l2", "l4"), udp=True))
 def test_another_mode_and_back(lab: Lab, results: Results, long: bool) -> None:
-    def trouble() -> None:
-        change(lab, ("l4", "l2"))
-        change(lab, ("l2", "l4"))
+    def inject_fault() -> None:
+        change_modes(lab, ("l4", "l2"))
+        change_modes(lab, ("l2", "l4"))
 
-    troubled(lab, results, long, "l2 becomes l4, and l2 again", trouble, bound_lost=False)
+    check_under_load(lab, results, long, "l2 becomes l4, and l2 again", inject_fault, forbid_loss=False)
 
 
 @pytest.mark.thorough("more restarts")
 @pytest.mark.lab(LabOptions(load_balancers=1, modes=("l2", "l4"), udp=True))
 def test_a_mode_that_nodes_prepare_for_and_back(lab: Lab, results: Results, long: bool) -> None:
     """No other service has the address: nodes must take it before they are sent to there."""
-    change(lab, ("l4", "l2"), only_first=True)
+    change_modes(lab, ("l4", "l2"), only_first=True)
     lab.wait_routing(30)
     time.sleep(1)
 
-    def trouble() -> None:
-        change(lab, ("l2", "l4"), only_first=True)
+    def inject_fault() -> None:
+        change_modes(lab, ("l2", "l4"), only_first=True)
         time.sleep(1)
-        change(lab, ("l4", "l2"), only_first=True)
+        change_modes(lab, ("l4", "l2"), only_first=True)
 
     try:
-        troubled(
-            lab, results, long, "l4 becomes l2, which no other service is, and l4 again", trouble, bound_lost=False
+        check_under_load(
+            lab,
+            results,
+            long,
+            "l4 becomes l2, which no other service is, and l4 again",
+            inject_fault,
+            forbid_loss=False,
         )
     finally:
-        change(lab, ("l2", "l4"))
+        change_modes(lab, ("l2", "l4"))

@@ -10,7 +10,7 @@ import pytest
 from e2e.hosts.hosts import Inventory
 from e2e.waiting import until
 
-WHOLE_WITHIN_S = 120.0
+HEALTHY_WITHIN_S = 120.0
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -33,7 +33,7 @@ def machines(inventory_file: Path) -> Inventory:
 
 
 @pytest.fixture
-def whole(machines: Inventory) -> Inventory:
+def cluster(machines: Inventory) -> Inventory:
     """All of them up and routing, however the test before left them."""
-    until(machines.missing, WHOLE_WITHIN_S)
+    until(machines.missing, HEALTHY_WITHIN_S)
     return machines

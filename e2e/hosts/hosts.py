@@ -39,14 +39,14 @@ class Host:
         assert not check or done.returncode == 0, f"{self.name}: {command}: {done.stdout}{done.stderr}"
         return done.stdout
 
-    def detached(self, script: str) -> None:
+    def run_detached(self, script: str) -> None:
         """Run it there by root, also when the connection ends meanwhile."""
         self.run(f"sudo systemd-run --quiet --collect /bin/sh -c {shlex.quote(script)}")
 
     def status(self) -> dict[str, Any] | None:
         """The cluster as this load balancer sees it; None when it does not say."""
-        told = self.run(CTL.format(words="cluster status"), check=False)
-        return json.loads(told) if told.startswith("{") else None
+        output = self.run(CTL.format(words="cluster status"), check=False)
+        return json.loads(output) if output.startswith("{") else None
 
     def answer(self) -> str:
         """The name of the node that a client's request gets to by this load balancer; empty when none answers."""

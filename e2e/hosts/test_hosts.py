@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.hosts.conftest import WHOLE_WITHIN_S
+from e2e.hosts.conftest import HEALTHY_WITHIN_S
 from e2e.hosts.hosts import Host, Inventory
 from e2e.waiting import until
 
@@ -26,43 +26,44 @@ RENEWED_WITHIN_S = 30.0
 LOST_S = 20
 
 
-def answers(host: Host, times: int = 40) -> set[str]:
+def responding_nodes(host: Host, times: int = 40) -> set[str]:
     return {host.answer() for _ in range(times)}
 
 
-def lose(host: Host, inventory: Inventory) -> None:
+def disconnect(host: Host, inventory: Inventory) -> None:
     """Its private interface goes down, and up again after a while."""
     interface, peer = host.private_interface, next(each for each in inventory.load_balancers if each is not host)
     if peer.endpoint:  # gale would bring its own tunnel up again, so the card below it goes down
         interface = json.loads(host.run(f"ip -json route get {peer.endpoint}"))[0]["dev"]
-    host.detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
+    host.run_detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
 
 
-def test_everything_is_up(whole: Inventory) -> None:
-    for host, unit in whole.units.items():
+def test_everything_is_up(cluster: Inventory) -> None:
+    for host, unit in cluster.units.items():
         assert host.run(f"systemctl is-active {unit}").strip() == "active"
 
 
-def test_every_load_balancer_forwards_to_every_node(whole: Inventory) -> None:
-    for host in whole.load_balancers:
-        assert answers(host) == {node.short for node in whole.nodes}
+def test_every_load_balancer_forwards_to_every_node(cluster: Inventory) -> None:
+    for host in cluster.load_balancers:
+        assert responding_nodes(host) == {node.short for node in cluster.nodes}
 
 
-def test_a_node_is_lost(whole: Inventory) -> None:
-    lost, *others = whole.nodes
-    lose(lost, whole)
+def test_a_node_is_lost(cluster: Inventory) -> None:
+    lost, *others = cluster.nodes
+    disconnect(lost, cluster)
     left = {node.short for node in others}
     until(
-        lambda: None if answers(whole.load_balancers[0]) == left else f"{lost.short} still gets requests", OUT_WITHIN_S
+        lambda: None if responding_nodes(cluster.load_balancers[0]) == left else f"{lost.short} still gets requests",
+        OUT_WITHIN_S,
     )
-    assert all(answers(host) == left for host in whole.load_balancers)
-    until(whole.missing, LOST_S + BACK_WITHIN_S)
+    assert all(responding_nodes(host) == left for host in cluster.load_balancers)
+    until(cluster.missing, LOST_S + BACK_WITHIN_S)
 
 
-def test_the_leader_is_lost(whole: Inventory) -> None:
-    leader = whole.leader()
-    others = [host for host in whole.load_balancers if host is not leader]
-    lose(leader, whole)
+def test_the_leader_is_lost(cluster: Inventory) -> None:
+    leader = cluster.leader()
+    others = [host for host in cluster.load_balancers if host is not leader]
+    disconnect(leader, cluster)
 
     def leaderless() -> str | None:
         status = others[0].status()
@@ -70,16 +71,16 @@ def test_the_leader_is_lost(whole: Inventory) -> None:
         return None if led else f"{others[0].name} has no new leader"
 
     until(leaderless, ELECTED_WITHIN_S)
-    assert all(answers(host) == {node.short for node in whole.nodes} for host in others)
-    until(whole.missing, LOST_S + BACK_WITHIN_S)
+    assert all(responding_nodes(host) == {node.short for node in cluster.nodes} for host in others)
+    until(cluster.missing, LOST_S + BACK_WITHIN_S)
 
 
-def test_a_machine_is_rebooted(whole: Inventory) -> None:
-    rebooted, *others = whole.load_balancers
+def test_a_machine_is_rebooted(cluster: Inventory) -> None:
+    rebooted, *others = cluster.load_balancers
     started = "systemctl show --property=UserspaceTimestampMonotonic; stat -c %Y /proc/1"
     before = rebooted.run(started)
-    rebooted.detached("sleep 1; systemctl reboot")
-    failed, nodes = 0, {node.short for node in whole.nodes}
+    rebooted.run_detached("sleep 1; systemctl reboot")
+    failed, nodes = 0, {node.short for node in cluster.nodes}
 
     def away() -> str | None:
         nonlocal failed
@@ -89,61 +90,64 @@ def test_a_machine_is_rebooted(whole: Inventory) -> None:
 
     until(away, BACK_WITHIN_S)
     assert failed == 0
-    until(whole.missing, WHOLE_WITHIN_S)
+    until(cluster.missing, HEALTHY_WITHIN_S)
     # In a WireGuard network, nodes notice after seconds that their sessions are lost.
-    until(lambda: None if (heard := answers(rebooted)) == nodes else f"answers from {nodes - heard}", WHOLE_WITHIN_S)
+    until(
+        lambda: None if (heard := responding_nodes(rebooted)) == nodes else f"answers from {nodes - heard}",
+        HEALTHY_WITHIN_S,
+    )
 
 
-def test_certificates_are_renewed_without_a_restart(whole: Inventory, inventory_file: Path) -> None:
+def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventory_file: Path) -> None:
     """With so many days before their end that every certificate is near it."""
 
     def processes() -> list[str]:
-        return [host.run(f"systemctl show --property=MainPID {unit}") for host, unit in whole.units.items()]
+        return [host.run(f"systemctl show --property=MainPID {unit}") for host, unit in cluster.units.items()]
 
     def to_renew() -> str | None:
         said = "sudo journalctl --unit={unit} --since=@{began} --grep='certificate renewed'"
         old = [
             host.name
-            for host, unit in whole.units.items()
+            for host, unit in cluster.units.items()
             if not host.run(said.format(unit=unit, began=began), check=False)
         ]
         return f"not renewed: {old}" if old else None
 
-    before, began = processes(), whole.load_balancers[0].run("date +%s").strip()
+    before, began = processes(), cluster.load_balancers[0].run("date +%s").strip()
     for playbook in PLAYBOOKS:
-        assert changes(play(inventory_file, playbook, "gale_package_renew_within=366"))
+        assert has_changes(play(inventory_file, playbook, "gale_package_renew_within=366"))
     until(to_renew, RENEWED_WITHIN_S)
     assert processes() == before
     for playbook in PLAYBOOKS:
-        assert not changes(told := play(inventory_file, playbook)), told
-    assert whole.missing() is None
+        assert not has_changes(output := play(inventory_file, playbook)), output
+    assert cluster.missing() is None
 
 
 def test_another_authority_is_refused_before_anything_changes(
-    whole: Inventory, inventory_file: Path, tmp_path: Path
+    cluster: Inventory, inventory_file: Path, tmp_path: Path
 ) -> None:
     """As when the playbook is run on a machine that lacks the authority's folder."""
     for playbook in PLAYBOOKS:
-        told = play(inventory_file, playbook, f"gale_authority={tmp_path}", fails=True)
-        assert "is of another authority" in told
-        assert "Hand out certificates" not in told
-    assert whole.missing() is None
+        output = play(inventory_file, playbook, f"gale_authority={tmp_path}", fails=True)
+        assert "is of another authority" in output
+        assert "Hand out certificates" not in output
+    assert cluster.missing() is None
 
 
-def test_an_upgrade_is_rolled(whole: Inventory, inventory_file: Path) -> None:
+def test_an_upgrade_is_rolled(cluster: Inventory, inventory_file: Path) -> None:
     """The same package under a later version: every load balancer is restarted, one at a time, and a majority never;
     then every node. No request fails."""
     (package,) = sorted((ROOT / "build/deb").glob("gale_*.deb"))[-1:]
     failed: list[str] = []
-    majority = len(whole.load_balancers) // 2 + 1
+    majority = len(cluster.load_balancers) // 2 + 1
     ended = threading.Event()
 
     def watch() -> None:
         while not ended.is_set():
-            seen = [status for host in whole.load_balancers if (status := host.status())]
+            seen = [status for host in cluster.load_balancers if (status := host.status())]
             if sum(status["quorum"] for status in seen) < majority:
                 failed.append(f"{time.strftime('%X')}: {[(s['leader'], s['quorum']) for s in seen]}")
-            failed.extend(f"{host.name} did not forward" for host in whole.load_balancers if not host.answer())
+            failed.extend(f"{host.name} did not forward" for host in cluster.load_balancers if not host.answer())
 
     with tempfile.TemporaryDirectory() as folder:
         later = later_version(package, Path(folder))
@@ -152,13 +156,13 @@ def test_an_upgrade_is_rolled(whole: Inventory, inventory_file: Path) -> None:
         try:
             for playbook in PLAYBOOKS:
                 for new in (True, False):
-                    told = play(inventory_file, playbook, f"gale_package_file={later}")
-                    assert changes(told) is new, told
+                    output = play(inventory_file, playbook, f"gale_package_file={later}")
+                    assert has_changes(output) is new, output
         finally:
             ended.set()
             watcher.join()
     assert not failed
-    versions = {host.run("dpkg-query --show --showformat='${Version}' gale") for host in whole.units}
+    versions = {host.run("dpkg-query --show --showformat='${Version}' gale") for host in cluster.units}
     assert len(versions) == 1
     assert versions.pop().endswith("+rolled")
 
@@ -184,8 +188,8 @@ def play(inventory_file: Path, playbook: str, *variables: str, fails: bool = Fal
     return done.stdout
 
 
-def changes(told: str) -> bool:
+def has_changes(output: str) -> bool:
     """Whether a playbook has changed anything anywhere, by its last lines."""
-    counts = re.findall(r"\bchanged=(\d+)", told)
-    assert counts, told
+    counts = re.findall(r"\bchanged=(\d+)", output)
+    assert counts, output
     return any(map(int, counts))

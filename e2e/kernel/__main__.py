@@ -108,7 +108,7 @@ def share(root: str, at: Path) -> "subprocess.Popen[bytes]":
     return sharing
 
 
-ELSEWHERE = """\
+CHROOT_SCRIPT = """\
 root=$1 folders=$2
 shift 2
 for folder in $folders; do
@@ -124,7 +124,7 @@ def qemu(debian: Path | None = None, folders: Sequence[Path] = ()) -> list[str]:
     program = ["qemu-system-x86_64"]
     if debian is None:
         return program
-    return ["unshare", "--mount", "sh", "-ec", ELSEWHERE, "sh", str(debian), " ".join(map(str, folders)), *program]
+    return ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", str(debian), " ".join(map(str, folders)), *program]
 
 
 def modules_of(kernel: Path) -> Path:
@@ -140,10 +140,11 @@ def boot(
     debian: Path | None = None,
     options: Sequence[str] = (),
     descriptors: Sequence[int] = (),
-    talk: bool = False,
+    interactive: bool = False,
     steady: bool = False,
 ) -> "subprocess.Popen[str]":
-    """`options`, `descriptors`: more of qemu's, and open files that they name. `talk`: the guest reads its console,
+    """`options`, `descriptors`: more of qemu's, and open files that they name. `interactive`: the guest reads its
+    console,
     and Ctrl-C is not for it. `steady`: by its own clock the guest has one processor that makes 1,000 million
     instructions a second, however busy this machine is."""
     (image,) = (kernel / "boot").glob("vmlinuz-*")
@@ -156,7 +157,7 @@ def boot(
         "-kernel", str(image), "-initrd", str(initramfs), "-append", KERNEL_OPTIONS,
         "-display", "none", "-serial", "stdio", "-monitor", "none", "-no-reboot", *options,
     ]  # fmt: skip
-    output = subprocess.PIPE if talk else subprocess.DEVNULL
+    output = subprocess.PIPE if interactive else subprocess.DEVNULL
     return subprocess.Popen(
         command,
         stdin=output,
@@ -164,7 +165,7 @@ def boot(
         text=True,
         errors="replace",
         pass_fds=descriptors,
-        start_new_session=talk,
+        start_new_session=interactive,
     )
 
 

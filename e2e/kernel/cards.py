@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 MODES = ("l4", "l2", "l3")
-ASKED = 20
+REQUESTS = 20
 """Requests in each mode."""
 
 Version = tuple[int, int]
@@ -129,7 +129,7 @@ def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:
     )
 
 
-def ends(chosen: Iterable[Case]) -> tuple[tuple[Card, str], ...]:
+def required_cards(chosen: Iterable[Case]) -> tuple[tuple[Card, str], ...]:
     """The cards that a guest needs for these cases, each with the side that it is wired to."""
     cards = [
         end
@@ -180,7 +180,7 @@ def setup(case: Case) -> str:
 
 def teardown(case: Case) -> str:
     """The opposite, with what gale-lb has left."""
-    cards = [card_name(card, side) for card, side in ends([case])]
+    cards = [card_name(card, side) for card, side in required_cards([case])]
     lines = ["rm -rf /sys/fs/bpf/gale /run/gale*"]
     if case.layer:
         lines.append(f"ip link del {case.layer}{VLAN}")
@@ -197,17 +197,17 @@ def address(case: Case, mode: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What came of one mode of a case. `way`: how programs are attached to each interface."""
+    """What came of one mode of a case. `attachment`: how programs are attached to each interface."""
 
     case: Case
     linux: Version
     mode: str
-    way: str
+    attachment: str
     answered: int
 
     @property
-    def right(self) -> bool:
-        return self.answered == ASKED and self.case.expected(self.linux) in self.way
+    def passed(self) -> bool:
+        return self.answered == REQUESTS and self.case.expected(self.linux) in self.attachment
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -218,9 +218,9 @@ def table(rows: Sequence[Row]) -> str:
             row.case.name,
             ".".join(map(str, row.linux)),
             row.mode,
-            row.way or "-",
-            f"{row.answered} of {ASKED}",
-            "" if row.right else "WRONG",
+            row.attachment or "-",
+            f"{row.answered} of {REQUESTS}",
+            "" if row.passed else "WRONG",
         )
         for row in rows
     ]

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from e2e.kernel import __main__ as vm
 from e2e.kernel.cards import (
-    ASKED,
     GALE,
     MODES,
     PORT,
     PRIVATE,
+    REQUESTS,
     Case,
     Row,
     Version,
@@ -26,14 +26,14 @@ from e2e.kernel.cards import (
     cases,
     chosen,
     configuration,
-    ends,
+    required_cards,
     setup,
     table,
     teardown,
 )
+from e2e.kernel.fork_server import PID_FILE
 from e2e.kernel.guest import Guest
-from e2e.kernel.starter import PROCESS
-from e2e.kernel.wires import Wires
+from e2e.kernel.guest_network import GuestNetwork
 
 HERE = Path.cwd()
 ROUTES_WITHIN_S = 500.0
@@ -63,11 +63,11 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="gale-cards-") as directory:
             work = options.keep or Path(directory)
             work.mkdir(parents=True, exist_ok=True)
-            for row in tried(options.kernel, options.debian, work, wanted):
+            for row in run_cases(options.kernel, options.debian, work, wanted):
                 rows.append(row)  # what was found counts, also if the rest is interrupted
     finally:
-        say("\n" + table(rows))
-    sys.exit(0 if all(row.right for row in rows) else 1)
+        report("\n" + table(rows))
+    sys.exit(0 if all(row.passed for row in rows) else 1)
 
 
 def devices_of(debian: Path | None) -> list[str]:
@@ -82,28 +82,28 @@ def linux(kernel: Path) -> Version:
     return int(first), int(second)
 
 
-def tried(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
+def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
     """One guest has the cards of all cases, and runs gale-lb with one case after the other. Client and node are in
     namespaces of this machine."""
-    needed, version = ends(wanted), linux(kernel)
+    needed, version = required_cards(wanted), linux(kernel)
     write_files(work, wanted)
     compile_for(kernel, work)
-    wires = Wires(f"cards-{os.getpid()}", needed)
+    network = GuestNetwork(f"cards-{os.getpid()}", needed)
     try:
-        wires.build()
-        guest = Guest(kernel, debian, work, needed, wires.descriptors)
+        network.build()
+        guest = Guest(kernel, debian, work, needed, network.descriptors)
         try:
             guest.run(
                 f"mkfifo /run/starts; cd {HERE}; PYTHONPATH={HERE} PYTHONPYCACHEPREFIX={work}/bytecode"
-                f" {sys.executable} -m e2e.kernel.starter <>/run/starts &"
+                f" {sys.executable} -m e2e.kernel.fork_server <>/run/starts &"
             )
             for number, case in enumerate(wanted):
-                yield from (Row(case, version, *result) for result in try_case(guest, wires, work, number, case))
+                yield from (Row(case, version, *result) for result in try_case(guest, network, work, number, case))
                 guest.run(f"sh -x {work}/{number}-end.sh")
         finally:
             guest.close()
     finally:
-        wires.remove()
+        network.remove()
 
 
 def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
@@ -116,7 +116,7 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
         (work / f"{number}.toml").write_text(configuration(case, f"/run/gale-state-{number}"))
         (work / f"{number}-begin.sh").write_text(f"{setup(case)}echo {work}/{number}.toml >/run/starts\n")
         (work / f"{number}-end.sh").write_text(
-            f"kill $(cat {PROCESS})\nwhile kill -0 $(cat {PROCESS}); do sleep 0.5; done\n{teardown(case)}"
+            f"kill $(cat {PID_FILE})\nwhile kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n{teardown(case)}"
         )
 
 
@@ -126,32 +126,38 @@ def compile_for(kernel: Path, work: Path) -> None:
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     (config,) = (kernel / "boot").glob("config-*")
     (tick,) = re.findall(r"^CONFIG_HZ=(\d+)$", config.read_text(), re.MULTILINE)
-    command = [sys.executable, "-m", "e2e.kernel.compiling", str(work / "0.toml"), tick]
+    command = [sys.executable, "-m", "e2e.kernel.precompile", str(work / "0.toml"), tick]
     subprocess.run(command, check=True, env=environment)
 
 
-def try_case(guest: Guest, wires: Wires, work: Path, number: int, case: Case) -> list[tuple[str, str, int]]:
+def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case) -> list[tuple[str, str, int]]:
     """Of each mode: how programs are attached, and how many requests were answered."""
     began = time.monotonic()
-    wires.plug(case)
+    network.plug(case)
     guest.run(f"sh -x {work}/{number}-begin.sh")
-    with node(wires, work):
-        routes = wait_for_node(wires)
-        say(f"{case.name}: {'the node is routed to' if routes else 'NO NODE'} after {time.monotonic() - began:.0f} s")
-        way = attached(wires) if routes else ""
-        results = [(mode, way, ask(wires, work, address(case, mode)) if routes else 0) for mode in MODES]
-        if any(answered < ASKED for _, _, answered in results):
-            say(counters(wires))
-    say(f"{case.name}: {', '.join(f'{mode} {answered} of {ASKED}' for mode, _, answered in results)}; {way}")
+    with node(network, work):
+        routes = wait_for_node(network)
+        report(
+            f"{case.name}: {'the node is routed to' if routes else 'NO NODE'} after {time.monotonic() - began:.0f} s"
+        )
+        attachment = attached(network) if routes else ""
+        results = [
+            (mode, attachment, send_requests(network, work, address(case, mode)) if routes else 0) for mode in MODES
+        ]
+        if any(answered < REQUESTS for _, _, answered in results):
+            report(counters(network))
+    report(
+        f"{case.name}: {', '.join(f'{mode} {answered} of {REQUESTS}' for mode, _, answered in results)}; {attachment}"
+    )
     return results
 
 
 @contextmanager
-def node(wires: Wires, work: Path) -> Iterator[None]:
+def node(network: GuestNetwork, work: Path) -> Iterator[None]:
     """A server and gale-node."""
     server = [sys.executable, "-m", "gale.lab.clients.server", "--name", "node", "--port", str(PORT)]
     agent = [sys.executable, "-m", "gale.cli.node", "--config", str(work / "node.toml")]
-    running = [wires.start("node", command, work / "node.log") for command in (server, agent)]
+    running = [network.start("node", command, work / "node.log") for command in (server, agent)]
     try:
         yield
     finally:
@@ -160,42 +166,42 @@ def node(wires: Wires, work: Path) -> Iterator[None]:
             process.wait()
 
 
-def wait_for_node(wires: Wires) -> bool:
+def wait_for_node(network: GuestNetwork) -> bool:
     deadline = time.monotonic() + ROUTES_WITHIN_S
-    question = f"curl -s -m 10 'http://{PRIVATE}.{GALE}:5556/metrics' || true"
+    query = f"curl -s -m 10 'http://{PRIVATE}.{GALE}:5556/metrics' || true"
     while time.monotonic() < deadline:
-        if 'gale_nodes{phase="routing"} 1' in wires.run("node", question):
+        if 'gale_nodes{phase="routing"} 1' in network.run("node", query):
             return True
         time.sleep(1)
     return False
 
 
-def ask(wires: Wires, work: Path, served: str) -> int:
+def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
     """How many requests were answered, downloads and uploads, all at once."""
-    where = f"http://{served}:{PORT}"
+    target = f"http://{served}:{PORT}"
     curl = "curl -s -Z --no-progress-meter -m 20 -H 'Connection: close' -o /dev/null -w '%{http_code}\\n'"
-    gets = f"{curl} '{where}/n[1-{ASKED - UPLOADS}]'"
-    puts = f"{curl} -H Expect: " + " ".join(f"-T {work}/upload {where}/up{i} -o /dev/null" for i in range(UPLOADS))
-    return wires.run("client", f"{gets} & {puts} & wait").split().count("200")
+    gets = f"{curl} '{target}/n[1-{REQUESTS - UPLOADS}]'"
+    puts = f"{curl} -H Expect: " + " ".join(f"-T {work}/upload {target}/up{i} -o /dev/null" for i in range(UPLOADS))
+    return network.run("client", f"{gets} & {puts} & wait").split().count("200")
 
 
-def attached(wires: Wires) -> str:
+def attached(network: GuestNetwork) -> str:
     """Interfaces and how programs are attached there, as gale-ctl tells it."""
-    status = json.loads(ctl(wires, "cluster status -o json"))
+    status = json.loads(ctl(network, "cluster status -o json"))
     return ", ".join(
         f"{name} {how}" for balancer in status["load_balancers"] for name, how in balancer["attachments"].items()
     )
 
 
-def counters(wires: Wires) -> str:
-    return ctl(wires, "counters")
+def counters(network: GuestNetwork) -> str:
+    return ctl(network, "counters")
 
 
-def ctl(wires: Wires, question: str) -> str:
-    return wires.run("node", f"{sys.executable} -m gale.cli.ctl {question} --timeout 60 --server {PRIVATE}.{GALE}:5555")
+def ctl(network: GuestNetwork, query: str) -> str:
+    return network.run("node", f"{sys.executable} -m gale.cli.ctl {query} --timeout 60 --server {PRIVATE}.{GALE}:5555")
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

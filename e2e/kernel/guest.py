@@ -10,7 +10,7 @@ from pathlib import Path
 
 from e2e.kernel import __main__ as vm
 from e2e.kernel.cards import LAYER_MODULES, Card, card_name
-from e2e.kernel.wires import devices, mac
+from e2e.kernel.guest_network import devices, mac
 
 _ENDED = re.compile(r"^ended with (\d+)$")
 _LISTEN = 'echo "ended with 0"; while read -r line; do eval "$line"; echo "ended with $?"; done'
@@ -27,23 +27,31 @@ class Guest:
         kernel: Path,
         debian: Path | None,
         work: Path,
-        ends: Sequence[tuple[Card, str]],
+        required_cards: Sequence[tuple[Card, str]],
         descriptors: Sequence[int],
     ) -> None:
         self._log = (work / "console.log").open("w")
         self._ended: queue.Queue[int | None] = queue.Queue()
-        names = "".join(f"{mac(number)}) name={card_name(card, side)} ;;\n" for number, (card, side) in enumerate(ends))
+        names = "".join(
+            f"{mac(number)}) name={card_name(card, side)} ;;\n" for number, (card, side) in enumerate(required_cards)
+        )
         (work / "guest.sh").write_text(
             "ip link set lo up\nfor card in /sys/class/net/*; do\n"
             f'case "$(cat $card/address 2>/dev/null)" in\n{names}*) continue ;;\nesac\n'
             f"ip link set ${{card##*/}} name $name\ndone\n{_LISTEN}\n"
         )
-        modules = dict.fromkeys(("virtio_net", *(card.module for card, _ in ends), *LAYER_MODULES))
+        modules = dict.fromkeys(("virtio_net", *(card.module for card, _ in required_cards), *LAYER_MODULES))
         initramfs, at = work / "initramfs", work / "socket"
         initramfs.write_bytes(vm.make_initramfs(kernel, f"exec sh {shlex.quote(str(work))}/guest.sh", modules))
         self._sharing = vm.share("/", at)
         self._qemu = vm.boot(
-            kernel, initramfs, at, debian=debian, options=devices(ends, descriptors), descriptors=descriptors, talk=True
+            kernel,
+            initramfs,
+            at,
+            debian=debian,
+            options=devices(required_cards, descriptors),
+            descriptors=descriptors,
+            interactive=True,
         )
         threading.Thread(target=self._listen, daemon=True).start()
         self._wait("the boot", ENDS_WITHIN_S)  # what it is told before is lost

@@ -11,13 +11,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from e2e.kernel.__main__ import ELSEWHERE
+from e2e.kernel.__main__ import CHROOT_SCRIPT
 from gale.linux.bpf import compiler, program_cache
 
 
 def main() -> None:
     debian, *sys.argv = sys.argv[1:]
-    inside = ["unshare", "--mount", "sh", "-ec", ELSEWHERE, "sh", debian, str(Path.cwd()), "/usr/bin/python3", "-B"]
+    inside = ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", debian, str(Path.cwd()), "/usr/bin/python3", "-B"]
     with tempfile.TemporaryDirectory() as folder:
         python = Path(folder, "python")
         python.write_text(f'#!/bin/sh\nexec {shlex.join(inside)} "$@"\n')

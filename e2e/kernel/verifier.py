@@ -35,7 +35,7 @@ def on_kernel(kernel: Path, file: Path) -> list[Result]:
     return [tuple(json.loads(line.partition(RESULT)[2])) for line in console if RESULT in line]
 
 
-def faults(results: Sequence[Result], expected: int) -> Iterator[str]:
+def violations(results: Sequence[Result], expected: int) -> Iterator[str]:
     if len(results) != expected:
         yield f"{len(results)} of {expected} programs were tried"
     for build, program, result in dict.fromkeys(results):
@@ -71,7 +71,9 @@ def main() -> int:
         by_kernel = {release: guest.result() for release, guest in running.items()}
     by_kernel[platform.release()] = [(name, *result) for name, build in cases for result in verify(build)]
     expected = sum(len(build.loads) for _, build in cases)
-    wrong = [f"Linux {kernel}: {fault}" for kernel, results in by_kernel.items() for fault in faults(results, expected)]
+    wrong = [
+        f"Linux {kernel}: {fault}" for kernel, results in by_kernel.items() for fault in violations(results, expected)
+    ]
     sys.stdout.write("\n".join([*table(by_kernel), *wrong, ""]))
     return bool(wrong)
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from e2e.containers.typed import blocks
+from e2e.containers.doc_commands import blocks
 from e2e.kubernetes.control_plane import API_FLOATING, API_SERVER, CONTROL, NODES, PAUSE_S, ROOT, ControlPlane, Json
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
@@ -23,7 +23,7 @@ from gale.lab.store import LabRecord
 from gale.lab.topology import Instance, InstanceRole, Topology
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 PAGE = ROOT / "docs/KUBERNETES.md"
 LBS = ("lb-0", "lb-1", "lb-2")
@@ -57,17 +57,17 @@ pool = [{ name = "second", ranges = ["10.77.1.140-10.77.1.149"], source = ["10.7
 T = TypeVar("T")
 
 
-def in_lab(text: str) -> str:
+def with_lab_addresses(text: str) -> str:
     return text.replace("203.0.113.", "10.77.1.").replace("192.168.1.", "10.77.2.")
 
 
-def wait_for(look: Callable[[], T], within_s: float = WAIT_S, pause_s: float = PAUSE_S) -> T:
+def wait_for(poll: Callable[[], T], within_s: float = WAIT_S, pause_s: float = PAUSE_S) -> T:
     """The first true result. Errors of the network, and entries that a replica lacks yet, count as false."""
     found = []
 
     def missing() -> str | None:
         try:
-            found.append(look())
+            found.append(poll())
         except (OSError, KeyError, grpc.RpcError) as error:
             return str(error)
         return None if found[-1] else f"it is still {found[-1]!r}"
@@ -89,7 +89,9 @@ class _BareLab(Lab):
 
     def _configure(self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()):
         piece = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
-        self.store.config(instance.name).write_text(LB_TOML.format(self.store.state(instance.name)) + in_lab(piece))
+        self.store.config(instance.name).write_text(
+            LB_TOML.format(self.store.state(instance.name)) + with_lab_addresses(piece)
+        )
 
     def _start(self, notes: LabRecord, instance: Instance) -> None:
         if instance.role is InstanceRole.LOAD_BALANCER:
@@ -122,7 +124,9 @@ class Cluster(ControlPlane):
                 {shlex.join(PROGRAM)} "$1" typed.toml "${{@:3}}"
             }}
         """
-        return self.sh(machine, functions + in_lab(text).replace("/etc/gale", "etc").replace(" -g gale", ""))
+        return self.sh(
+            machine, functions + with_lab_addresses(text).replace("/etc/gale", "etc").replace(" -g gale", "")
+        )
 
     def start_controllers(self, keys: str = "") -> None:
         """`keys`: further lines for kubernetes.toml."""
@@ -146,7 +150,7 @@ class Cluster(ControlPlane):
     def kill_controllers(self) -> None:
         self.kill(*(f"{lb}-kubernetes" for lb in LBS))
 
-    def shown(self, lb: str, path: str, port: int = 5558) -> str:
+    def get_page(self, lb: str, path: str, port: int = 5558) -> str:
         """By the gale-kubernetes there."""
         with self.connect("127.0.0.1", port, machine=lb) as connection:
             connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
@@ -154,7 +158,7 @@ class Cluster(ControlPlane):
 
     def wait_synced(self) -> None:
         well = ["standing by", "standing by", "writing"]
-        wait_for(lambda: sorted(self.shown(lb, "/readyz") for lb in LBS) == well, STARTS_WITHIN_S)
+        wait_for(lambda: sorted(self.get_page(lb, "/readyz") for lb in LBS) == well, STARTS_WITHIN_S)
 
     def socket(self, lb: str) -> str:
         return f"{self.lab.store.state(lb)}.sock"
@@ -165,7 +169,7 @@ class Cluster(ControlPlane):
             call = getattr(ManagementServiceStub(channel), method)
             return call(iter([request]) if method == "ApplyConfig" else request, timeout=WAIT_S)
 
-    def logged(self) -> dict[str, Json]:
+    def committed_services(self) -> dict[str, Json]:
         tables = json.loads(self.gale("ExportConfig", owner=OWNER).tables)
         return {each["name"].removeprefix("k8s.default."): each for each in tables.get("service", ())}
 

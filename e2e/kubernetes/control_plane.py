@@ -16,7 +16,7 @@ from typing import Any
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns, processes
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 ROOT = Path(__file__).parents[2]
 BIN = ROOT / "build/kubernetes/bin"

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from e2e.containers.typed import blocks
+from e2e.containers.doc_commands import blocks
 from e2e.kubernetes.cluster import (
     CLIENT,
     LBS,
@@ -27,7 +27,7 @@ from e2e.kubernetes.cluster import (
     wait_for,
 )
 from e2e.kubernetes.control_plane import API, API_FLOATING, CONTROL, NODES, PAUSE_S, not_installed
-from e2e.labs import own_prefix
+from e2e.labs import checkout_prefix
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
@@ -37,7 +37,7 @@ from gale.kubernetes.translate import ServiceLedger
 from gale.lab import netns, processes
 from gale.lab.faults import Faults
 from gale.rpc.client import Server, operator_link
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = [
     pytest.mark.thorough("starts Kubernetes"),
@@ -51,7 +51,7 @@ ROLE = "/apis/rbac.authorization.k8s.io/v1/clusterroles/gale"
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
-    with running_cluster(own_prefix("gale-k8s")) as cluster:
+    with running_cluster(checkout_prefix("gale-k8s")) as cluster:
         yield cluster
 
 
@@ -65,7 +65,7 @@ def cluster(shared: Cluster) -> Iterator[Cluster]:
     shared.call("DELETE", "services?labelSelector=!component")
     shared.call("DELETE", "pods?labelSelector=app!=web&gracePeriodSeconds=0")
     shared.wait_synced()
-    wait_for(lambda: not shared.logged())
+    wait_for(lambda: not shared.committed_services())
     logs = {log: log.stat().st_size for lb in LBS for log in map(shared.lab.store.log, (lb, f"{lb}-kubernetes"))}
     yield shared
     for log, size in logs.items():
@@ -90,7 +90,7 @@ def test_the_page_leads_to_the_api_server_and_to_a_service(cluster: Cluster) -> 
     assert "node-2" in cluster.type("client", api.text)
     assert " sees " in cluster.type("client", service.text)
     (address,) = cluster.addresses("web")
-    assert wait_for(cluster.logged)["web.tcp-80"]["addresses"] == [address]
+    assert wait_for(cluster.committed_services)["web.tcp-80"]["addresses"] == [address]
     wait_event(cluster, "web", f"Normal Served: served at {address}")
     cluster.wait_pods(address, cluster.web)
 
@@ -136,7 +136,7 @@ def test_bad_and_foreign_services_stop_no_other(cluster: Cluster) -> None:
         assert cluster.served("first") == address
         assert cluster.call("GET", "services/foreign")["status"] == {"loadBalancer": {}}
         assert not cluster.events("foreign")
-        wait_for(lambda: 'services{reason="Refused"} 3' in cluster.shown(cluster.leader(), "/metrics"))
+        wait_for(lambda: 'services{reason="Refused"} 3' in cluster.get_page(cluster.leader(), "/metrics"))
     finally:
         wait_for(lambda: cluster.gale("ApplyConfig", remove=["service theirs"]))
     cluster.served("first", 81)
@@ -152,7 +152,7 @@ def test_what_was_deleted_or_changed_its_type_unwatched_goes(cluster: Cluster) -
     cluster.call("DELETE", "services/deleted")
     cluster.call("PATCH", "services/changed", {"spec": {"type": "NodePort"}})
     cluster.start_controllers()
-    wait_for(lambda: [*cluster.logged()] == ["stays.tcp-81"])
+    wait_for(lambda: [*cluster.committed_services()] == ["stays.tcp-81"])
     wait_for(lambda: cluster.call("GET", "services/changed")["status"] == {"loadBalancer": {}})
     wait_for(lambda: cluster.silent(alone))
     assert cluster.served("stays", 81) == shared
@@ -162,7 +162,7 @@ def test_new_source_ranges_shut_other_clients_out(cluster: Cluster) -> None:
     cluster.add_service("guarded")
     address = cluster.served("guarded")
     cluster.call("PATCH", "services/guarded", {"spec": {"loadBalancerSourceRanges": [" 10.77.1.103/25"]}})
-    wait_for(lambda: cluster.logged()["guarded.tcp-80"].get("allow") == ["10.77.1.0/25"])
+    wait_for(lambda: cluster.committed_services()["guarded.tcp-80"].get("allow") == ["10.77.1.0/25"])
     wait_for(lambda: cluster.silent(address) and cluster.get(address, machine=CONTROL))
     assert cluster.silent(address)
 
@@ -276,7 +276,7 @@ def test_deaths_of_controller_and_leader_and_a_lost_log_change_no_address(cluste
         cluster.lab.start(lb)
     cluster.start_controllers()
     wait_for(all_assigned, 60)
-    wait_for(lambda: {name[:-7]: each["addresses"] for name, each in cluster.logged().items()} == seen)
+    wait_for(lambda: {name[:-7]: each["addresses"] for name, each in cluster.committed_services().items()} == seen)
     cluster.served("s0")
 
 
@@ -286,18 +286,18 @@ def test_a_stale_write_is_refused(cluster: Cluster) -> None:
             owner = ConfigOwner(load_kubernetes(cluster.folder / "lb-0.toml"), link, ServiceLedger())
             await owner.refresh()
             cluster.add_service("newer")
-            wait_for(cluster.logged)
+            wait_for(cluster.committed_services)
             for _ in range(10):
                 with suppress(RemoteError):  # an election
                     await owner.commit({}, {})
 
     with pytest.raises(StaleRevisionError):
         asyncio.run(overtaken())
-    assert [*cluster.logged()] == ["newer.tcp-80"]
+    assert [*cluster.committed_services()] == ["newer.tcp-80"]
 
 
 def wait_condition(cluster: Cluster, name: str, words: str) -> None:
-    until(lambda: None if words in (told := cluster.condition(name)) else told, WAIT_S, PAUSE_S)
+    until(lambda: None if words in (output := cluster.condition(name)) else output, WAIT_S, PAUSE_S)
 
 
 @contextmanager
@@ -426,7 +426,7 @@ def test_nodes_with_unusable_addresses_are_skipped_alone(cluster: Cluster) -> No
         cluster.add_service("direct", {"gale/mode": "l2"})
         for name in ("both", "direct"):
             cluster.served(name)
-        members = {name: {*table["nodes"]} for name, table in cluster.logged().items()}
+        members = {name: {*table["nodes"]} for name, table in cluster.committed_services().items()}
         usual = {f"10.77.2.{last}" for last in (100, 101, 102, 201, 202)}
         assert members == {"both.tcp-80": usual | {"10.77.2.10"}, "direct.tcp-80": usual}
         logs = [cluster.lab.store.log(f"{lb}-kubernetes") for lb in LBS]
@@ -478,11 +478,11 @@ def test_another_instance_stands_in_while_the_leader_cannot_reach_the_api_server
         cluster.add_service("meanwhile")
         cluster.served("meanwhile")
         wait_condition(cluster, "meanwhile", "True Served")
-        wait_for(lambda: "cannot" in cluster.shown(leader, "/readyz"))
+        wait_for(lambda: "cannot" in cluster.get_page(leader, "/readyz"))
         history = cluster.gale("GetConfigHistory").revisions
         assert not [each for each in history if "meanwhile.tcp-80: removed" in each.summary]
     cluster.wait_synced()
-    wait_for(lambda: cluster.shown(cluster.leader(), "/readyz") == "writing")
+    wait_for(lambda: cluster.get_page(cluster.leader(), "/readyz") == "writing")
 
 
 def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cluster: Cluster) -> None:
@@ -504,7 +504,7 @@ def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cl
         cluster.start_second_cluster(name)
         with cluster.connections(cluster.served("web"), 10) as kept:
             taken = f"{name} is in use for another cluster"
-            wait_for(lambda: any(taken in cluster.shown(lb, "/readyz", 5559) for lb in LBS), STARTS_WITHIN_S)
+            wait_for(lambda: any(taken in cluster.get_page(lb, "/readyz", 5559) for lb in LBS), STARTS_WITHIN_S)
             assert taken in cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config lb-0-second.toml 2>&1")
             cluster.start_controllers(name)
             wait_condition(cluster, "web", f"True Served: served at {address}; metallb.io/loadBalancerIPs is ignored")
@@ -553,8 +553,8 @@ def test_kubeconfigs_that_kubectl_takes_are_taken(cluster: Cluster) -> None:
         lists = {f"{kind}s": [{"name": "a", kind: part}] for kind, part in parts.items()}
         (folder / "config").write_text(json.dumps({"current-context": "a", **lists}))
         cluster.sh(LBS[0], "kubectl --kubeconfig kc/config get --raw /version")
-        told = cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config kc.toml 2>&1 || true")
-        assert ("the account may not list" if user.get("as") == "nobody" else "grants all rights") in told
+        output = cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config kc.toml 2>&1 || true")
+        assert ("the account may not list" if user.get("as") == "nobody" else "grants all rights") in output
 
 
 @contextmanager
@@ -568,16 +568,18 @@ def without_right(cluster: Cluster, resource: str) -> Iterator[None]:
 
 
 def wait_problem(cluster: Cluster, words: str) -> None:
-    def shown(lb: str) -> bool:
-        return words in cluster.shown(lb, "/readyz") and "gale_kubernetes_synced 0" in cluster.shown(lb, "/metrics")
+    def get_page(lb: str) -> bool:
+        return words in cluster.get_page(lb, "/readyz") and "gale_kubernetes_synced 0" in cluster.get_page(
+            lb, "/metrics"
+        )
 
-    wait_for(lambda: shown(cluster.leader()))
+    wait_for(lambda: get_page(cluster.leader()))
 
 
 def test_nothing_is_removed_while_the_api_server_is_frozen_away_or_refusing(cluster: Cluster) -> None:
     cluster.add_service("steady", **LOCAL)
     cluster.wait_pods(address := cluster.served("steady"), cluster.web)
-    wait_for(lambda: len(cluster.logged()["steady.tcp-80"]["nodes"]) == 3)
+    wait_for(lambda: len(cluster.committed_services()["steady.tcp-80"]["nodes"]) == 3)
     revision, faults = cluster.gale("ExportConfig").revision, Faults(cluster.lab)
     with without_right(cluster, "endpointslices"):  # open watches go on, and the next list stays partial
         try:
@@ -619,7 +621,7 @@ def test_missing_rights_and_wrong_credentials_get_one_line(cluster: Cluster) -> 
         cluster.add_service("untold")
         wait_problem(cluster, "cannot write the status of default/untold")
         assert check("lb-0.toml").endswith(": the account may not patch services/status: apply kubernetes-rbac.yaml\n")
-        committed = wait_for(lambda: cluster.logged()["untold.tcp-80"]["addresses"])
+        committed = wait_for(lambda: cluster.committed_services()["untold.tcp-80"]["addresses"])
     assert [cluster.served("untold")] == committed
     cluster.sh(CONTROL, """sed 's/token: "/&x/' kubeconfig >wrong; sed s,etc/kubeconfig,wrong, lb-0.toml >wrong.toml""")
     (line,) = check("wrong.toml").splitlines()

@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 from e2e.parity import server
 from e2e.parity.server import ENDED, HEADER_PORT, PLAIN_PORT, WORKS, require
-from e2e.tools.listed import serving
+from e2e.tools.listed_nodes import serving
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
 from gale.lab.cluster import Lab

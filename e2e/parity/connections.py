@@ -13,7 +13,7 @@ from typing import BinaryIO
 from e2e.parity.backends import FILE_BYTES, Backend, Database, query, start_session
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, NEW_SOURCE, REFUSED, SOME_FAIL, UNANSWERED, Outcome
 from e2e.parity.server import ENDED, ENDED_LATE, PAUSE_S, WORKS, block, happens, require
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 ANSWER_S = 3.0
 WRONG_ADDRESS = "wrong client address"
@@ -43,7 +43,7 @@ def read_greeting(sock: socket.socket, reader: BinaryIO) -> tuple[str, str]:
     return name if client in (":", "{}:{}".format(*sock.getsockname())) else WRONG_ADDRESS, number
 
 
-def who_answers(path: Path, within_s: float = ANSWER_S) -> str:
+def probe_server(path: Path, within_s: float = ANSWER_S) -> str:
     """Open a new connection, and return the name of the server that answers, or how it failed."""
     with path.socket() as sock:
         sock.settimeout(within_s)
@@ -60,7 +60,7 @@ def who_answers(path: Path, within_s: float = ANSWER_S) -> str:
             return REFUSED
 
 
-class Finishing(threading.Event):
+class FinishSignal(threading.Event):
     """The moment at which connections may finish their work. Clients can wait for it and for a socket at once."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Connection:
     peer_may_show: tuple[str, ...] = ()
     """These outcomes also count as expected where a scenario says that the peer ends its connections."""
 
-    def __init__(self, path: Path, backend: Backend, database: Database, finishing: Finishing) -> None:
+    def __init__(self, path: Path, backend: Backend, database: Database, finishing: FinishSignal) -> None:
         self.path, self.backend, self.database, self.finishing = path, backend, database, finishing
         self.sock = path.socket()
         self.reader = self.sock.makefile("rb")
@@ -309,7 +309,7 @@ class Arrivals:
 
     def _run(self) -> None:
         while not self._answers or not self._stop.wait(0.2):
-            self._answers.append(who_answers(self._path, WAIT_S / 2))
+            self._answers.append(probe_server(self._path, WAIT_S / 2))
 
     def close(self) -> None:
         self._stop.set()

@@ -69,37 +69,41 @@ def fail_and_recover(trial: Trial) -> None:
 def still_up(trial: Trial) -> str | None:
     """Name a service whose first server HAProxy has not marked down yet. Each service checks at its own moments."""
     assert isinstance(trial.peer, HAProxy)
-    rows = csv.DictReader(trial.peer.tell("show stat").removeprefix("# ").splitlines())
-    first = [row for row in rows if row["svname"] == trial.place.name]
-    assert len(first) == len(trial.place.services)
+    rows = csv.DictReader(trial.peer.run_admin_command("show stat").removeprefix("# ").splitlines())
+    first = [row for row in rows if row["svname"] == trial.allocation.name]
+    assert len(first) == len(trial.allocation.services)
     return next((row["pxname"] for row in first if not row["status"].startswith("DOWN")), None)
 
 
-def tell_haproxy(trial: Trial, command: str) -> None:
+def command_haproxy(trial: Trial, command: str) -> None:
     """Send a command for the first server of each service. HAProxy answers only when it refuses."""
     assert isinstance(trial.peer, HAProxy)
-    for service in trial.place.services:
-        assert not trial.peer.tell(command.format(f"{trial.place.name}-{service}/{trial.place.name}"))
+    for service in trial.allocation.services:
+        assert not trial.peer.run_admin_command(
+            command.format(f"{trial.allocation.name}-{service}/{trial.allocation.name}")
+        )
 
 
 def drain(trial: Trial) -> None:
-    tell_haproxy(trial, "set server {} state drain")
-    trial.gale.ctl("node", "drain", trial.place.name)
+    command_haproxy(trial, "set server {} state drain")
+    trial.gale.ctl("node", "drain", trial.allocation.name)
 
 
 def ban_server(trial: Trial) -> None:
-    tell_haproxy(trial, "set server {} state maint")
-    tell_haproxy(trial, "shutdown sessions server {}")
-    trial.gale.ctl("node", "ban", trial.place.name)
+    command_haproxy(trial, "set server {} state maint")
+    command_haproxy(trial, "shutdown sessions server {}")
+    trial.gale.ctl("node", "ban", trial.allocation.name)
 
 
 def ban_client(trial: Trial) -> None:
     """Add the client to the list of the scenario's `reject` rule, and end its sessions."""
     assert isinstance(trial.peer, HAProxy)
-    for acl in re.findall(r"(?m)^(\d+) .*'src'", trial.peer.tell("show acl")):
-        assert not trial.peer.tell(f"add acl #{acl} {trial.client_address}")
-    for session in re.findall(rf"(?m)^(0x\w+): .*src={trial.client_address}:", trial.peer.tell("show sess")):
-        trial.peer.tell(f"shutdown session {session}")
+    for acl in re.findall(r"(?m)^(\d+) .*'src'", trial.peer.run_admin_command("show acl")):
+        assert not trial.peer.run_admin_command(f"add acl #{acl} {trial.client_address}")
+    for session in re.findall(
+        rf"(?m)^(0x\w+): .*src={trial.client_address}:", trial.peer.run_admin_command("show sess")
+    ):
+        trial.peer.run_admin_command(f"shutdown session {session}")
     trial.gale.ctl("client", "ban", trial.client_address)
 
 
@@ -113,7 +117,7 @@ def for_udp(*command: str, **changes: object) -> Event:
     def event(trial: Trial) -> None:
         trial.peer.write(replace(trial.settings, **changes))
         trial.peer.reload()
-        trial.gale.ctl(*(word.format(server=trial.place.address, client=trial.client_address) for word in command))
+        trial.gale.ctl(*(word.format(server=trial.allocation.address, client=trial.client_address) for word in command))
 
     return event
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from e2e.labs import UP_WITHIN_S
 from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
-from e2e.tools.listed import edit
+from e2e.tools.listed_nodes import edit
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
 from gale.lab.cluster import Lab
@@ -42,7 +42,7 @@ class Settings:
 
 
 @dataclass(frozen=True)
-class Place:
+class Allocation:
     """The name, the first server's address and the ports that belong to one scenario."""
 
     name: str
@@ -69,10 +69,10 @@ def sends_header(service: int, settings: Settings) -> bool:
 class Peer:
     """Each scenario has a process of its own, because a reload of HAProxy or nginx affects all its services."""
 
-    def __init__(self, lab: Lab, folder: Path, place: Place, settings: Settings) -> None:
-        self.folder, self.place = folder, place
+    def __init__(self, lab: Lab, folder: Path, allocation: Allocation, settings: Settings) -> None:
+        self.folder, self.allocation = folder, allocation
         self.address = str(lab.topology.instance(PEER_MACHINE).public)
-        self.to_import = folder / f"{place.name}.cfg"
+        self.to_import = folder / f"{allocation.name}.cfg"
         self.write(settings)
         self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
 
@@ -105,10 +105,10 @@ class HAProxy(Peer):
         lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
         lines += ["defaults", "mode tcp", "timeout connect 30s", "timeout client 30m", "timeout server 30m"]
         lines += ["frontend statistics", "mode http", f"bind {self.folder}/statistics", "stats enable"]  # It needs one.
-        for service in self.place.services if settings.served else ():
-            lines += [f"listen {self.place.name}-{service}", f"bind :{self.place.port(service, settings)}"]
+        for service in self.allocation.services if settings.served else ():
+            lines += [f"listen {self.allocation.name}-{service}", f"bind :{self.allocation.port(service, settings)}"]
             lines += ["option httpchk GET /ready"] * settings.page + settings.lines.splitlines()
-            for name, address, port, is_backup in self.place.servers(service, settings):
+            for name, address, port, is_backup in self.allocation.servers(service, settings):
                 words = [f"server {name} {address}:{port} check", settings.options]
                 words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
                 lines.append(" ".join(words + ["send-proxy-v2"] * sends_header(service, settings)))
@@ -117,7 +117,7 @@ class HAProxy(Peer):
     def reload(self) -> None:
         self._reload(signal.SIGUSR2, "Loading success")
 
-    def tell(self, command: str) -> str:
+    def run_admin_command(self, command: str) -> str:
         """Send a command to the runtime API, and return the answer."""
         with socket.socket(socket.AF_UNIX) as sock, sock.makefile() as reader:
             sock.connect(f"{self.folder}/admin")
@@ -132,7 +132,7 @@ class NginxStream(Peer):
         return ["nginx", "-p", str(self.folder), "-c", "stream.conf", "-e", "stderr"]
 
     def write(self, settings: Settings) -> None:
-        port, servers = self.place.port(PLAIN, settings), self.place.servers(PLAIN, settings)
+        port, servers = self.allocation.port(PLAIN, settings), self.allocation.servers(PLAIN, settings)
         upstream = "".join(
             f"server {at}:{to} fail_timeout=1h {'backup' if backup else settings.options};"
             for _, at, to, backup in servers

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import UP_WITHIN_S, own_prefix, patient_lab
+from e2e.labs import UP_WITHIN_S, checkout_prefix, lenient_lab
 from e2e.parity.backends import POSTGRESQL, Backend, Database
 from e2e.parity.outcomes import SPARE, documented_rows
 from e2e.parity.products import SPARE_ADDRESS, STREAM_MODULE, Gale
@@ -21,7 +21,7 @@ from gale.lab import netns
 from gale.lab.cluster import Lab
 from gale.lab.processes import run_command
 
-LAB = patient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
+LAB = lenient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
 REPORT = Path(__file__).parents[2] / "build/parity"
 Trials = dict[str, tuple[Trial, Future[None]]]
 pytestmark = [
@@ -36,7 +36,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def stage() -> Iterator[Stage]:
-    lab = Lab(own_prefix("gale-parity"))
+    lab = Lab(checkout_prefix("gale-parity"))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)
@@ -107,4 +107,4 @@ def test_gale_does_as_well_as_the_peer(trials: Trials, scenario: Scenario) -> No
     trial, run = trials[scenario.name]
     run.result()
     complaints = trial.complaints()
-    assert not complaints, "\n".join([f"{scenario.name} (node {trial.place.name}):", *complaints])
+    assert not complaints, "\n".join([f"{scenario.name} (node {trial.allocation.name}):", *complaints])

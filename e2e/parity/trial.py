@@ -8,14 +8,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path as FilePath
 
 from e2e.parity.backends import Backend, Database
-from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, Finishing, Flow, Path, Transaction, who_answers
+from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, FinishSignal, Flow, Path, Transaction, probe_server
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
-from e2e.parity.products import DATABASE, HEADER, PLAIN, Gale, HAProxy, NginxStream, Place, Settings
+from e2e.parity.products import DATABASE, HEADER, PLAIN, Allocation, Gale, HAProxy, NginxStream, Settings
 from e2e.parity.server import ENDED, WORKS
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.processes import run_command
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 PEER, GALE = PRODUCTS = ("peer", "gale")
 MACHINE = "node-0"
@@ -58,21 +58,23 @@ class Trial:
         self.client_address = f"10.77.1.{60 + number}"
         self.services = (PLAIN,) if self.udp else (PLAIN, HEADER)
         services = self.services + (DATABASE,) * (Transaction in scenario.kinds)
-        self.place = Place(f"s{number}", f"10.77.2.{110 + number}", 20_000 + 10 * number, services)
+        self.allocation = Allocation(f"s{number}", f"10.77.2.{110 + number}", 20_000 + 10 * number, services)
         self.seen: dict[str, dict[Cell, Outcome]] = {PEER: {}, GALE: {}}
         self._connections: dict[tuple[str, Cell], list[Connection]] = {}
-        self._finishing, self._stack = Finishing(), ExitStack()
+        self._finishing, self._stack = FinishSignal(), ExitStack()
         self._stack.callback(self._finishing.close)
 
-        lab, folder = stage.lab, stage.folder / self.place.name
+        lab, folder = stage.lab, stage.folder / self.allocation.name
         run_command(lab.command("client", ["ip", "address", "add", f"{self.client_address}/24", "dev", "public"]))
-        self.server = scenario.server(lab, MACHINE, FIRST, self.place.address, folder)
-        self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.place, self.settings)
+        self.server = scenario.server(lab, MACHINE, FIRST, self.allocation.address, folder)
+        self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.allocation, self.settings)
         self.gale.files.append(self.peer.to_import)
 
     def path(self, product: str, service: int) -> Path:
         address = self.gale.address if product == GALE else self.peer.address
-        return Path(self.client_address, address, self.place.port(service, self.settings), service == HEADER, self.udp)
+        return Path(
+            self.client_address, address, self.allocation.port(service, self.settings), service == HEADER, self.udp
+        )
 
     def reconfigure(self, **changes: object) -> None:
         """Change the peer's file and reload the peer. Then import that file, and reload gale."""
@@ -80,7 +82,7 @@ class Trial:
         self.peer.write(self.settings)
         self.peer.reload()
         proof = Path("", self.gale.address, self.gale.import_and_reload())
-        until(lambda: None if who_answers(proof) == SPARE else "gale's reload", STARTS_WITHIN_S / 2, POLL_S)
+        until(lambda: None if probe_server(proof) == SPARE else "gale's reload", STARTS_WITHIN_S / 2, POLL_S)
 
     def wait_for(self, name: str) -> None:
         """Wait until both products send new connections to this server."""
@@ -195,7 +197,7 @@ class Trial:
         """Try each service three times, so that one lucky connection decides nothing."""
         paths = [(product, self.path(product, service)) for product in PRODUCTS for service in self.services]
         with ThreadPoolExecutor(3 * len(paths)) as threads:
-            tries = [[threads.submit(who_answers, path) for _ in range(3)] for _, path in paths]
+            tries = [[threads.submit(probe_server, path) for _ in range(3)] for _, path in paths]
         for (product, path), answers in zip(paths, tries, strict=True):
             self.seen[product][Cell(NEW, path.header)] = Outcome(
                 " or ".join(sorted({each.result() for each in answers}))

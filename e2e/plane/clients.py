@@ -18,11 +18,11 @@ from gale.lab.topology import InstanceRole, endpoint
 STREAMS = 10
 MODES = ("l2", "l3", "l4")
 VERSIONS = (4, 6)
-CELLS = [(mode, version) for mode in MODES for version in VERSIONS]
-CELL_NAMES = [f"{mode} IPv{version}" for mode, version in CELLS]
+MATRIX = [(mode, version) for mode in MODES for version in VERSIONS]
+MATRIX_IDS = [f"{mode} IPv{version}" for mode, version in MATRIX]
 
 
-def at(lab: Lab, mode: str, version: int, lb: str = "lb-0") -> str:
+def endpoint_of(lab: Lab, mode: str, version: int, lb: str = "lb-0") -> str:
     """Where the service of a mode is asked, through one load balancer."""
     return endpoint(lab.topology.instance(lb), lab.options.service(mode).port, version)
 
@@ -31,30 +31,30 @@ def nodes(lab: Lab) -> set[str]:
     return {node.name for node in lab.topology.node_instances}
 
 
-def curl(lab: Lab, where: str, count: int = 100, client: str = "") -> Counter[str]:
+def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[str]:
     """So many requests, each on a connection of its own; the nodes that answered. Fails unless each was answered."""
     words = ["curl", "--silent", "--show-error", "--fail", "--max-time", "15", "--header", "Connection: close"]
-    done = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{where}/n[1-{count}]"], timeout_s=60)
-    assert done.returncode == 0, f"{where}: {done.stderr}"
+    done = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{target}/n[1-{count}]"], timeout_s=60)
+    assert done.returncode == 0, f"{target}: {done.stderr}"
     answers = [line.split() for line in done.stdout.splitlines()]
     assert [word for _, word in answers] == [f"n{i}" for i in range(1, count + 1)], done.stdout
     return Counter(node for node, _ in answers)
 
 
-def download(lab: Lab, where: str, size: int, client: str) -> int:
+def download(lab: Lab, target: str, size: int, client: str) -> int:
     """How many bytes came."""
     words = ["curl", "--silent", "--max-time", "25", "--output", "/dev/null", "--write-out", "%{size_download}"]
-    done = lab.run(client, [*words, f"http://{where}/bytes/{size}"])
+    done = lab.run(client, [*words, f"http://{target}/bytes/{size}"])
     return int(done.stdout)
 
 
-def upload(lab: Lab, where: str, size: int, client: str) -> int:
+def upload(lab: Lab, target: str, size: int, client: str) -> int:
     """How many bytes the node says came."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "upload"
         file.write_bytes(bytes(size))
         words = ["curl", "--silent", "--max-time", "25", "--header", "Expect:", "--upload-file", str(file)]
-        done = lab.run(client, [*words, f"http://{where}/up"])
+        done = lab.run(client, [*words, f"http://{target}/up"])
     said = done.stdout.split()
     return int(said[1]) if len(said) == 2 else 0
 
@@ -63,8 +63,8 @@ def upload(lab: Lab, where: str, size: int, client: str) -> int:
 class Speed:
     """Bits per second that arrived, to the node and from it, of all streams together."""
 
-    there: float
-    back: float
+    to_node: float
+    from_node: float
 
 
 def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
@@ -84,14 +84,14 @@ def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
     return Speed(end["sum_received"]["bits_per_second"], end["sum_received_bidir_reverse"]["bits_per_second"])
 
 
-def forget_paths(lab: Lab) -> None:
+def flush_path_mtu_caches(lab: Lab) -> None:
     """No machine knows any more what fits through where."""
     for instance in lab.topology.instances:
         for family in ("-4", "-6"):
             lab.run(instance.name, ["ip", family, "route", "flush", "cache"])
 
 
-def learned(lab: Lab, mtu: int, version: int) -> set[str]:
+def machines_with_path_mtu(lab: Lab, mtu: int, version: int) -> set[str]:
     """Who has been told that no more than this fits through on the way to somebody."""
     found = set()
     for instance in lab.topology.instances:
@@ -103,15 +103,15 @@ def learned(lab: Lab, mtu: int, version: int) -> set[str]:
 
 
 @contextmanager
-def flows(lab: Lab, where: str, count: int = 40, protocol: str = "tcp", client: str = "") -> Iterator[FlowFeed]:
+def flows(lab: Lab, target: str, count: int = 40, protocol: str = "tcp", client: str = "") -> Iterator[FlowFeed]:
     """Flows that are kept, once all have been answered."""
-    with keep_flows(lab, where, count, client=client, protocol=protocol, interval_s=0.2) as kept:
-        until(lambda: None if kept.last else f"the first answers at {where}", within_s=10)
+    with keep_flows(lab, target, count, client=client, protocol=protocol, interval_s=0.2) as kept:
+        until(lambda: None if kept.last else f"the first answers at {target}", within_s=10)
         assert kept.last is not None
-        assert kept.last.alive == count, f"{where}: {kept.broken}"
+        assert kept.last.alive == count, f"{target}: {kept.broken}"
         yield kept
 
 
-def asked(kept: FlowFeed, since_s: float, within_s: float = 10) -> None:
+def wait_for_round(kept: FlowFeed, since_s: float, within_s: float = 10) -> None:
     """Wait until every flow that lives was asked anew."""
-    until(lambda: None if kept.asked_since(since_s) else "a round of questions", within_s)
+    until(lambda: None if kept.has_round_since(since_s) else "a round of questions", within_s)

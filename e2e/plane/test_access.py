@@ -11,21 +11,21 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults.starts import start
-from e2e.labs import patient_lab
+from e2e.faults.startup import start
+from e2e.labs import lenient_lab
 from e2e.plane import clients
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns, processes
 from gale.lab.cluster import Lab
 from gale.lab.topology import CLIENTS_PORT
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
-OPTIONS = patient_lab(load_balancers=1, nodes=1, modes=("l4", "l2", "l3"), ipv6=True, virtual=True)
+OPTIONS = lenient_lab(load_balancers=1, nodes=1, modes=("l4", "l2", "l3"), ipv6=True, virtual=True)
 CLIENT = ("10.77.1.200", "fd77:1::200")
-ALL = len(clients.CELLS)
+ALL = len(clients.MATRIX)
 FAIL2BAN = {
     "fail2ban.conf": "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\ndbfile = None\n"
     "socket = {folder}/sock\npidfile = {folder}/pid\n",
@@ -52,8 +52,8 @@ def ctl(lab: Lab, *words: str) -> str:
 
 def answered(lab: Lab) -> int:
     """Of all modes and IP versions."""
-    places = [f"http://{clients.at(lab, *cell)}/" for cell in clients.CELLS]
-    return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *places]).stdout.count("node-0")
+    urls = [f"http://{clients.endpoint_of(lab, *cell)}/" for cell in clients.MATRIX]
+    return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *urls]).stdout.count("node-0")
 
 
 def until_answered(lab: Lab, count: int) -> None:
@@ -67,8 +67,8 @@ def restart(lab: Lab) -> None:
 
 def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
     until_answered(lab, ALL)
-    place = clients.at(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
-    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(place, WAIT_S)) as open_one:
+    endpoint = clients.endpoint_of(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
+    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(endpoint, WAIT_S)) as open_one:
         open_one.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
         assert open_one.recv(1_000)
         on_node = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
@@ -91,11 +91,11 @@ def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
         os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
         until_answered(lab, count)
 
-    with clients.flows(lab, clients.at(lab, "l4", 4), 5) as kept:
+    with clients.flows(lab, clients.endpoint_of(lab, "l4", 4), 5) as kept:
         reload('allow = ["10.77.1.0/24"]', ALL // 2)
         restart(lab)
         until_answered(lab, ALL // 2)
-        clients.asked(kept, time.monotonic())
+        clients.wait_for_round(kept, time.monotonic())
     assert not kept.broken
     reload(f"deny = {json.dumps(CLIENT)}", 0)
     reload("", ALL)

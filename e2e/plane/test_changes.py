@@ -8,11 +8,11 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.labs import patient_lab
+from e2e.faults import helpers
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
-from e2e.plane.clients import CELLS, at
+from e2e.plane.clients import MATRIX, endpoint_of
+from e2e.plane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
@@ -22,33 +22,33 @@ from gale.lab.cluster import Lab
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True, site=True)
+OPTIONS = lenient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True, site=True)
 LEARNING_S = 3.2  # a bit more than LabOptions.learning_time
 REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # the programs are compiled, beside the load of the test
 
 
-def of_node(cells: Cells, node: str) -> dict[tuple[str, int], int]:
+def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
     """How many flows of each cell a node had when all were well."""
     return {cell: kept.rounds[0].nodes.get(node, 0) for cell, kept in cells.items()}
 
 
 def test_a_dead_node_takes_its_own_flows_with_it_and_these_are_reset(lab: Lab, faults: HostFaults) -> None:
     """Its machine is cut off, so that it says nothing: what ends its flows is the load balancers' doing."""
-    with lab.watch(0.05) as watch, flows_everywhere(lab) as cells:
-        had = of_node(cells, "node-1")
+    with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:
+        had = flows_of_node(cells, "node-1")
         assert all(had.values()), had
         faults.isolate("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
         gone_s = time.monotonic()
-        for mode, version in CELLS:
-            assert "node-1" not in clients.curl(lab, at(lab, mode, version), 30)
-        asked(cells, gone_s + 0.2)
+        for mode, version in MATRIX:
+            assert "node-1" not in clients.curl(lab, endpoint_of(lab, mode, version), 30)
+        wait_for_round(cells, gone_s + 0.2)
     for cell, kept in cells.items():
         assert {broken.node for broken in kept.broken} == {"node-1"}, (cell, kept.broken)
         assert len(kept.broken) == had[cell], (cell, kept.broken)
         assert {broken.kind for broken in kept.broken} == {"reset"}, (cell, kept.broken)
-    check_nothing_crossed(cells)
+    assert_no_misrouting(cells)
 
 
 def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
@@ -56,25 +56,28 @@ def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
     with lab.watch(0.05) as watch:
         lab.stop("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
-        with flows_everywhere(lab) as cells, lab.traffic([at(lab, *cell) for cell in CELLS], rate=50) as traffic:
+        with (
+            open_flow_matrix(lab) as cells,
+            lab.traffic([endpoint_of(lab, *cell) for cell in MATRIX], rate=50) as traffic,
+        ):
             lab.start("node-1")
-            until(lambda: scenes.routing(lab, watch), STARTED_WITHIN_S)
-            with run_operators(lab, ["node-2"], kinds=["drain"], interval_s=0.1) as orders:
-                until(lambda: scenes.missing_order(orders), within_s=10)
+            until(lambda: helpers.missing_routing(lab, watch), STARTED_WITHIN_S)
+            with run_operators(lab, ["node-2"], kinds=["drain"], interval_s=0.1) as calls:
+                until(lambda: helpers.missing_commit(calls), within_s=10)
             until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-2"), within_s=10)
-            for mode, version in CELLS:
-                answered = clients.curl(lab, at(lab, mode, version), 30)
+            for mode, version in MATRIX:
+                answered = clients.curl(lab, endpoint_of(lab, mode, version), 30)
                 assert "node-2" not in answered
                 assert "node-1" in answered
-            scenes.undrain(lab, watch)
-            until(lambda: scenes.routing(lab, watch), within_s=10)
-            asked(cells, time.monotonic() + 0.2)
-    assert all(of_node(cells, "node-2").values()), "nothing would have moved"
+            helpers.undrain(lab, watch)
+            until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+            wait_for_round(cells, time.monotonic() + 0.2)
+    assert all(flows_of_node(cells, "node-2").values()), "nothing would have moved"
     for cell, kept in cells.items():
         assert not kept.broken, (cell, kept.broken)
         assert kept.last is not None
         assert kept.last.alive == 30, cell
-    check_nothing_crossed(cells)
+    assert_no_misrouting(cells)
     assert traffic.final is not None
     assert not traffic.final.total.failed, traffic.final.total.failures
     assert traffic.final.total.ok > 200
@@ -84,46 +87,46 @@ def test_a_dead_load_balancer_breaks_no_flow_through_others_nor_any_stateless_on
     """The address of the dead one moves to another, as a router or VRRP would have it. A slot that has moved for the
     test before may not learn any more: what it learns, the others do not know."""
     time.sleep(LEARNING_S)
-    with flows_everywhere(lab) as through_it, flows_everywhere(lab, "lb-1") as through_another:
+    with open_flow_matrix(lab) as through_it, open_flow_matrix(lab, "lb-1") as through_another:
         faults.isolate("lb-0")
         faults.move_address("lb-0", "lb-2")
         moved_s = time.monotonic()
-        for mode, version in CELLS:
-            clients.curl(lab, at(lab, mode, version), 30)
-        asked(through_it, moved_s + 0.2)
-        asked(through_another, moved_s + 0.2)
+        for mode, version in MATRIX:
+            clients.curl(lab, endpoint_of(lab, mode, version), 30)
+        wait_for_round(through_it, moved_s + 0.2)
+        wait_for_round(through_another, moved_s + 0.2)
     for (mode, version), kept in through_it.items():
         assert mode == "l4" or not kept.broken, (mode, version, kept.broken)
         assert {broken.kind for broken in kept.broken} <= {"reset"}, (mode, version, kept.broken)
     for cell, kept in through_another.items():
         assert not kept.broken, (cell, kept.broken)
-    check_nothing_crossed(through_it)
-    check_nothing_crossed(through_another)
+    assert_no_misrouting(through_it)
+    assert_no_misrouting(through_another)
 
 
 def test_a_restart_under_load_breaks_no_flow_and_fails_no_request(lab: Lab, long: bool) -> None:
-    where = [at(lab, *cell) for cell in CELLS]
+    target = [endpoint_of(lab, *cell) for cell in MATRIX]
     with (
         lab.watch(0.05) as watch,
-        flows_everywhere(lab) as cells,
-        flows_everywhere(lab, protocol="udp", count=10) as datagrams,
-        lab.traffic(where, rate=50) as traffic,
+        open_flow_matrix(lab) as cells,
+        open_flow_matrix(lab, protocol="udp", count=10) as datagrams,
+        lab.traffic(target, rate=50) as traffic,
     ):
         lab.kill("lb-0")
         time.sleep(0.5)
         lab.start("lb-0")
-        until(lambda: scenes.routing(lab, watch), STARTED_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), STARTED_WITHIN_S)
         for _ in range(10 if long else 0):
             lab.stop("lb-0")
             stopped_s = time.monotonic()
             lab.start("lb-0")
-            until(partial(scenes.answering, watch, lab.servers, stopped_s), STARTED_WITHIN_S)
-        asked(cells, time.monotonic() + 0.2)
-        asked(datagrams, time.monotonic())
+            until(partial(helpers.missing_quorum, watch, lab.servers, stopped_s), STARTED_WITHIN_S)
+        wait_for_round(cells, time.monotonic() + 0.2)
+        wait_for_round(datagrams, time.monotonic())
     assert traffic.final is not None
     assert not traffic.final.total.failed, traffic.final.total.failures
     assert traffic.final.total.ok > 200
     for kept in (*cells.values(), *datagrams.values()):
         assert not kept.broken
-    check_nothing_crossed(cells)
-    check_nothing_crossed(datagrams)
+    assert_no_misrouting(cells)
+    assert_no_misrouting(datagrams)

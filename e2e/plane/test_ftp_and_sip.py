@@ -17,16 +17,16 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.l2 import Ether
 from scapy.utils import wrpcap
 
-from e2e.labs import patient_lab
-from e2e.plane.clients import CELL_NAMES, CELLS, MODES
+from e2e.labs import lenient_lab
+from e2e.plane.clients import MATRIX, MATRIX_IDS, MODES
 from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from tests.patience import PATIENCE
+from tests.timeouts import TIMEOUT_FACTOR
 
-OPTIONS = patient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
+OPTIONS = lenient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
 FILES, CALLS = 6, 3
-READY_WITHIN_S = 20.0 * PATIENCE
+READY_WITHIN_S = 20.0 * TIMEOUT_FACTOR
 PACKETS, SAMPLES = 50, 160
 """Of a second of speech, and in each packet."""
 RTP_HEADER, PCMA = 12, 8
@@ -54,7 +54,7 @@ pasv_address={address}
 """
 
 pytestmark = pytest.mark.thorough("a lab of its own")
-cells = pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
 def needs(program: str, package: str) -> pytest.MarkDecorator:
@@ -130,8 +130,8 @@ def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int
         (root / "name").write_text(f"{node.name}\n")
         file.write_text(VSFTPD.format(port=port, first=first, last=last, root=root, address=address(serving, 4)))
         commands[node.name] = ["vsftpd", str(file)]
-    where = f"[{address(serving, 6)}]" if version == 6 else address(serving, 4)
-    asked = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{where}:{port}/name"] * FILES]
+    target = f"[{address(serving, 6)}]" if version == 6 else address(serving, 4)
+    asked = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{target}:{port}/name"] * FILES]
     with on_nodes(serving, commands):
         until(lambda: serving.run("client", asked).stderr or None, READY_WITHIN_S)
         for extra in ([], ["--disable-epsv"] if version == 4 else []):
@@ -212,9 +212,9 @@ def test_sip_with_rtp(serving: Lab, folder: Path, mode: str, version: int) -> No
     play = f'play_pcap_audio="{speech(folder / "speech.pcap")}"/>\\1<pause milliseconds="1500"/>\\2<send'
     changes = [(r'play_pcap_audio="pcap/g711a.pcap"/>(.*?)<pause.*?DTMF.*?(<!--[^<]*)<send', play)]
     call = scenario("uac_pcap", changes, folder / "uac.xml")
-    where = f"[{served}]:{port}" if version == 6 else f"{served}:{port}"
+    target = f"[{served}]:{port}" if version == 6 else f"{served}:{port}"
     client = serving.topology.client.address(serving.topology.layout.front.value, version)
-    once = ["sipp", "-sf", str(call), "-i", str(client), where, "-m", "1", "-nostdin", "-timeout", "20s"]
+    once = ["sipp", "-sf", str(call), "-i", str(client), target, "-m", "1", "-nostdin", "-timeout", "20s"]
     echoes = Echoes(serving)
     try:
         with on_nodes(serving, commands):

@@ -3,43 +3,43 @@
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import CELL_NAMES, CELLS, at
+from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from gale.lab.cluster import Lab
 
 FAR_MTU = 1300
 TRANSFER = 100_000
-LEAST = 20e6  # bits per second
-OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU, site=True)
+MIN_BITS_PER_S = 20e6  # bits per second
+OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU, site=True)
 
-pytestmark = [pytest.mark.thorough("e2e/test_site.py has every mode too"), pytest.mark.leaves_whole]
+pytestmark = [pytest.mark.thorough("e2e/test_site.py has every mode too"), pytest.mark.leaves_healthy]
 
-cells = pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
 @cells
 def test_a_hundred_requests_are_answered_by_all_nodes(lab: Lab, mode: str, version: int) -> None:
-    assert set(clients.curl(lab, at(lab, mode, version), 100)) == clients.nodes(lab)
+    assert set(clients.curl(lab, endpoint_of(lab, mode, version), 100)) == clients.nodes(lab)
 
 
 @cells
 def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, mode: str, version: int) -> None:
     speed = clients.iperf(lab, mode, version, seconds=10 if long else 1)
-    results.judge(
+    results.check(
         "modes",
         f"{mode} IPv{version}: iperf3, {clients.STREAMS} streams, both directions at once",
-        f"each stream carries data, ≥ {LEAST / 1e6:g} Mbit/s each way",
-        f"{speed.there / 1e6:.0f} Mbit/s to the node, {speed.back / 1e6:.0f} Mbit/s back",
-        results.in_time(min(speed.there, speed.back) >= LEAST),
+        f"each stream carries data, ≥ {MIN_BITS_PER_S / 1e6:g} Mbit/s each way",
+        f"{speed.to_node / 1e6:.0f} Mbit/s to the node, {speed.from_node / 1e6:.0f} Mbit/s back",
+        results.in_time(min(speed.to_node, speed.from_node) >= MIN_BITS_PER_S),
     )
 
 
 @cells
 def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
-    with clients.flows(lab, at(lab, mode, version), 50, "udp") as kept:
+    with clients.flows(lab, endpoint_of(lab, mode, version), 50, "udp") as kept:
         began_s = kept.rounds[-1].ended_s
-        clients.asked(kept, began_s)
+        clients.wait_for_round(kept, began_s)
     assert kept.last is not None
     assert (kept.last.alive, kept.last.crossed, kept.last.moved) == (50, 0, 0), kept.broken
     assert set(kept.last.nodes) == clients.nodes(lab)
@@ -50,13 +50,13 @@ def test_a_transfer_through_a_narrow_link_completes(
     lab: Lab, results: Results, long: bool, mode: str, version: int
 ) -> None:
     size = 100 * TRANSFER if long else TRANSFER
-    where, rates = at(lab, mode, version), {}
+    target, rates = endpoint_of(lab, mode, version), {}
     for way, transfer in (("down", clients.download), ("up", clients.upload)):
-        clients.forget_paths(lab)  # else a node that was told announces segments that fit
-        done = transfer(lab, where, size, "far")
-        rates[way] = (done, clients.learned(lab, FAR_MTU, version))
+        clients.flush_path_mtu_caches(lab)  # else a node that was told announces segments that fit
+        done = transfer(lab, target, size, "far")
+        rates[way] = (done, clients.machines_with_path_mtu(lab, FAR_MTU, version))
     (came, to_send), (went, to_receive) = rates["down"], rates["up"]
-    results.judge(
+    results.check(
         "ICMP fragmentation needed, packet too big",
         f"{mode} IPv{version}: {size // 1000} KB each way through a link of {FAR_MTU} bytes",
         "both complete, because ICMP reaches the sender",

@@ -12,10 +12,10 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.labs import patient_lab
+from e2e.faults import helpers
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import at
+from e2e.plane.clients import endpoint_of
 from e2e.tools.clients import FlowFeed
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -26,11 +26,11 @@ from gale.lab.cluster import Lab
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 LEARNING_S = 20.0
-OPTIONS = patient_lab(modes=("l2", "l3"), floating=True, site=True, learning_time=f"{LEARNING_S:g}s")
+OPTIONS = lenient_lab(modes=("l2", "l3"), floating=True, site=True, learning_time=f"{LEARNING_S:g}s")
 ROUTED = replace(OPTIONS, floating=False, routed=True)
 REMOVED_WITHIN_S = 10.0
 FLOWS = 60
-TOLD_S = 3.0
+REPLICATED_S = 3.0
 """Long enough for the load balancers to tell each other what they have learnt, also on a busy machine."""
 
 
@@ -42,19 +42,19 @@ def flows_around_a_move(lab: Lab, watch: StatusFeed) -> Iterator[list[FlowFeed]]
     with ExitStack() as stack:
 
         def opened() -> list[FlowFeed]:
-            return [stack.enter_context(clients.flows(lab, at(lab, mode, 4), FLOWS)) for mode in OPTIONS.modes]
+            return [stack.enter_context(clients.flows(lab, endpoint_of(lab, mode, 4), FLOWS)) for mode in OPTIONS.modes]
 
         earlier = opened()
         lab.start("node-1")
-        until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
         later = opened()
         assert all(kept.rounds[0].nodes.get("node-1") for kept in later), "no slot has moved"
         yield earlier + later
 
 
-def go_on(kept: list[FlowFeed], since_s: float) -> None:
+def assert_flows_survive(kept: list[FlowFeed], since_s: float) -> None:
     for each in kept:
-        clients.asked(each, since_s, STARTS_WITHIN_S)
+        clients.wait_for_round(each, since_s, STARTS_WITHIN_S)
         assert not each.broken, each.broken
         assert each.last is not None
         assert (each.last.alive, each.last.moved, each.last.crossed) == (FLOWS, 0, 0)
@@ -66,23 +66,23 @@ def test_they_go_on_when_the_holder_of_their_address_dies(lab: Lab, faults: Host
         moved_s = time.monotonic()
         for pause_s in (0.0, LEARNING_S):
             time.sleep(max(0.0, moved_s + pause_s - time.monotonic()))
-            go_on(kept, time.monotonic() + TOLD_S)
-            gone = scenes.name_of(lab, view.holder(watch.latest.values()))
+            assert_flows_survive(kept, time.monotonic() + REPLICATED_S)
+            gone = helpers.name_of(lab, view.holder(watch.latest.values()))
             faults.isolate(gone)
             lab.kill(gone)
             died_s = time.monotonic()
-            until(partial(has_moved, lab, watch, gone, died_s), STARTS_WITHIN_S)
+            until(partial(missing_new_holder, lab, watch, gone, died_s), STARTS_WITHIN_S)
             nodes = {node.name for node in lab.topology.node_instances}
-            assert not scenes.fallen(watch, moved_s, nodes), "a node's own connections end with it"
-            go_on(kept, time.monotonic() + 0.2)
+            assert not helpers.removed_nodes(watch, moved_s, nodes), "a node's own connections end with it"
+            assert_flows_survive(kept, time.monotonic() + 0.2)
             faults.repair()
             lab.start(gone)
-            until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+            until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
 
 
-def has_moved(lab: Lab, watch: StatusFeed, gone: str, since_s: float) -> str | None:
+def missing_new_holder(lab: Lab, watch: StatusFeed, gone: str, since_s: float) -> str | None:
     holder = view.holder(report for report in watch.latest.values() if report.at_s > since_s)
-    return None if holder and scenes.name_of(lab, holder) != gone else "another holder"
+    return None if holder and helpers.name_of(lab, holder) != gone else "another holder"
 
 
 @pytest.mark.lab(ROUTED)
@@ -90,7 +90,7 @@ def test_they_go_on_when_a_router_sends_them_to_another_load_balancer(lab: Lab) 
     with lab.watch(0.05) as watch, flows_around_a_move(lab, watch) as kept:
         first, *others = lab.topology.lbs
         for other in others:
-            go_on(kept, time.monotonic() + TOLD_S)
+            assert_flows_survive(kept, time.monotonic() + REPLICATED_S)
             route = lab.topology.virtual_route(first, other, 4)
             lab.run("router-0", ["ip", "route", "replace", route.network, "via", route.gateway])
-            go_on(kept, time.monotonic() + 0.2)
+            assert_flows_survive(kept, time.monotonic() + 0.2)

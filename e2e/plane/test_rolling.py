@@ -2,9 +2,9 @@
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.labs import patient_lab
-from e2e.plane.clients import CELLS, at, nodes
+from e2e.faults import helpers
+from e2e.labs import lenient_lab
+from e2e.plane.clients import MATRIX, endpoint_of, nodes
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.cluster import Lab
@@ -13,12 +13,12 @@ from gale.node.drain import NO_NEW_FLOWS
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, site=True, drain_timeout="15s")
+OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, site=True, drain_timeout="15s")
 """A lab of its own: flows that other tests have broken count as open for a minute, and a node would wait for them.
 Nor are there datagrams, whose flows end by silence only."""
 
 
-def standing(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
+def node_state(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
     status = watch.last_reply[lab.topology.api_servers[0]].status
     assert status is not None
     (node,) = [node for node in status["nodes"] if node["id"] == name]
@@ -26,14 +26,14 @@ def standing(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
 
 
 def restart(watch: StatusFeed, lab: Lab, name: str) -> None:
-    _, fails = standing(watch, lab, name)
+    _, fails = node_state(watch, lab, name)
     lab.stop(name)
-    until(lambda: None if standing(watch, lab, name) == ("left", fails) else f"{name} left in peace", within_s=5)
+    until(lambda: None if node_state(watch, lab, name) == ("left", fails) else f"{name} left in peace", within_s=5)
     lab.start(name)
-    until(lambda: scenes.routing(lab, watch), within_s=STARTS_WITHIN_S)
+    until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
 
 
-def asked(traffic: TrafficFeed) -> set[str]:
+def responding_nodes(traffic: TrafficFeed) -> set[str]:
     return {node for tally in traffic.totals.values() for node in tally.nodes}
 
 
@@ -41,15 +41,17 @@ def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(lab: L
     """Under new connections, and under such as are kept until the server says that it ends them."""
     with (
         lab.watch(interval_s=0.05) as watch,
-        lab.traffic([at(lab, *cell) for cell in CELLS], rate=40) as single,
-        lab.traffic([at(lab, *cell, "lb-1") for cell in CELLS], rate=60, concurrency=12, keep=True) as kept,
+        lab.traffic([endpoint_of(lab, *cell) for cell in MATRIX], rate=40) as single,
+        lab.traffic([endpoint_of(lab, *cell, "lb-1") for cell in MATRIX], rate=60, concurrency=12, keep=True) as kept,
     ):
-        until(lambda: None if asked(kept) == nodes(lab) else "kept connections to every node", within_s=10)
-        until(lambda: scenes.routing(lab, watch), within_s=10)
+        until(lambda: None if responding_nodes(kept) == nodes(lab) else "kept connections to every node", within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         for name in sorted(nodes(lab)):
             restart(watch, lab, name)
     for traffic in (single, kept):
         assert traffic.final is not None
-        assert traffic.final.total.failed == 0, {at: t.failures for at, t in traffic.final.endpoints.items()}
-        assert asked(traffic) == nodes(lab)
+        assert traffic.final.total.failed == 0, {
+            endpoint_of: t.failures for endpoint_of, t in traffic.final.endpoints.items()
+        }
+        assert responding_nodes(traffic) == nodes(lab)
     assert all(NO_NEW_FLOWS in lab.log(name) for name in nodes(lab)), "no node waited for flows that were there"

@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from e2e.faults.starts import start
-from e2e.labs import patient_lab
+from e2e.faults.startup import start
+from e2e.labs import lenient_lab
 from e2e.plane import clients
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -17,7 +17,7 @@ from gale.lab.topology import NODE_HTTP_PORT
 
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
 
-OPTIONS = patient_lab(nodes=2, modes=("l4", "l2"), virtual=True)
+OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2"), virtual=True)
 SHOP = f"""
 [[service]]
 name = "shop"
@@ -55,10 +55,10 @@ port = 7002
 """
 
 
-def until_served(lab: Lab, *places: str, served: bool = True) -> None:
+def until_served(lab: Lab, *endpoints: str, served: bool = True) -> None:
     def missing() -> str | None:
         lab.check_running()
-        for place in places:
+        for endpoint in endpoints:
             words = [
                 "curl",
                 "--silent",
@@ -67,10 +67,10 @@ def until_served(lab: Lab, *places: str, served: bool = True) -> None:
                 "1",
                 "--header",
                 "Connection: close",
-                f"http://{place}/[1-20]",
+                f"http://{endpoint}/[1-20]",
             ]
             if (lab.run("client", words).returncode == 0) != served:
-                return f"{place} is served: {served}"
+                return f"{endpoint} is served: {served}"
         return None
 
     until(missing, STARTS_WITHIN_S)
@@ -84,19 +84,19 @@ def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
         file.write_text(first + "".join(tables))
         os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
 
-    def until_said(words: str) -> None:
+    def until_status_contains(words: str) -> None:
         def missing() -> str | None:
             status = json.loads(gale(lab, "lb-1", "ctl", "cluster", "status", "-o", "json").stdout)
             return None if all(words in str(lb) for lb in status["load_balancers"]) else words
 
         until(missing, STARTS_WITHIN_S)
 
-    untouched = [clients.at(lab, mode, 4, name) for mode in OPTIONS.modes for name in names]
+    untouched = [clients.endpoint_of(lab, mode, 4, name) for mode in OPTIONS.modes for name in names]
     with lab.traffic(untouched, rate=10) as traffic, clients.flows(lab, untouched[1], 10) as old:
         reload(IMPOSSIBLE, SHOP)
         until_served(lab, *shop)
         assert clients.curl(lab, shop[2], 10) == {"node-1": 10}
-        until_said("service six: 2001:db8::80 in mode l4 needs an IPv6 address")
+        until_status_contains("service six: 2001:db8::80 in mode l4 needs an IPv6 address")
         assert not any("new programs" in lab.log(name) for name in names)
 
         reload(SHOP, FLOATING)
@@ -109,7 +109,7 @@ def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
             reload(SHOP, FLOATING)
             until_served(lab, f"10.77.1.60:{NODE_HTTP_PORT}", served=False)
             for kept in (new, floating):
-                clients.asked(kept, time.monotonic())
+                clients.wait_for_round(kept, time.monotonic())
 
         reload()
         until_served(lab, *shop, "10.77.1.61:7001", served=False)
@@ -118,7 +118,7 @@ def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
                 lambda name=name: "addresses go" if "10.77.1.6" in lab.run(name, ["ip", "address"]).stdout else None,
                 STARTS_WITHIN_S,
             )
-        clients.asked(old, time.monotonic())
+        clients.wait_for_round(old, time.monotonic())
     assert not [*old.broken, *new.broken, *floating.broken]
     assert traffic.final is not None
     assert traffic.final.total.failed == 0

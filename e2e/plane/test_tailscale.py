@@ -7,14 +7,14 @@ import shutil
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import at
+from e2e.plane.clients import endpoint_of
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.topology import OPERATOR_HOST, Segment, address
 
-OPTIONS = patient_lab(wireguard=True)
+OPTIONS = lenient_lab(wireguard=True)
 LBS = ("lb-0", "lb-1", "lb-2")
 RULES = """\
 ip rule add priority 5210 fwmark 0x80000/0xff0000 lookup main
@@ -59,8 +59,8 @@ def test_requests_are_forwarded(lab: Lab) -> None:
     lab.wait_routing(STARTS_WITHIN_S)
 
     def unanswered() -> str | None:
-        seen = [set(clients.curl(lab, at(lab, "l4", 4, lb), 40)) for lb in LBS]
+        seen = [set(clients.curl(lab, endpoint_of(lab, "l4", 4, lb), 40)) for lb in LBS]
         return None if all(each == clients.nodes(lab) for each in seen) else str(seen)
 
     until(unanswered, STARTS_WITHIN_S)
-    assert clients.download(lab, at(lab, "l4", 4), 10_000_000, "client") == 10_000_000
+    assert clients.download(lab, endpoint_of(lab, "l4", 4), 10_000_000, "client") == 10_000_000

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 import gale
-from e2e.faults import scenes
-from e2e.faults.starts import start
-from e2e.labs import UP_WITHIN_S, Labs, own_prefix, patient_lab
-from e2e.plane.cells import Cells, asked, check_nothing_crossed, flows_everywhere
-from e2e.plane.clients import CELLS, at, flows, nodes
+from e2e.faults import helpers
+from e2e.faults.startup import start
+from e2e.labs import UP_WITHIN_S, Labs, checkout_prefix, lenient_lab
+from e2e.plane.clients import MATRIX, endpoint_of, flows, nodes
+from e2e.plane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, python
 from gale.lab.clients.traffic import __file__ as client_file
@@ -21,8 +21,8 @@ from tests import released
 
 pytestmark = pytest.mark.thorough("compiles the first release")
 
-OPTIONS = patient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
-FLOATING = patient_lab(nodes=2, modes=("l4", "l2"), floating=True)
+OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
+FLOATING = lenient_lab(nodes=2, modes=("l4", "l2"), floating=True)
 FLOWS = 20  # in each mode and IP version
 RELEASED = "0.2.0"
 
@@ -43,7 +43,7 @@ def released_lab(
 ) -> Iterator[Lab]:
     """Every program in it is the release's, and the present one after its next start."""
     labs.discard()
-    lab = Lab(own_prefix("gale-e2e-up"))
+    lab = Lab(checkout_prefix("gale-e2e-up"))
     try:
         with monkeypatch.context() as patched:
             patched.setenv("PYTHONPATH", release)
@@ -55,8 +55,8 @@ def released_lab(
 
 
 def followers_first(lab: Lab, watch: StatusFeed) -> list[str]:
-    leader = scenes.leader(lab, watch)
-    return [*scenes.others(lab, leader), leader]
+    leader = helpers.leader(lab, watch)
+    return [*helpers.others(lab, leader), leader]
 
 
 def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
@@ -68,43 +68,45 @@ def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
             found = [each["version"] for each in status["load_balancers"]] if status else []
             if found != list(wanted):
                 return f"{server} knows of versions {found}"
-        return scenes.routing(lab, watch)
+        return helpers.missing_routing(lab, watch)
 
     until(missing, STARTS_WITHIN_S)
 
 
-def check_whole(*groups: Cells) -> None:
+def assert_flows_intact(*groups: FlowMatrix) -> None:
     for cells in groups:
-        check_nothing_crossed(cells)
+        assert_no_misrouting(cells)
         for cell, kept in cells.items():
             assert not kept.broken, (cell, kept.broken)
 
 
 def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab: Lab) -> None:
     lab = released_lab
-    where = [at(lab, *cell, lb.name) for cell in CELLS for lb in lab.topology.lbs]
+    target = [endpoint_of(lab, *cell, lb.name) for cell in MATRIX for lb in lab.topology.lbs]
     with (
         lab.watch(interval_s=0.05) as watch,
-        lab.traffic(where, rate=20) as single,
-        lab.traffic(where, rate=20, concurrency=12, keep=True) as kept,
+        lab.traffic(target, rate=20) as single,
+        lab.traffic(target, rate=20, concurrency=12, keep=True) as kept,
     ):
         until_versions(lab, watch, *[RELEASED] * 3)
-        with flows_everywhere(lab, "lb-0", FLOWS) as through_one, flows_everywhere(lab, "lb-1", FLOWS) as through_other:
+        with open_flow_matrix(lab, "lb-0", FLOWS) as through_one, open_flow_matrix(lab, "lb-1", FLOWS) as through_other:
             for name in followers_first(lab, watch):
                 lab.stop(name)
                 start(lab, name)
-                until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+                until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
             until_versions(lab, watch, *[gale.__version__] * 3)
             for cells in (through_one, through_other):
-                asked(cells, watch.reports[-1].at_s)
-        check_whole(through_one, through_other)
+                wait_for_round(cells, watch.reports[-1].at_s)
+        assert_flows_intact(through_one, through_other)
         for name in sorted(nodes(lab)):
             lab.stop(name)
             lab.start(name)
-            until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+            until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
     for traffic in (single, kept):
         assert traffic.final is not None
-        assert traffic.final.total.failed == 0, {at: t.failures for at, t in traffic.final.endpoints.items()}
+        assert traffic.final.total.failed == 0, {
+            endpoint_of: t.failures for endpoint_of, t in traffic.final.endpoints.items()
+        }
     for lb in lab.topology.lbs:
         assert "found no room" not in lab.log(lb.name)
 
@@ -113,26 +115,26 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
 def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab) -> None:
     """The address moves between versions. Then a service is added, which the release could not do."""
     lab = released_lab
-    where = at(lab, "l4", 4)
+    target = endpoint_of(lab, "l4", 4)
 
-    def unanswered(place: str) -> str | None:
-        return place if lab.run("client", ["curl", "--max-time", "1", f"http://{place}/"]).returncode else None
+    def unanswered(endpoint: str) -> str | None:
+        return endpoint if lab.run("client", ["curl", "--max-time", "1", f"http://{endpoint}/"]).returncode else None
 
     with lab.watch(interval_s=0.05) as watch:
         until_versions(lab, watch, *["0.3.0"] * 3)
-        until(lambda: unanswered(where), STARTS_WITHIN_S)
-        with flows(lab, where, FLOWS) as translated, flows(lab, at(lab, "l2", 4), FLOWS) as bridged:
+        until(lambda: unanswered(target), STARTS_WITHIN_S)
+        with flows(lab, target, FLOWS) as translated, flows(lab, endpoint_of(lab, "l2", 4), FLOWS) as bridged:
             for name in followers_first(lab, watch):
                 lab.stop(name)
                 start(lab, name)
-                until(lambda: scenes.routing(lab, watch), STARTS_WITHIN_S)
+                until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
             until_versions(lab, watch, *[gale.__version__] * 3)
             add = python("gale.cli.ctl", "service", "set", "new", "--port", "7000", "--target-port", "80")
             until(lambda: done.stderr if (done := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
-            until(lambda: unanswered(f"{where.partition(':')[0]}:7000"), STARTS_WITHIN_S)
+            until(lambda: unanswered(f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
             cells = {("l4", 4): translated, ("l2", 4): bridged}
-            asked(cells, watch.reports[-1].at_s)
-    check_whole(cells)
+            wait_for_round(cells, watch.reports[-1].at_s)
+    assert_flows_intact(cells)
 
 
 @pytest.mark.discards
@@ -140,7 +142,7 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
     """It reads what the present one has stored, and leads the others. Clients of the others notice nothing."""
     name = "lb-0"
     config = str(lab.store.config(name))
-    with lab.watch(interval_s=0.05) as watch, flows_everywhere(lab, "lb-1", FLOWS) as cells:
+    with lab.watch(interval_s=0.05) as watch, open_flow_matrix(lab, "lb-1", FLOWS) as cells:
         until_versions(lab, watch, *[gale.__version__] * 3)
         lab.stop(name)
         done = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
@@ -151,6 +153,6 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
         until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)
         done = lab.run("lb-1", python("gale.cli.ctl", "cluster", "transfer", str(lab.topology.instance(name).private)))
         assert done.returncode == 0, done.stderr
-        assert scenes.leader(lab, watch) == name
-        asked(cells, watch.reports[-1].at_s)
-    check_whole(cells)
+        assert helpers.leader(lab, watch) == name
+        wait_for_round(cells, watch.reports[-1].at_s)
+    assert_flows_intact(cells)

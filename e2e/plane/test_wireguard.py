@@ -5,17 +5,17 @@ import time
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import at
+from e2e.plane.clients import endpoint_of
 from e2e.tools.wiretap import wiretap
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
 from gale.lab.topology import endpoint
 
-OPTIONS = patient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
-CELLS = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]
+OPTIONS = lenient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
+MATRIX = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]
 TRANSFER = 10_000_000
 LB, OTHERS = "lb-0", ("lb-1", "lb-2")
 CLEAR = bytes((10, 77, 2)), bytes.fromhex("fd7700020000")
@@ -25,26 +25,26 @@ pytestmark = [
     pytest.mark.thorough("a lab of its own"),
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
 ]
-cells = pytest.mark.parametrize(("mode", "version"), CELLS, ids=[f"{mode} IPv{version}" for mode, version in CELLS])
+cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=[f"{mode} IPv{version}" for mode, version in MATRIX])
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 @cells
 def test_requests_transfers_and_datagrams(lab: Lab, mode: str, version: int) -> None:
     for lb in (LB, *OTHERS):
-        where = at(lab, mode, version, lb)
-        assert set(clients.curl(lab, where, 60)) == clients.nodes(lab)
-    assert clients.download(lab, where, TRANSFER, "client") == TRANSFER
-    assert clients.upload(lab, where, TRANSFER, "client") == TRANSFER
-    with clients.flows(lab, where, 50, "udp") as kept:
-        clients.asked(kept, kept.rounds[-1].ended_s)
+        target = endpoint_of(lab, mode, version, lb)
+        assert set(clients.curl(lab, target, 60)) == clients.nodes(lab)
+    assert clients.download(lab, target, TRANSFER, "client") == TRANSFER
+    assert clients.upload(lab, target, TRANSFER, "client") == TRANSFER
+    with clients.flows(lab, target, 50, "udp") as kept:
+        clients.wait_for_round(kept, kept.rounds[-1].ended_s)
     assert kept.last is not None
     assert (kept.last.alive, kept.last.crossed, kept.last.moved) == (50, 0, 0), kept.broken
 
 
-def answered(traffic: TrafficFeed, where: str) -> None:
+def answered(traffic: TrafficFeed, target: str) -> None:
     since_s = time.monotonic()
-    until(lambda: None if traffic.between(since_s, endpoint=where).ok > 20 else f"answers at {where}", within_s=30)
+    until(lambda: None if traffic.between(since_s, endpoint=target).ok > 20 else f"answers at {target}", within_s=30)
 
 
 @pytest.mark.parametrize("mode", ["l4", "l3"])
@@ -65,7 +65,7 @@ def test_nothing_leaves_in_clear_while_the_tunnel_is_away(lab: Lab, mode: str) -
             answered(traffic, other)
         assert not tap.clear
         lab.run(LB, ["ip", "route", "replace", "10.77.2.250", "via", "10.77.1.200"])
-        tap.proves_itself(lambda: not lab.run(LB, ["bash", "-c", "echo > /dev/udp/10.77.2.250/9"]).returncode)
+        tap.assert_detects_leaks(lambda: not lab.run(LB, ["bash", "-c", "echo > /dev/udp/10.77.2.250/9"]).returncode)
         lab.connect(LB)
         answered(traffic, away)
     for version in ("-4", "-6"):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from gale.lab import netns
 from gale.lab.topology import Instance
 
-ASKS_EVERY_S = 0.02
+REQUEST_INTERVAL_S = 0.02
 ETH_P_ARP = 0x0806
 BROADCAST = b"\xff" * 6
 REQUEST, REPLY = 1, 2
@@ -18,43 +18,43 @@ ARP = struct.Struct("!HHBBH6s4s6s4s")
 
 
 @dataclass(slots=True)
-class Answers:
-    """`by_question`: the MAC addresses that answered each question. Questions differ in the sender's address."""
+class ArpReplies:
+    """`by_request`: the MAC addresses that answered each question. Questions differ in the sender's address."""
 
-    by_question: list[set[bytes]] = field(default_factory=list)
+    by_request: list[set[bytes]] = field(default_factory=list)
 
     @property
     def twice(self) -> int:
         """Questions that two machines answered."""
-        return sum(len(macs) > 1 for macs in self.by_question)
+        return sum(len(macs) > 1 for macs in self.by_request)
 
     @property
     def answered(self) -> int:
-        return sum(bool(macs) for macs in self.by_question)
+        return sum(bool(macs) for macs in self.by_request)
 
 
 @contextmanager
-def asking(client: Instance, interface: str, address: str) -> Iterator[Answers]:
+def sending_arp_requests(client: Instance, interface: str, address: str) -> Iterator[ArpReplies]:
     """Ask from `client` until the block ends."""
-    answers, ended = Answers(), threading.Event()
+    answers, ended = ArpReplies(), threading.Event()
     with netns.inside(client.namespace, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW)) as link:
         link.bind((interface, ETH_P_ARP))
-        link.settimeout(ASKS_EVERY_S)
+        link.settimeout(REQUEST_INTERVAL_S)
         own = link.getsockname()[4]
 
-        def ask() -> None:
+        def send_requests() -> None:
             while not ended.is_set():
-                number = len(answers.by_question)
-                answers.by_question.append(set())
+                number = len(answers.by_request)
+                answers.by_request.append(set())
                 # Senders in 127.0.0.0/8 keep no place in anybody's neighbour table.
                 sender = (0x7F000000 + number + 1).to_bytes(4, "big")
                 body = ARP.pack(1, 0x0800, 6, 4, REQUEST, own, sender, bytes(6), socket.inet_aton(address))
                 link.send(BROADCAST + own + struct.pack("!H", ETH_P_ARP) + body)
-                hear()
-                ended.wait(ASKS_EVERY_S)
-            hear()
+                receive_replies()
+                ended.wait(REQUEST_INTERVAL_S)
+            receive_replies()
 
-        def hear() -> None:
+        def receive_replies() -> None:
             try:
                 while True:
                     frame = link.recv(100)
@@ -63,13 +63,13 @@ def asking(client: Instance, interface: str, address: str) -> Iterator[Answers]:
                     if (
                         operation == REPLY
                         and who == socket.inet_aton(address)
-                        and 0 <= number < len(answers.by_question)
+                        and 0 <= number < len(answers.by_request)
                     ):
-                        answers.by_question[number].add(mac)
+                        answers.by_request[number].add(mac)
             except TimeoutError:
                 return
 
-        thread = threading.Thread(target=ask)
+        thread = threading.Thread(target=send_requests)
         thread.start()
         try:
             yield answers

@@ -48,7 +48,7 @@ class FlowFeed(Feed):
     def broken(self) -> list[flows.Broken]:
         return [broken for round_ in self.rounds.copy() for broken in round_.broken]
 
-    def asked_since(self, at_s: float) -> bool:
+    def has_round_since(self, at_s: float) -> bool:
         """Whether every flow sent a request in a round that began after a monotonic time."""
         return self.last is not None and self.last.began_s >= at_s
 

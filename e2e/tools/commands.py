@@ -11,7 +11,7 @@ def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedPro
     return lab.run(instance, [sys.executable, "-m", f"gale.cli.{program}", *arguments])
 
 
-def one_line(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
+def assert_one_line_error(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
     assert result.returncode in codes, result
     lines = result.stderr.strip().splitlines()
     assert len(lines) == 1, result.stderr

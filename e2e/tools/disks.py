@@ -20,12 +20,12 @@ RELEASED_WITHIN_S = 5.0
 POLL_S = 0.02
 
 
-def put_on_tmpfs(directory: Path, kilobytes: int) -> None:
+def move_to_tmpfs(directory: Path, kilobytes: int) -> None:
     """Move what is in a directory to a disk of that size that is mounted there. Nothing may have it open."""
     _move_onto(directory, ["-t", "tmpfs", "-o", f"size={kilobytes}k,mode=755", "gale-lab"])
 
 
-def put_on_ext4(directory: Path, image: Path) -> None:
+def move_to_ext4(directory: Path, image: Path) -> None:
     """Move what is in a directory to an ext4 of its own, kept in `image`, that is mounted there."""
     with image.open("wb") as file:
         file.truncate(IMAGE_BYTES)
@@ -80,7 +80,7 @@ def can_mount() -> str | None:
     """Why this machine does not let disks be mounted; None when it does."""
     with tempfile.TemporaryDirectory() as folder:
         try:
-            put_on_ext4(Path(folder), Path(f"{folder}.image"))
+            move_to_ext4(Path(folder), Path(f"{folder}.image"))
         except LabError as error:
             return str(error)
         finally:

@@ -18,14 +18,14 @@ def main() -> None:
         header = b""
         while not header.endswith(b"\r\n\r\n"):  # the server prepares the answer first
             header += connection.recv(1) or sys.exit("no answer")
-        size, longest_s, told_s = 0, 0.0, 0.0
+        size, longest_s, printed_s = 0, 0.0, 0.0
         last_s = time.monotonic()
         connection.settimeout(0.1)
         while size < wanted:
-            came = 0
+            received = 0
             try:
-                came = len(connection.recv(1 << 16))
-                if not came:
+                received = len(connection.recv(1 << 16))
+                if not received:
                     break
             except TimeoutError:
                 pass
@@ -33,13 +33,13 @@ def main() -> None:
                 break
             now_s = time.monotonic()
             longest_s = max(longest_s, now_s - last_s)
-            if now_s - told_s > 0.5:
-                told_s = now_s
+            if now_s - printed_s > 0.5:
+                printed_s = now_s
                 sys.stdout.write(f"{size} {longest_s:.3f}\n")
                 sys.stdout.flush()
-            if came:
-                size += came
-                time.sleep(came / PER_S)
+            if received:
+                size += received
+                time.sleep(received / PER_S)
                 last_s = time.monotonic()
     sys.stdout.write(f"{size} {longest_s:.3f}\n")
 

@@ -18,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from gale.rpc.v1 import api_pb2, node_pb2
 from gale.web.site import COMMAND_PATH
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 CERTIFICATES = {"operator": "operator", "lb": "lb-0", "reader": "reader", "node": "node-0"}
 PORTS = {api_pb2: 5555, node_pb2: 7070}

@@ -17,7 +17,7 @@ class HostFaults(Faults):
         super().__init__(lab)
         self._unplugged: list[tuple[str, str]] = []
 
-    def lose(self, source: str, target: str, percent: int = 100) -> None:
+    def drop_packets(self, source: str, target: str, percent: int = 100) -> None:
         """Drop this percentage of the frames from `source` to `target`. The other direction is not affected."""
         for name in (source, target):
             self._lab.topology.instance(name)
@@ -25,7 +25,7 @@ class HostFaults(Faults):
             notes.losses[source, target] = percent
             losses.set_losses(self._lab.topology, notes.losses)
 
-    def part(self, some: Iterable[str], others: Iterable[str]) -> None:
+    def partition(self, some: Iterable[str], others: Iterable[str]) -> None:
         """Drop all frames between two groups, in both directions."""
         with self._lab.edit_record() as notes:
             others = list(others)
@@ -44,9 +44,9 @@ class HostFaults(Faults):
             name, interface = self._unplugged.pop()
             switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
         super().repair()
-        self.deliver()
+        self.end_packet_loss()
 
-    def deliver(self) -> None:
+    def end_packet_loss(self) -> None:
         """End all packet loss."""
         with self._lab.edit_record() as notes:
             if notes.losses:
@@ -55,19 +55,19 @@ class HostFaults(Faults):
 
     # Disks and clocks: the load balancer must be stopped.
 
-    def give_small_disk(self, name: str, kilobytes: int) -> None:
+    def use_small_disk(self, name: str, kilobytes: int) -> None:
         """Keep its state on a disk of this size."""
-        disks.put_on_tmpfs(self._state_of_stopped(name), kilobytes)
+        disks.move_to_tmpfs(self._state_of_stopped(name), kilobytes)
 
     def fill_disk(self, name: str) -> Path:
         """Returns the file that fills the disk. Remove it to free the space."""
         return disks.fill(self._lab.store.state(name))
 
-    def give_own_disk(self, name: str) -> None:
+    def use_own_disk(self, name: str) -> None:
         """Keep its state on an ext4 file system of its own, for `cut_power`."""
         state = self._state_of_stopped(name)
         if not self._lab.store.disk(name).exists():
-            disks.put_on_ext4(state, self._lab.store.disk(name))
+            disks.move_to_ext4(state, self._lab.store.disk(name))
 
     def cut_power(self, *names: str) -> None:
         """Cut the power of load balancers with a disk of their own: writes stop, and programs are killed."""
@@ -78,7 +78,7 @@ class HostFaults(Faults):
         for name in names:
             disks.restore_power(self._lab.store.state(name), self._lab.store.disk(name))
 
-    def give_clock(self, name: str) -> None:
+    def use_fake_clock(self, name: str) -> None:
         """After its next start `shift_clock` sets its wall clock. Its monotonic clock is not changed."""
         self._state_of_stopped(name)
         libraries = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
@@ -99,7 +99,7 @@ class HostFaults(Faults):
         new.write_text(f"{seconds:+g}\n")
         new.replace(self._clock(name))
 
-    def take_clock(self, name: str) -> None:
+    def use_host_clock(self, name: str) -> None:
         """After its next start it uses the host's clock again."""
         with self._lab.edit_record() as notes:
             notes.environments.pop(name, None)

@@ -70,8 +70,8 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
     Each has a word of its own, and the server answers with its name and that word. A flow that fails stays broken.
     """
 
-    def __init__(self, word: str, tcp: bool, answer_within_s: float = ANSWER_TIMEOUT_S) -> None:
-        self.word = word
+    def __init__(self, token: str, tcp: bool, answer_within_s: float = ANSWER_TIMEOUT_S) -> None:
+        self.token = token
         self._answer_within_s = answer_within_s
         self.node = ""
         self.broken = ""
@@ -108,10 +108,10 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
         self._transport = transport
         # uvloop's transports are asyncio's in all but their class
         if self._tcp:
-            request = f"GET /{self.word} HTTP/1.1\r\nHost: lab\r\n\r\n".encode()
+            request = f"GET /{self.token} HTTP/1.1\r\nHost: lab\r\n\r\n".encode()
             self._send = partial(cast(asyncio.Transport, transport).write, request)
         else:
-            self._send = partial(cast(asyncio.DatagramTransport, transport).sendto, self.word.encode())
+            self._send = partial(cast(asyncio.DatagramTransport, transport).sendto, self.token.encode())
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -140,25 +140,25 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
         elif self._tcp:
             self.broken = self.broken or kind
 
-    async def ask(self) -> None:
+    async def request(self) -> None:
         """A question and its answer; what goes wrong is noted."""
         if self.broken or self._send is None or self._transport is None:
             return
         self._answer = asyncio.get_running_loop().create_future()
-        asked_s = time.monotonic()
+        sent_s = time.monotonic()
         try:
             async with asyncio.timeout(self._answer_within_s):
                 self._send()
-                node, _, word = (await self._answer).decode(errors="replace").strip().partition(" ")
+                node, _, token = (await self._answer).decode(errors="replace").strip().partition(" ")
         except TimeoutError:
             self.broken = "no answer"
         except BrokenFlowError as error:
             self.broken = str(error)
         else:
-            self.crossed += word != self.word
+            self.crossed += token != self.token
             self.moved += node != (self.node or node)
             self.node = node
-        self.took_s = time.monotonic() - asked_s
+        self.took_s = time.monotonic() - sent_s
         if self.broken:
             self._transport.close()
 
@@ -175,7 +175,7 @@ class KeptFlows:
             KeptFlow(f"{options.seed}-{number}", options.protocol == "tcp", options.answer_within)
             for number in range(options.flows)
         ]
-        self._told: set[KeptFlow] = set()
+        self._reported: set[KeptFlow] = set()
 
     def end(self) -> None:
         self._ending.set()
@@ -189,7 +189,7 @@ class KeptFlows:
             if await self._ends_within(began_s + self._interval_s - time.monotonic()):
                 return
             number, began_s = number + 1, time.monotonic()
-            await asyncio.gather(*(self._ask(flow, i) for i, flow in enumerate(self._flows) if not flow.broken))
+            await asyncio.gather(*(self._request(flow, i) for i, flow in enumerate(self._flows) if not flow.broken))
 
     async def _ends_within(self, seconds: float) -> bool:
         with suppress(TimeoutError):
@@ -197,10 +197,10 @@ class KeptFlows:
                 await self._ending.wait()
         return self._ending.is_set()
 
-    async def _ask(self, flow: KeptFlow, number: int) -> None:
+    async def _request(self, flow: KeptFlow, number: int) -> None:
         """Flows take turns through the interval: a veth interface drops what a thousand clients send at once."""
         if not await self._ends_within(self._interval_s * number / len(self._flows)):
-            await flow.ask()
+            await flow.request()
 
     async def _open(self, flow: KeptFlow, number: int, gate: asyncio.Semaphore) -> None:
         """Flows take turns among the sources; with a first port each source counts up from it."""
@@ -209,12 +209,12 @@ class KeptFlows:
         async with gate:
             if not self._ending.is_set():
                 await flow.open(self._host, self._port, (source, port) if source else None)
-                await flow.ask()
+                await flow.request()
 
     def _report(self, number: int, began_s: float) -> None:
         now_s = time.monotonic()
-        changes = [flow for flow in self._flows if flow.broken and flow not in self._told]
-        self._told.update(changes)
+        changes = [flow for flow in self._flows if flow.broken and flow not in self._reported]
+        self._reported.update(changes)
         answered = [flow for flow in self._flows if flow.node]
         round_ = Round(
             began_s,

@@ -16,7 +16,7 @@ from gale.lab import netns, processes
 from gale.lab.processes import Process
 
 WANTED = "GALE_E2E_FORKS"
-"""The variable that makes e2e/tools/mesh.py do so."""
+"""The variable that makes e2e/tools/wireguard_lab.py do so."""
 IMPORTED = ("gale.lb.load_balancer", "gale.node.agent", "gale.lab.clients.server", "gale.rpc.client")
 POLL_S = 0.02
 

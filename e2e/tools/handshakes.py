@@ -6,7 +6,7 @@ from pathlib import Path
 from gale.lab.cluster import Lab
 
 # Prints the version that a handshake comes to, once the server has taken the certificate and said its first word.
-SHAKE = """
+HANDSHAKE_SCRIPT = """
 import socket, ssl, sys
 host, port, ca, cert, key, version = sys.argv[1:]
 context = ssl.create_default_context(cafile=ca)
@@ -20,11 +20,11 @@ with socket.create_connection((host, int(port)), 5) as connection:
 """
 
 
-def shake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", directory: Path | None = None) -> str:
+def handshake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", directory: Path | None = None) -> str:
     """From lb-1, whose address Raft knows, to lb-0: the version, or how it failed."""
     directory = directory or lab.store.tls
     pair = [str(directory / f"{stem}.{kind}") if stem else "" for kind in ("crt", "key")]
     host = lab.topology.instance("lb-0").private or ""
     words = [host, str(port), str(lab.store.tls / "ca.crt"), *pair, version]
-    done = lab.run("lb-1", [sys.executable, "-c", SHAKE, *words])
+    done = lab.run("lb-1", [sys.executable, "-c", HANDSHAKE_SCRIPT, *words])
     return done.stdout.strip() or done.stderr.strip().splitlines()[-1]

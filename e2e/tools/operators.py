@@ -51,11 +51,11 @@ class OperatorClient:
         self._credentials = own_credentials()
         self._kept: dict[str, OperatorLink] = {}
         self._stack = AsyncExitStack()
-        self._chance = random.Random(options.seed * 1_000 + number)
+        self._rng = random.Random(options.seed * 1_000 + number)
 
-    async def order(self) -> OperatorCall:
-        server, node = self._chance.choice(self._servers), self._chance.choice(self._nodes)
-        kind = "read" if self._chance.random() < self._reads else self._chance.choice(self._kinds)
+    async def call(self) -> OperatorCall:
+        server, node = self._rng.choice(self._servers), self._rng.choice(self._nodes)
+        kind = "read" if self._rng.random() < self._reads else self._rng.choice(self._kinds)
         began_s = time.monotonic()
         drained, error = None, None
         try:
@@ -90,15 +90,15 @@ async def is_drained(link: OperatorLink, node: str) -> bool:
     return any(entry["id"] == node and entry["drained"] for entry in status["nodes"])
 
 
-async def give(client: OperatorClient, interval_s: float, count: int, ending: asyncio.Event) -> None:
+async def run_client(client: OperatorClient, interval_s: float, count: int, ending: asyncio.Event) -> None:
     done = 0
     while not ending.is_set() and (not count or done < count):
-        order = await client.order()
-        sys.stdout.write(json.dumps(asdict(order)) + "\n")
+        call = await client.call()
+        sys.stdout.write(json.dumps(asdict(call)) + "\n")
         sys.stdout.flush()
         done += 1
         with suppress(TimeoutError):
-            await asyncio.wait_for(ending.wait(), max(0.0, order.began_s + interval_s - time.monotonic()))
+            await asyncio.wait_for(ending.wait(), max(0.0, call.began_s + interval_s - time.monotonic()))
     await client.close()
 
 
@@ -108,7 +108,7 @@ async def run(clients: list[OperatorClient], interval_s: float, count: int) -> N
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, ending.set)
     loop.add_reader(sys.stdin.fileno(), _end_at_eof, ending)
-    await asyncio.gather(*(give(client, interval_s, count, ending) for client in clients))
+    await asyncio.gather(*(run_client(client, interval_s, count, ending) for client in clients))
 
 
 def _end_at_eof(ending: asyncio.Event) -> None:

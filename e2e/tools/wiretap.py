@@ -19,10 +19,10 @@ class Wiretap:
         self._sniffer, self._ports, self._networks = sniffer, ports, networks
         self.seen = self._proofs = 0
         self.clear: list[tuple[str, str]] = []
-        self.going = True
+        self.running = True
 
     def listen(self) -> None:
-        while self.going:
+        while self.running:
             try:
                 frame, (interface, protocol, kind, *_) = self._sniffer.recvfrom(2048)
             except TimeoutError:
@@ -45,7 +45,7 @@ class Wiretap:
         """A datagram with one line feed, to port 9. It may arrive long after it was sent."""
         return packet[header + 2 : header + 4] == (9).to_bytes(2) and packet[header + 8 :] == b"\n"
 
-    def proves_itself(self, send: Callable[[], bool]) -> None:
+    def assert_detects_leaks(self, send: Callable[[], bool]) -> None:
         """It sees what leaves in clear: a packet of the kernel's own, from `echo >/dev/udp/…/9`."""
         before = self._proofs
 
@@ -74,5 +74,5 @@ def wiretap(topology: Topology, names: Collection[str], networks: tuple[bytes, .
         try:
             yield tap
         finally:
-            tap.going = False
+            tap.running = False
             thread.join()

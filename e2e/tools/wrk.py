@@ -32,13 +32,13 @@ class WrkResult:
         return self.requests / self.seconds
 
 
-def parse(said: str) -> WrkResult:
+def parse(output: str) -> WrkResult:
     """What wrk says at its end. Raises LabError when it says something else."""
-    summary = re.search(r"(\d+) requests in ([\d.]+)(us|ms|s|m|h)\b", said)
+    summary = re.search(r"(\d+) requests in ([\d.]+)(us|ms|s|m|h)\b", output)
     if summary is None:
-        raise LabError(f"wrk failed: {' '.join(said.split()) or 'it said nothing'}")
-    errors = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+), timeout (\d+)", said)
-    refused = re.search(r"Non-2xx or 3xx responses: (\d+)", said)
+        raise LabError(f"wrk failed: {' '.join(output.split()) or 'it said nothing'}")
+    errors = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+), timeout (\d+)", output)
+    refused = re.search(r"Non-2xx or 3xx responses: (\d+)", output)
     counts = [*(errors.groups() if errors else ()), *(refused.groups() if refused else ())]
     return WrkResult(int(summary[1]), float(summary[2]) * UNITS[summary[3]], sum(map(int, counts)))
 
@@ -72,11 +72,11 @@ class Wrk:
         if self.result is None:
             self._process.send_signal(signal.SIGINT)
             try:
-                said, _ = self._process.communicate(timeout=END_WITHIN_S)
+                output, _ = self._process.communicate(timeout=END_WITHIN_S)
             except subprocess.TimeoutExpired:
                 self._process.kill()
-                said, _ = self._process.communicate()
-            self.result = parse(said)
+                output, _ = self._process.communicate()
+            self.result = parse(output)
         return self.result
 
     def __enter__(self) -> Self:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic, sleep
 
-from tests.patience import PATIENCE, WAIT_S
+from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 CLIENT, PUBLIC = "198.51.100.7", "198.51.100.1"
 PRIVATE, NODE = "10.0.0.1", "10.0.0.11"
@@ -25,7 +25,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 def eventually(condition: Callable[[], bool], within_s: float = 5) -> None:
     """Wait until the condition holds, and fail if that takes too long."""
-    most_s = max(WAIT_S, PATIENCE * within_s)
+    most_s = max(WAIT_S, TIMEOUT_FACTOR * within_s)
     end, late = monotonic() + most_s, False
     while not condition():
         assert not late, f"not within {most_s} s"

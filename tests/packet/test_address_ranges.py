@@ -22,7 +22,7 @@ from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
 from tests.packet.test_floating_live import assert_alive, connections
 from tests.packet.two_balancers import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, mac_of, resolve_mac, start, switched
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 

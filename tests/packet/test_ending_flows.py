@@ -21,14 +21,14 @@ from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
-from tests.fakes import SetClock
+from tests.fakes import ManualClock
 from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.floating import FLOATING, SyncingBalancer
 from tests.packet.live import SETTINGS, add_node, reachable, remove_node, started
 from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, namespace, network, run
 from tests.packet.test_flows import connections
-from tests.patience import eventually
+from tests.timeouts import eventually
 
 pytestmark = [pytest.mark.thorough("a network of its own"), needs.NAMESPACES, needs.ETHTOOL]
 
@@ -141,7 +141,7 @@ async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(b
     established = (flags()["used"] | flags()["established"]) << FLAGS_SHIFT
     old = table.Leaf(listener=listener, word=established | (jiffies.now() - jiffies.ticks(100)) & 0xFFFFFFFF)
     table.mmap()[:] = bytes(old) * entry_count
-    exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, frozenset, SetClock())
+    exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, frozenset, ManualClock())
     held = frozenset((address.name, 1) for address in settings.floating)
     assert await longest_turn_s(lambda: exchange._expire(held, 1.0)) < LEASE_S / 4
     ended = flags()["ended"] << FLAGS_SHIFT

@@ -19,7 +19,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
-from tests import patience
+from tests import timeouts
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
@@ -38,7 +38,7 @@ from tests.packet.two_balancers import (
     start,
     switched,
 )
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
@@ -345,7 +345,7 @@ def test_a_router_keeps_the_mac_address_of_the_last_holder(
 async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> None:
     assert holder.floating
     holder.floating.begin()  # This starts its timers in the current event loop.
-    await patience.eventually(condition)
+    await timeouts.eventually(condition)
 
 
 @pytest.mark.parametrize(("host", "address"), [("client", FLOATING), ("client", FLOATING6), ("node", SOURCE)])

@@ -36,7 +36,7 @@ from tests.packet.network import (
     eventually,
     namespace,
 )
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 Ends = tuple[socket.socket, socket.socket]
 

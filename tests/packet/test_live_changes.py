@@ -24,7 +24,7 @@ from tests.packet.live import (
     remove_node,
 )
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 MAC = "02:00:00:00:00:99"
 _MACS = itertools.count(1)

@@ -20,7 +20,7 @@ from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.restarts import OpenConnections, until
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 

@@ -13,8 +13,8 @@ from gale.core.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
 from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
-from tests.patience import WAIT_S, eventually
 from tests.raft.trio import announce, passed, trio
+from tests.timeouts import WAIT_S, eventually
 
 
 async def test_a_proposal_of_any_replica_reaches_all_three(tmp_path: Path) -> None:

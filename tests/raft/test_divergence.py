@@ -16,8 +16,8 @@ from gale.core.commands import Barrier
 from gale.core.outcome import Applied
 from gale.core.steps import at_once
 from gale.raft import comparison, consensus, disk, recovery, replica, transport
-from tests.patience import eventually
 from tests.raft.trio import Trio, announce, passed, trio
+from tests.timeouts import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -19,8 +19,8 @@ from gale.raft.disk import Disk
 from gale.raft.journal import Journal
 from gale.raft.replica import COMMAND, Replica
 from gale.raft.transport import FRAME_MAX
-from tests.patience import WAIT_S
 from tests.raft.trio import announce, trio
+from tests.timeouts import WAIT_S
 from tests.unit.strategies import commands, observations
 
 LENGTHS = st.integers(0, 2 * ENTRY_MAX)

@@ -13,9 +13,9 @@ import pytest
 from gale.core.next_proposal import next_proposal
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
-from tests.patience import eventually
 from tests.raft.trio import Trio, announce, passed
 from tests.rpc.certificates import Folder
+from tests.timeouts import eventually
 
 
 class Growing(Trio):

@@ -12,8 +12,8 @@ from gale.core.handshake import Hello, compare_hellos
 from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
-from tests.patience import eventually
 from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
+from tests.timeouts import eventually
 
 
 async def filled(cluster: Trio) -> str:

@@ -14,8 +14,8 @@ from gale.core.floating.lease import LEASE_MS
 from gale.core.shared_config import FloatingAddress
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
-from tests.patience import eventually
 from tests.raft.trio import SHARED, CutStreams, Trio, announce, trio
+from tests.timeouts import eventually
 
 NAME = "203.0.113.10"
 CLOCK = SystemClock()

@@ -11,10 +11,10 @@ import pytest
 from gale.codec import raft_messages
 from gale.core.handshake import Hello
 from gale.net.tls import Credentials, Role
-from tests.patience import eventually
 from tests.raft.trio import Trio, announce, passed, trio
 from tests.raft.wire import closed, framed
 from tests.rpc.certificates import Folder
+from tests.timeouts import eventually
 
 
 @pytest.fixture

@@ -25,9 +25,9 @@ from gale.core.handshake import Hello
 from gale.raft.replica import Replica
 from gale.raft.transport import FRAME_MAX
 from gale.rpc.v1 import raft_pb2 as pb
-from tests.patience import eventually
 from tests.raft.trio import Trio, announce, trio
 from tests.raft.wire import closed, framed
+from tests.timeouts import eventually
 
 
 class Gadget:

@@ -9,9 +9,9 @@ import pytest
 import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
-from tests.patience import eventually
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
+from tests.timeouts import eventually
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
-from tests.patience import WAIT_S, eventually
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
+from tests.timeouts import WAIT_S, eventually
 
 OTHER = "127.0.0.1:9091"
 

@@ -13,9 +13,9 @@ from gale.cli.subcommands.support_bundle import COMMANDS, without_keys
 from gale.core.state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server
-from tests.patience import eventually
 from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, ctl, load_balancer, node
+from tests.timeouts import eventually
 
 ASKED = {"status.json", "counters.json", "configuration.json", "services.json", "events.json"}
 FOUND = {"versions.json", "README.txt", "interfaces.txt", "journal.txt"}

@@ -30,8 +30,8 @@ from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from tests.fakes import MemoryConsensus, MemoryDataplane
-from tests.patience import eventually
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
+from tests.timeouts import eventually
 
 RARELY = replace(SHARED, health=HealthPolicy(1, 60_000))
 """With this configuration checks are 20 seconds apart, so a quicker report cannot have waited for the next one."""

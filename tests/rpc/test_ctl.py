@@ -24,9 +24,9 @@ from gale.cli.node import main as gale_node
 from gale.core.state import Phase
 from gale.errors import NoAnswerError
 from gale.rpc.client import Server
-from tests.patience import WAIT_S, eventually
 from tests.raft.trio import free_addresses
 from tests.rpc.box import Box, ctl, load_balancer, node
+from tests.timeouts import WAIT_S, eventually
 
 HOME = b"\x1b[H"
 

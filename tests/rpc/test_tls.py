@@ -17,8 +17,8 @@ from gale.rpc.audit import author_of_call
 from gale.rpc.auth import _forbidden
 from gale.rpc.client import Server, _channel, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
-from tests.patience import WAIT_S
 from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
+from tests.timeouts import WAIT_S
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")

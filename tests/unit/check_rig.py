@@ -27,7 +27,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
-from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
 SOURCES = OwnSources("10.0.0.1", "fd00::1")
@@ -43,7 +43,7 @@ FAIL_OPEN = "node_health.fail_open = true\n"
 class Skipping(selectors.SelectSelector):
     """Skipping is a selector that sets the clock forward instead of waiting."""
 
-    clock: SetClock
+    clock: ManualClock
 
     def select(self, timeout: float | None = None) -> Any:
         self.clock.now_ms += 1 + int(1_000 * timeout) if timeout else 0
@@ -67,7 +67,7 @@ class Rig:
 
     def __init__(self) -> None:
         selector = Skipping()
-        selector.clock = self.clock = SetClock()
+        selector.clock = self.clock = ManualClock()
         self.loop = asyncio.SelectorEventLoop(selector)
         self.loop.time = lambda: self.clock.now_ms / 1_000  # type: ignore[method-assign]
         self.consensus, self.dataplane = WatchedConsensus(ME), MemoryDataplane()

@@ -15,8 +15,8 @@ from gale.core.state import NodeInfo, Transition
 from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog
 from gale.log import LINES_MAX, LogRateLimiter
-from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
-from tests.patience import WAIT_S
+from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.timeouts import WAIT_S
 
 ME = "127.0.0.1:9090"
 SAY = """
@@ -92,7 +92,7 @@ def test_suppressed_lines_are_reported_as_a_count() -> None:
 def controller() -> Controller:
     shared = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
     me = Announce(0, ME, "127.0.0.1:1", "0.2.0", shared, enforces=False, leads=False)
-    return Controller(me, MemoryConsensus(ME), MemoryDataplane(), SetClock())
+    return Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
 
 
 def test_refusals_with_ever_new_names_do_not_fill_the_disk(controller: Controller) -> None:

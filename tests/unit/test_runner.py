@@ -14,7 +14,7 @@ from gale.rpc.management.status import cluster_status, local_status
 from gale.runner import Job, Progress, WaitingSteps, in_slices, run_slice, run_steps
 from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic
 from tests.loop_turns import end_slices_at_once, turns
-from tests.patience import eventually
+from tests.timeouts import eventually
 
 NODES = 10_000
 ME = "10.0.0.1:9090"

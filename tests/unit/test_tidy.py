@@ -7,20 +7,20 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX)\b", re.IGNORECASE)
-GIVEN = ("gale/rpc/v1/", "tests/unit/samples/", "LICENSE", "bpf/LICENSE", ".lock", ".png", "tests/unit/test_tidy.py")
+UNFINISHED_MARKER = re.compile(r"\b(TODO|FIXME|XXX)\b", re.IGNORECASE)
+EXEMPT = ("gale/rpc/v1/", "tests/unit/samples/", "LICENSE", "bpf/LICENSE", ".lock", ".png", "tests/unit/test_tidy.py")
 
 
-def known_files() -> list[str]:
+def tracked_files() -> list[str]:
     if not (ROOT / ".git").exists():
         pytest.skip("needs a git clone")
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
-    return [name for name in listed if not any(part in name for part in GIVEN) and (ROOT / name).is_file()]
+    return [name for name in listed if not any(part in name for part in EXEMPT) and (ROOT / name).is_file()]
 
 
 @pytest.fixture(scope="module")
 def texts() -> dict[str, str]:
-    return {name: (ROOT / name).read_text() for name in known_files()}
+    return {name: (ROOT / name).read_text() for name in tracked_files()}
 
 
 def test_every_python_file_says_what_it_is_for(texts: dict[str, str]) -> None:
@@ -34,7 +34,7 @@ def test_every_bpf_file_has_its_licence(texts: dict[str, str]) -> None:
 
 
 def test_nothing_is_left_for_later(texts: dict[str, str]) -> None:
-    assert not [f"{name}: {found[0]}" for name, text in texts.items() if (found := LEFT_FOR_LATER.search(text))]
+    assert not [f"{name}: {found[0]}" for name, text in texts.items() if (found := UNFINISHED_MARKER.search(text))]
 
 
 def test_the_documents_name_files_that_exist(texts: dict[str, str]) -> None:

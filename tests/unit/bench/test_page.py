@@ -104,12 +104,12 @@ def test_the_page_of_faults_follows_from_its_results() -> None:
 
 
 def test_the_page_of_faults_shows_the_latest_run_with_what_was_slow_or_failed(tmp_path: Path) -> None:
-    Results(timed=True, directory=tmp_path).judge("power cut", "an earlier run", "b", "m", True)
+    Results(timed=True, directory=tmp_path).check("power cut", "an earlier run", "b", "m", True)
     results = Results(timed=False, directory=tmp_path)
-    results.judge("power cut", "slow", "b", "m", results.in_time(False))
-    results.judge("power cut", "fast", "b", "m", results.in_time(True))
+    results.check("power cut", "slow", "b", "m", results.in_time(False))
+    results.check("power cut", "fast", "b", "m", results.in_time(True))
     with pytest.raises(AssertionError):
-        results.judge("an unlisted fault", "wrong", "b", "m", False)
+        results.check("an unlisted fault", "wrong", "b", "m", False)
     text = markdown(read(tmp_path.iterdir()))
     shown = dict(re.findall(r"\| (.+) \| b \| m \| (.+) \|", text))
     assert shown == {"slow": "passed, but **slower**", "fast": "passed", "wrong": "**failed**"}

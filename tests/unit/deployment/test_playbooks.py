@@ -83,7 +83,7 @@ def test_a_wait_passes_at_its_last_try_and_fails_after_it(
     assert (failure in played.stdout) != passes
 
 
-MESH = f"""
+WIREGUARD_HOSTS = f"""
 [load_balancers]
 lb-0 gale_address=10.99.0.1 gale_wireguard_endpoint=198.51.100.2:51820
 lb-1 gale_address=10.99.0.2 gale_wireguard_endpoint=198.51.100.3:51820
@@ -98,7 +98,7 @@ gale_wireguard_network=10.99.0.0/16
 gale_private_interface=gale0
 gale_public_interface=eth0
 """
-MESH_PLAY = """
+WIREGUARD_PLAY = """
 - hosts: {hosts}
   gather_facts: false
   vars:
@@ -126,9 +126,9 @@ exec {python} -m gale.cli.ctl wireguard key --file $(mktemp -d)/key
 )
 @pytest.mark.thorough("runs Ansible")
 def test_configurations_with_wireguard_are_right(hosts: str, role: str, file: str, tmp_path: Path) -> None:
-    (tmp_path / "hosts.ini").write_text(MESH)
+    (tmp_path / "hosts.ini").write_text(WIREGUARD_HOSTS)
     private_key, roles = new_private_key(), ROLES.absolute()
-    play = MESH_PLAY.format(hosts=hosts, role=role, file=file, roles=roles, folder=tmp_path, key=private_key)
+    play = WIREGUARD_PLAY.format(hosts=hosts, role=role, file=file, roles=roles, folder=tmp_path, key=private_key)
     (tmp_path / "play.yml").write_text(play)
     program = tmp_path / "gale-ctl"
     program.write_text(KEYS.format(python=sys.executable))
@@ -150,7 +150,7 @@ def test_configurations_with_wireguard_are_right(hosts: str, role: str, file: st
         assert (str(config.wireguard.address), config.wireguard.invitation) == ("10.99.0.4/16", private_key)
         assert len(config.wireguard.members) == 2
     else:
-        meshes = [load_lb(tmp_path / f"{name}.toml").wireguard for name in ("lb-0", "lb-1")]
-        assert meshes[0]
-        assert meshes[0] == meshes[1]
-        assert [member.endpoint for member in meshes[0].members] == ["198.51.100.2:51820", "198.51.100.3:51820"]
+        networks = [load_lb(tmp_path / f"{name}.toml").wireguard for name in ("lb-0", "lb-1")]
+        assert networks[0]
+        assert networks[0] == networks[1]
+        assert [member.endpoint for member in networks[0].members] == ["198.51.100.2:51820", "198.51.100.3:51820"]

@@ -3,20 +3,20 @@
 import pytest
 
 from e2e.kernel.cards import (
-    ASKED,
     CARDS,
     PRIVATE,
     PUBLIC,
+    REQUESTS,
     SERVED,
     Row,
     cases,
     chosen,
     configuration,
-    ends,
+    required_cards,
     setup,
     table,
 )
-from e2e.kernel.wires import devices, mac
+from e2e.kernel.guest_network import devices, mac
 from gale.config import load_lb
 
 CASES = {case.name: case for case in cases()}
@@ -44,12 +44,12 @@ def test_gale_is_told_interfaces_that_the_guest_has(case, tmp_path) -> None:
 
 def test_a_guest_has_the_cards_of_its_cases_once() -> None:
     two, one = CASES["virtio-net/two"], CASES["virtio-net/one"]
-    found = [(card.name, side) for card, side in ends([two, one, CASES["virtio-net+e1000e/two"]])]
+    found = [(card.name, side) for card, side in required_cards([two, one, CASES["virtio-net+e1000e/two"]])]
     assert found == [("virtio-net", "public"), ("virtio-net", "private"), ("e1000e", "private")]
 
 
 def test_a_card_with_several_queues_has_as_many_files() -> None:
-    needed = ends([CASES["virtio-net-mq/one"], CASES["e1000e/one"]])
+    needed = required_cards([CASES["virtio-net-mq/one"], CASES["e1000e/one"]])
     assert devices(needed, [5, 6, 7, 8, 9]) == [
         *("-netdev", "tap,id=net0,vhost=off,fds=5:6:7:8"),
         *("-device", f"virtio-net-pci,netdev=net0,mac={mac(0)},mq=on,vectors=10"),
@@ -59,7 +59,7 @@ def test_a_card_with_several_queues_has_as_many_files() -> None:
 
 
 def test_cards_with_virtual_functions_have_a_bus_each() -> None:
-    options = devices(ends([CASES["igb/two"]]), [5, 6])
+    options = devices(required_cards([CASES["igb/two"]]), [5, 6])
     assert [word for word in options if word.startswith("pcie-root-port")] == [
         "pcie-root-port,id=port0,chassis=1",
         "pcie-root-port,id=port1,chassis=2",
@@ -95,11 +95,11 @@ def test_xdp_is_where_the_driver_has_it(name: str, linux: tuple[int, int], expec
 def test_the_table_names_what_is_wrong() -> None:
     case = CASES["virtio-net/two"]
     rows = [
-        Row(case, (6, 1), "l4", "virtio-pub native", ASKED),
-        Row(case, (6, 1), "l3", "virtio-pub native", ASKED - 1),
-        Row(case, (6, 1), "l2", "virtio-pub generic", ASKED),
+        Row(case, (6, 1), "l4", "virtio-pub native", REQUESTS),
+        Row(case, (6, 1), "l3", "virtio-pub native", REQUESTS - 1),
+        Row(case, (6, 1), "l2", "virtio-pub generic", REQUESTS),
     ]
-    assert [row.right for row in rows] == [True, False, False]
+    assert [row.passed for row in rows] == [True, False, False]
     assert table(rows).splitlines()[1:] == [
         "virtio-net/two  6.1     l4    virtio-pub native   20 of 20",
         "virtio-net/two  6.1     l3    virtio-pub native   19 of 20  WRONG",

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.kernel.__main__ import module_name, modules_in_order
 from e2e.kernel.initramfs import END, archive
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 
 def test_every_entry_begins_at_a_multiple_of_four_and_says_its_sizes() -> None:

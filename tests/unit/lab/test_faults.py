@@ -149,7 +149,7 @@ def state(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_small_disk_keeps_what_was_there_and_is_full_until_room_is_made(state: Path) -> None:
-    disks.put_on_tmpfs(state, 256)
+    disks.move_to_tmpfs(state, 256)
     ballast = disks.fill(state)
     with pytest.raises(OSError, match="No space left"):
         (state / "meta").write_text("more")
@@ -160,7 +160,7 @@ def test_a_small_disk_keeps_what_was_there_and_is_full_until_room_is_made(state:
 
 def test_power_takes_what_was_not_synced_and_nothing_else(state: Path, tmp_path: Path) -> None:
     image = tmp_path / "image"
-    disks.put_on_ext4(state, image)
+    disks.move_to_ext4(state, image)
     synced, unsynced = state / "synced", state / "unsynced"
     for file in (synced, unsynced):
         with file.open("w") as open_file:

@@ -22,7 +22,7 @@ from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_
 from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare.undo_log import UndoFile
 from tests.packet.needs import NAMESPACES
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = NAMESPACES
 

@@ -15,7 +15,7 @@ from e2e.tools import flows
 from e2e.tools.flows import Round
 from gale.lab.clients.request_stats import Sample
 from gale.lab.clients.traffic import parse
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from gale.lab.site import prober, switch
 from gale.lab.site.build import build_site
 from gale.lab.store import LabRecord
 from tests.packet.needs import NAMESPACES
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = NAMESPACES
 

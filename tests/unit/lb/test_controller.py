@@ -17,7 +17,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.operations import Operations
 from gale.lb.reconciler import WRITES_MAX
 from gale.types import Counters, Flow, Traffic
-from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
 SHARED = SharedConfig(HealthPolicy(3, 3_000, 1, 10_000), (Service("default", 8080, 80),))
@@ -28,7 +28,7 @@ class Box:
     """A load balancer in memory. `steps` takes as many steps of the loop as needed, 50 ms each."""
 
     def __init__(self) -> None:
-        self.consensus, self.dataplane, self.clock = MemoryConsensus(ME), MemoryDataplane(), SetClock()
+        self.consensus, self.dataplane, self.clock = MemoryConsensus(ME), MemoryDataplane(), ManualClock()
         announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=False)
         self.controller = Controller(announce, self.consensus, self.dataplane, self.clock)
 

@@ -19,8 +19,8 @@ from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.reconciler import INTERFACE_FAULT
-from tests.fakes import MemoryConsensus, MemoryDataplane, MemorySharing, SetClock
-from tests.patience import WAIT_S
+from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
+from tests.timeouts import WAIT_S
 
 ME, OTHER = "10.0.0.1:9090", "10.0.0.2:9090"
 ONE, TWO = FloatingAddress(("203.0.113.10",), ("10.0.0.110",)), FloatingAddress(("203.0.113.11",), ("10.0.0.111",))
@@ -37,7 +37,7 @@ class Box:
     def __init__(self) -> None:
         self.consensus, self.dataplane = MemoryConsensus(ME), MemoryDataplane()
         self.leases = self.consensus.leases
-        self.clock = SetClock()
+        self.clock = ManualClock()
         self.start()
 
     def start(self, shared: SharedConfig = SHARED, takes_over_without_quorum: bool = True) -> None:

@@ -8,7 +8,7 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.lb.least_connections import ConnectionRecount
-from tests.fakes import SetClock
+from tests.fakes import ManualClock
 
 WEB, MOVED = {0: b"\1\0\2\0"}, {0: b"\2\0\2\0"}
 
@@ -16,7 +16,7 @@ WEB, MOVED = {0: b"\1\0\2\0"}, {0: b"\2\0\2\0"}
 class FakeCounter:
     """A FakeCounter records its recounts. Each has `steps` steps, and each step takes one millisecond."""
 
-    def __init__(self, clock: SetClock, steps: int = 0) -> None:
+    def __init__(self, clock: ManualClock, steps: int = 0) -> None:
         self._clock = clock
         self._steps = steps
         self.left_out = 0
@@ -36,7 +36,7 @@ class FakeCounter:
 
 class Rig:
     def __init__(self, steps: int = 0) -> None:
-        self.clock = SetClock()
+        self.clock = ManualClock()
         self.counter = FakeCounter(self.clock, steps)
         self.tables: Mapping[int, bytes] = {}
         self.feature = ConnectionRecount(lambda: self.counter, lambda: self.tables, self.clock)

@@ -15,7 +15,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.machine import monitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
-from tests.fakes import MemoryConsensus, MemoryDataplane, SetClock
+from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
 NO_HAIRPIN = "no hairpin, so l4 serves only clients on eth0 and nodes on other machines: no veth"
@@ -24,7 +24,7 @@ NO_HAIRPIN = "no hairpin, so l4 serves only clients on eth0 and nodes on other m
 def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> None:
     services = tuple(Service(f"web-{number}", 80 + number, 80) for number in range(5))
     state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
-    clock, counts = SetClock(), {"begun": 1}
+    clock, counts = ManualClock(), {"begun": 1}
     feature = UnansweredFlowsMonitor(lambda service: {"TCP over IPv4": counts}, clock)
 
     def run_for(seconds: int) -> dict[str, str]:
@@ -64,7 +64,7 @@ def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
         inspection=SimpleNamespace(hairpin=hairpin, verdicts=lambda: {"returned": 0}),
     )
     me = Announce(0, ME, "", "0.5.0", SharedConfig(), False, True, (ME,))
-    controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), SetClock())
+    controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
     with capture_logs() as lines:
         feature = monitor.MachineMonitor(controller, dataplane)
         feature.step(controller.state)

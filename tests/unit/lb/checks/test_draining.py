@@ -10,7 +10,7 @@ from gale.core.state import ClusterState, Floating
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import PAUSE_MIN_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
-from tests.fakes import MemoryFlows, SetClock
+from tests.fakes import ManualClock, MemoryFlows
 from tests.unit.states import DB, WEB, applied, node, routing
 
 
@@ -53,7 +53,7 @@ async def counted() -> None:
 
 async def test_one_count_serves_all_callers_and_a_pause_follows_it() -> None:
     state = applied(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
-    table, clock = Table(state), SetClock()
+    table, clock = Table(state), ManualClock()
     draining = DrainCounter(lambda: table, clock)
     for _ in range(3):
         assert [draining.left(state, name, state.generation) for name in ("web", "db")] == [None, None]
@@ -75,7 +75,7 @@ async def test_one_count_serves_all_callers_and_a_pause_follows_it() -> None:
 
 async def test_a_count_covers_neither_later_drains_nor_unsettled_nodes() -> None:
     state = applied(routing(WEB, DB), Drain(1, "web", True))
-    table, clock = Table(state), SetClock()
+    table, clock = Table(state), ManualClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock)
     assert draining.left(state, "db", state.generation) is None  # it routes
@@ -97,7 +97,7 @@ async def test_a_count_covers_neither_later_drains_nor_unsettled_nodes() -> None
 async def test_a_count_is_valid_for_one_drain_only() -> None:
     """Two drains can begin at the same time, because the cluster's clock stands still while real time catches up."""
     state = applied(routing(WEB, DB), Drain(1, "web", True))
-    table, clock = Table(state), SetClock()
+    table, clock = Table(state), ManualClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock)
     draining.left(state, "web", state.generation)
@@ -120,7 +120,7 @@ async def test_every_failure_of_a_count_is_raised(monkeypatch: pytest.MonkeyPatc
         raise DataplaneError("the kernel does not tell its time")
 
     monkeypatch.setattr(table, method, refuse)
-    draining = DrainCounter(lambda: table, SetClock())
+    draining = DrainCounter(lambda: table, ManualClock())
     assert draining.left(state, "web", state.generation) is None
     await counted()
     with pytest.raises(DataplaneError, match="does not tell its time"):
@@ -129,7 +129,7 @@ async def test_every_failure_of_a_count_is_raised(monkeypatch: pytest.MonkeyPatc
 
 async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> None:
     state = applied(routing(WEB, DB), Drain(0, "web", True))
-    table, clock = Table(state), SetClock()
+    table, clock = Table(state), ManualClock()
     table.go.set()
     table.all = [replace(flow, state="ended") for flow in table.all]
     table.failure = "the table is gone"
@@ -147,7 +147,7 @@ async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> Non
 async def test_a_count_from_before_a_floating_address_came_here_is_not_used() -> None:
     """That count left out the flows of the address, and the previous holder no longer counts them."""
     state = applied(routing(WEB), Drain(0, "web", True))
-    table, clock = Table(applied(routing(WEB, DB))), SetClock()
+    table, clock = Table(applied(routing(WEB, DB))), ManualClock()
     table.go.set()
     draining = DrainCounter(lambda: table, clock, "here")
 

@@ -16,8 +16,8 @@ from gale.dataplane.settings import Listener
 from gale.lb.checks import outlier_detection
 from gale.lb.checks.outlier_detection import POLL_MS, OutlierDetection
 from gale.net.probe import Result
-from tests.fakes import SetClock
-from tests.patience import eventually
+from tests.fakes import ManualClock
+from tests.timeouts import eventually
 from tests.unit.lb.test_controller import WEB, Box
 
 OWN_ADDRESS = "10.0.0.1"
@@ -63,7 +63,7 @@ class Rig:
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
-        self.clock = SetClock()
+        self.clock = ManualClock()
         self.dataplane = FakeDataplane(state)
         self.outliers = Outliers()
         self.result = Result()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from e2e.plane import clients
-from e2e.plane.clients import CELLS, at
+from e2e.plane.clients import MATRIX, endpoint_of
 from gale.errors import LabError
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
@@ -20,21 +20,21 @@ DATAGRAMS = 5
 TRANSFER = 100_000
 
 
-def requests(lab: Lab, where: str) -> None:
-    clients.curl(lab, where, REQUESTS)
+def requests(lab: Lab, target: str) -> None:
+    clients.curl(lab, target, REQUESTS)
 
 
-def datagrams(lab: Lab, where: str) -> None:
-    with clients.flows(lab, where, DATAGRAMS, "udp") as kept:
-        clients.asked(kept, kept.rounds[-1].ended_s, within_s=30)
+def datagrams(lab: Lab, target: str) -> None:
+    with clients.flows(lab, target, DATAGRAMS, "udp") as kept:
+        clients.wait_for_round(kept, kept.rounds[-1].ended_s, within_s=30)
 
 
-def transfers(lab: Lab, where: str) -> None:
-    assert clients.download(lab, where, TRANSFER, "client") == TRANSFER
-    assert clients.upload(lab, where, TRANSFER, "client") == TRANSFER
+def transfers(lab: Lab, target: str) -> None:
+    assert clients.download(lab, target, TRANSFER, "client") == TRANSFER
+    assert clients.upload(lab, target, TRANSFER, "client") == TRANSFER
 
 
-def tried(what: str, work: Callable[[], None]) -> bool:
+def run_step(what: str, work: Callable[[], None]) -> bool:
     """Do it, and say how it went."""
     try:
         work()
@@ -49,11 +49,13 @@ def main() -> None:
     lab, results = Lab("gale-kernel"), []
     try:
         lab.up(OPTIONS)
-        results.append(tried(f"Linux {platform.release()}: every node routes", lambda: lab.wait_routing(UP_WITHIN_S)))
-        for mode, version in CELLS if results[0] else ():
-            where = at(lab, mode, version)
+        results.append(
+            run_step(f"Linux {platform.release()}: every node routes", lambda: lab.wait_routing(UP_WITHIN_S))
+        )
+        for mode, version in MATRIX if results[0] else ():
+            target = endpoint_of(lab, mode, version)
             for work in (requests, datagrams, transfers):
-                results.append(tried(f"{mode} IPv{version}: {work.__name__}", partial(work, lab, where)))
+                results.append(run_step(f"{mode} IPv{version}: {work.__name__}", partial(work, lab, target)))
     finally:
         lab.down()
     sys.exit(0 if all(results) else 1)

@@ -8,13 +8,13 @@ import tempfile
 from pathlib import Path
 
 from e2e.kernel import __main__ as vm
-from e2e.kernel.compiling import compile_for_guest
+from e2e.kernel.precompile import compile_for_guest
 from e2e.tools import forks
-from e2e.tools.mesh import MeshLab
+from e2e.tools.wireguard_lab import WireguardLab
 from gale.config import load_lb
 from gale.net.wireguard_keys import new_private_key, public_key
 
-TESTS = ["e2e/plane/test_mesh.py", "-k", "serve_clients or during_transfers or expelled"]
+TESTS = ["e2e/plane/test_managed_wireguard.py", "-k", "serve_clients or during_transfers or expelled"]
 PYTEST = ["-m", "pytest", "-c", "/dev/null", "--rootdir", ".", "-W", "ignore", "-p", "no:cacheprovider", "-v", "-x"]
 """Without plugins, which a slow guest imports for a minute."""
 
@@ -37,7 +37,7 @@ def prepare(kernel: Path) -> None:
     (tick,) = re.findall(r"^CONFIG_HZ=(\d+)$", file.read_text(), re.MULTILINE)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "lb.toml"
-        lab, key = MeshLab("guest", Path(directory)), public_key(new_private_key())
+        lab, key = WireguardLab("guest", Path(directory)), public_key(new_private_key())
         path.write_text(lab.configuration([("192.0.2.1:51820", key)], Path(directory)))
         compile_for_guest(load_lb(path), int(tick))
 

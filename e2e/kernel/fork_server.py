@@ -10,7 +10,7 @@ from pathlib import Path
 from gale.cli.lb import main as gale_lb
 from gale.lb import load_balancer  # noqa: F401
 
-PROCESS = Path("/run/lb.pid")
+PID_FILE = Path("/run/lb.pid")
 
 
 def main() -> None:
@@ -20,7 +20,7 @@ def main() -> None:
         if number == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             gale_lb(["--config", line.strip()])
-        PROCESS.write_text(str(number))
+        PID_FILE.write_text(str(number))
 
 
 if __name__ == "__main__":

@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import CELL_NAMES, CELLS, at
+from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.waiting import until
 from gale.dataplane.programs.pins import Pins
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
-OPTIONS = patient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300, site=True)
+OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300, site=True)
 REQUESTS = 30
 PORTS = itertools.count(600)
 """Of the client, below those that the kernel gives; one is not free again for a minute."""
@@ -28,7 +28,7 @@ SETTLED_WITHIN_S = 10
 LEARNT_WITHIN_S = 30  # LabOptions.learning_time, and what compiles explanations the first time
 UNUSED = 999  # an entry of the map `nodes`
 
-cells = pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
 def ctl(lab: Lab, *words: str) -> "subprocess.CompletedProcess[str]":
@@ -36,7 +36,7 @@ def ctl(lab: Lab, *words: str) -> "subprocess.CompletedProcess[str]":
     return lab.run("lb-0", command, timeout_s=2 * WAIT_S)
 
 
-def part(lab: Lab, *words: str) -> dict[str, Any]:
+def ask_lb(lab: Lab, *words: str) -> dict[str, Any]:
     """What lb-0 says of itself."""
     done = ctl(lab, *words)
     assert done.returncode == 0, done.stderr
@@ -50,9 +50,9 @@ def endpoint(lab: Lab, name: str, interface: str, version: int, port: int | str)
     return f"{address}:{port}" if version == 4 else f"[{address}]:{port}"
 
 
-def request(lab: Lab, where: str, port: int) -> str:
+def request(lab: Lab, target: str, port: int) -> str:
     """From this port of the client; the node that answered."""
-    words = ["curl", "--silent", "--show-error", "--max-time", "5", "--local-port", str(port), f"http://{where}/q"]
+    words = ["curl", "--silent", "--show-error", "--max-time", "5", "--local-port", str(port), f"http://{target}/q"]
     done = lab.run("client", words)
     assert done.returncode == 0, done.stderr
     return done.stdout.split()[0]
@@ -60,10 +60,10 @@ def request(lab: Lab, where: str, port: int) -> str:
 
 def settled(lab: Lab) -> dict[str, Any]:
     """What is counted once the last packets of the test before have come."""
-    readings = [part(lab, "counters", "--interval", "0")]
+    readings = [ask_lb(lab, "counters", "--interval", "0")]
 
     def moving() -> str | None:
-        readings.append(part(lab, "counters", "--interval", "0"))
+        readings.append(ask_lb(lab, "counters", "--interval", "0"))
         return None if readings[-1]["services"] == readings[-2]["services"] else "the counters to stand still"
 
     until(moving, SETTLED_WITHIN_S)
@@ -74,27 +74,27 @@ def name(lab: Lab, mode: str) -> str:
     return lab.options.service(mode).name
 
 
-def explained(lab: Lab, client: str, where: str) -> dict[str, Any]:
+def explained(lab: Lab, client: str, target: str) -> dict[str, Any]:
     """Once the slot has learnt, if it has moved for the test before: until then who is not known there is taken for an
     older connection."""
     answers = []
 
     def learning() -> str | None:
-        answers.append(part(lab, "explain", client, where))
+        answers.append(ask_lb(lab, "explain", client, target))
         return "a slot that has learnt" if answers[-1]["verdict"] == "stayed" else None
 
     until(learning, LEARNT_WITHIN_S)
     return answers[-1]
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 @cells
 def test_what_is_explained_is_what_happens_and_leaves_no_trace(lab: Lab, mode: str, version: int) -> None:
-    where, port = at(lab, mode, version), next(PORTS)
+    target, port = endpoint_of(lab, mode, version), next(PORTS)
     client = endpoint(lab, "client", "public", version, port)
-    first, before = explained(lab, client, where), settled(lab)
-    assert part(lab, "explain", client, where) == first
-    after = part(lab, "counters", "--interval", "0")
+    first, before = explained(lab, client, target), settled(lab)
+    assert ask_lb(lab, "explain", client, target) == first
+    after = ask_lb(lab, "counters", "--interval", "0")
     assert (after["services"], after["nodes"]) == (before["services"], before["nodes"])
     verdicts = ("opened", "forwarded", "bridged", "tunnelled", "stayed", "no_flow")
     assert [after["verdicts"][verdict] for verdict in verdicts] == [before["verdicts"][verdict] for verdict in verdicts]
@@ -111,49 +111,49 @@ def test_what_is_explained_is_what_happens_and_leaves_no_trace(lab: Lab, mode: s
     assert node.address("private") == first["node_address"]
     if mode != "l2":
         assert first["headers"][1]["fields"]["destination"] == node.address("private", version if mode == "l4" else 4)
-    assert request(lab, where, port) == first["node"]
+    assert request(lab, target, port) == first["node"]
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 @pytest.mark.parametrize("version", [4, 6])
 def test_a_flow_that_is_known_is_explained_as_such_in_both_directions(lab: Lab, version: int) -> None:
-    where = at(lab, "l4", version)
-    with clients.flows(lab, where, 1, client="client"):
-        port = local_port(lab, where)
-        known = part(lab, "explain", endpoint(lab, "client", "public", version, port), where)
+    target = endpoint_of(lab, "l4", version)
+    with clients.flows(lab, target, 1, client="client"):
+        port = local_port(lab, target)
+        known = ask_lb(lab, "explain", endpoint(lab, "client", "public", version, port), target)
         assert (known["verdict"], known["opening"], known["flow"]["state"]) == ("forwarded", False, "established")
         assert known["flow"]["quiet_s"] < 60
         ports = known["headers"][-1]["fields"]
         assert int(ports["source_port"]) == known["flow"]["source_port"]
         node = endpoint(lab, known["node"], "private", version, ports["destination_port"])
         own = endpoint(lab, "lb-0", "private", version, ports["source_port"])
-        back = part(lab, "explain", node, own)
+        back = ask_lb(lab, "explain", node, own)
         assert (back["verdict"], back["side"], back["service"]) == ("returned", "private", name(lab, "l4"))
         headers = {header["name"]: header["fields"] for header in back["headers"]}
         assert headers["tcp"]["destination_port"] == str(port)
 
 
-def local_port(lab: Lab, where: str) -> int:
+def local_port(lab: Lab, target: str) -> int:
     """Of the client's one connection there."""
-    shown = lab.run("client", ["ss", "-tnH", "state", "established", "dst", where]).stdout
+    shown = lab.run("client", ["ss", "-tnH", "state", "established", "dst", target]).stdout
     (line,) = shown.splitlines()
     return int(line.split()[2].rpartition(":")[2])
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 def test_who_is_no_service_is_told_so(lab: Lab) -> None:
-    told = part(lab, "explain", "192.0.2.1:1000", "192.0.2.2:80")
-    assert (told["verdict"], told["action"], told["service"], told["headers"]) == ("no_service", "pass", "", [])
+    reply = ask_lb(lab, "explain", "192.0.2.1:1000", "192.0.2.2:80")
+    assert (reply["verdict"], reply["action"], reply["service"], reply["headers"]) == ("no_service", "pass", "", [])
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 @cells
 def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: int) -> None:
-    before = part(lab, "counters", "--interval", "0")
-    answered = clients.curl(lab, at(lab, mode, version), REQUESTS)
+    before = ask_lb(lab, "counters", "--interval", "0")
+    answered = clients.curl(lab, endpoint_of(lab, mode, version), REQUESTS)
 
     def counted() -> str | None:
-        now = part(lab, "counters", "--interval", "0")
+        now = ask_lb(lab, "counters", "--interval", "0")
 
         def growth(kind: str, of: str) -> dict[str, int]:
             old = before[kind].get(of, {})
@@ -177,19 +177,19 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
 
 def test_what_somebody_else_changed_is_found_and_mended(lab: Lab) -> None:
     """A load balancer compares maps by itself once a minute, and then mends what a question would have found."""
-    assert part(lab, "dataplane", "verify")["differences"] == []
+    assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     for _ in range(2):
         before = len(lab.log("lb-0"))
         netns.inside(lab.topology.instance("lb-0").namespace, write_an_unused_node)
         found = ctl(lab, "dataplane", "verify")
-        (told,) = json.loads(found.stdout)["load_balancers"]
-        if told["differences"]:
+        (reply,) = json.loads(found.stdout)["load_balancers"]
+        if reply["differences"]:
             break
         assert "data plane repaired" in lab.log("lb-0")[before:]
     assert found.returncode == 1
-    assert len(told["differences"]) == 1
-    assert told["differences"][0].startswith(f"map nodes, entry {UNUSED}: ")
-    assert part(lab, "dataplane", "verify")["differences"] == []
+    assert len(reply["differences"]) == 1
+    assert reply["differences"][0].startswith(f"map nodes, entry {UNUSED}: ")
+    assert ask_lb(lab, "dataplane", "verify")["differences"] == []
 
 
 def write_an_unused_node() -> None:
@@ -204,7 +204,7 @@ def test_a_program_that_somebody_detached_is_attached_again(lab: Lab) -> None:
     before = len(lab.log("lb-0"))
     done = lab.run("lb-0", ["ip", "link", "set", "dev", "public", "xdp", "off"])
     assert done.returncode == 0, done.stderr
-    told = "public: gale's XDP program was not attached"
-    until(lambda: None if told in lab.log("lb-0")[before:] else "a line about the repair", SETTLED_WITHIN_S)
-    assert part(lab, "dataplane", "verify")["differences"] == []
-    assert set(clients.curl(lab, at(lab, "l2", 4), 50)) == clients.nodes(lab)
+    reply = "public: gale's XDP program was not attached"
+    until(lambda: None if reply in lab.log("lb-0")[before:] else "a line about the repair", SETTLED_WITHIN_S)
+    assert ask_lb(lab, "dataplane", "verify")["differences"] == []
+    assert set(clients.curl(lab, endpoint_of(lab, "l2", 4), 50)) == clients.nodes(lab)

@@ -25,7 +25,7 @@ OWN_FOLDERS = ("/var/lib", "/run")
 """Each machine has its own, which a namespace of the network does not give it."""
 
 
-def ten_lines(lab: Lab) -> str:
+def minimal_config(lab: Lab) -> str:
     """With this network's interface and nodes."""
     (text,) = re.findall(r"```toml\n(.*?)```", README.read_text(), re.DOTALL)
     nodes = iter([str(node.private) for node in lab.topology.node_instances])
@@ -56,12 +56,12 @@ def gale_lb(lab: Lab, name: str, folder: Path, text: str) -> Iterator[Path]:
         running.wait(30)
 
 
-def answer(lab: Lab, name: str) -> str:
+def responding_node(lab: Lab, name: str) -> str:
     url = f"http://{lab.topology.instance(name).private}/"
     return lab.run("client", ["curl", "--silent", "--max-time", "2", url]).stdout.strip()
 
 
-def undecided(log: Path) -> str | None:
+def missing_routing(log: Path) -> str | None:
     """Until both nodes route by its own log. Programs of an earlier start may answer before."""
     text = log.read_text()
     return None if text.count("to=routing") >= 2 and "event=forwarding" in text else f"both nodes: {text}"
@@ -74,11 +74,11 @@ def listening(lab: Lab, name: str) -> Sequence[str]:
 
 
 def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: Path) -> None:
-    text = ten_lines(lab)
+    text = minimal_config(lab)
     assert len([line for line in text.splitlines() if line]) <= 10
     with gale_lb(lab, "lb-1", tmp_path, text) as log:
-        until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
-        assert {answer(lab, "lb-1") for _ in range(40)} == {"node-0", "node-1"}
+        until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
+        assert {responding_node(lab, "lb-1") for _ in range(40)} == {"node-0", "node-1"}
         places = listening(lab, "lb-1")
         assert places
         assert all(place.startswith("127.0.0.1:") for place in places), places
@@ -88,7 +88,7 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
     """As docs/HIGH-AVAILABILITY.md says: the first one restarts with the list, then the new ones start."""
     names = ["lb-1", "lb-2", "lb-3"]
     entries = ", ".join(f'{{ ip = "{lab.topology.instance(name).private}" }}' for name in names)
-    alone = ten_lines(lab)
+    alone = minimal_config(lab)
     listed = f"{alone}\n[load_balancer_quorum]\naddresses = [{entries}]\n"
 
     def status(name: str) -> Mapping[str, Any]:
@@ -107,7 +107,7 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
     place = f"{lab.topology.instance('lb-1').private}:80"
     with ExitStack() as later:
         with gale_lb(lab, "lb-1", tmp_path, alone) as log:
-            until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
+            until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
             kept = later.enter_context(lab.traffic([place], rate=100, keep=True))
             until(lambda: None if sum(t.ok for t in kept.totals.values()) > 100 else "requests", within_s=10)
         first = later.enter_context(gale_lb(lab, "lb-1", tmp_path, listed))
@@ -117,8 +117,8 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
         until(missing, within_s=STARTS_WITHIN_S)
         grown_s = time.monotonic()
         until(lambda: None if kept.between(grown_s).ok > 100 else "requests", within_s=10)
-        assert answer(lab, "lb-2")
-        assert answer(lab, "lb-3")
+        assert responding_node(lab, "lb-2")
+        assert responding_node(lab, "lb-3")
         kept.stop()
         assert kept.final is not None
         assert not kept.final.total.failed, kept.final.total.failures
@@ -128,14 +128,14 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
 def test_a_reload_during_the_start_and_a_new_address(lab: Lab, tmp_path: Path) -> None:
     old = str(lab.topology.instance("lb-1").private)
     new = f"{old.rpartition('.')[0]}.77"
-    with gale_lb(lab, "lb-1", tmp_path, ten_lines(lab)) as log:
+    with gale_lb(lab, "lb-1", tmp_path, minimal_config(lab)) as log:
         # The lock on the interface is the first thing that a start takes.
         def holders() -> list[str]:
             return re.findall(r"@gale-lb:.*pid=(\d+)", lab.run("lb-1", ["ss", "-xap"]).stdout)
 
         until(lambda: None if holders() else "the lock", within_s=STARTS_WITHIN_S)
         os.kill(min(map(int, holders())), signal.SIGHUP)
-        until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
+        until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
         until(lambda: None if "configuration reloaded" in log.read_text() else "the reload", within_s=STARTS_WITHIN_S)
         for before, after in ((old, new), (new, old)):
             for verb, address in (("del", before), ("add", after)):
@@ -164,6 +164,6 @@ listen web
     assert imported.returncode == 0, imported.stderr
     with gale_lb(lab, "lb-1", tmp_path, imported.stdout) as log:
         until(
-            lambda: None if all(answer(lab, "lb-1") == "node-1" for _ in range(20)) else log.read_text(),
+            lambda: None if all(responding_node(lab, "lb-1") == "node-1" for _ in range(20)) else log.read_text(),
             within_s=STARTS_WITHIN_S,
         )

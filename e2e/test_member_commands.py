@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from e2e import test_agentless, test_ten_lines
-from e2e.test_ten_lines import answer, gale_lb, ten_lines, undecided
+from e2e import test_agentless, test_minimal_config
+from e2e.test_minimal_config import gale_lb, minimal_config, missing_routing, responding_node
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 
@@ -63,28 +63,28 @@ def program(lab: Lab, name: str, *words: str) -> Iterator[Any]:
         yield ask
 
 
-def says(lab: Lab, line: str, words: str, code: int = 0) -> None:
+def until_output_contains(lab: Lab, line: str, words: str, code: int = 0) -> None:
     """Repeat a command until its output has these words."""
     until(lambda: None if words in (output := ctl(lab, "lb-1", line, code)) else f"{words}: {output}", within_s=20)
 
 
 def served_by(lab: Lab, *nodes: str) -> None:
     def missing() -> str | None:
-        seen = {answer(lab, "lb-1") for _ in range(16)}
+        seen = {responding_node(lab, "lb-1") for _ in range(16)}
         return None if seen == set(nodes) else f"answers of {nodes}: they come from {seen}"
 
     until(missing, within_s=20)
 
 
-@pytest.mark.lab(test_ten_lines.OPTIONS)
+@pytest.mark.lab(test_minimal_config.OPTIONS)
 def test_the_members_of_the_ten_lines(lab: Lab, tmp_path: Path) -> None:
     first, second = (str(node.private) for node in lab.topology.node_instances)
-    own, text = str(lab.topology.instance("lb-1").private), ten_lines(lab)
+    own, text = str(lab.topology.instance("lb-1").private), minimal_config(lab)
     with gale_lb(lab, "lb-1", tmp_path, text) as log:
-        until(lambda: undecided(log), within_s=STARTS_WITHIN_S)
+        until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
         with program(lab, "client", KEEPS_CONNECTION, own, "node-0") as ask:
             assert ask() == "node-0"
-            says(lab, f"member drain default {first} --wait --within 500ms", "1 flows left", code=1)
+            until_output_contains(lab, f"member drain default {first} --wait --within 500ms", "1 flows left", code=1)
             served_by(lab, "node-1")
             assert ask() == "node-0"
             assert "drained in default" in ctl(lab, "lb-1", "status")
@@ -94,10 +94,10 @@ def test_the_members_of_the_ten_lines(lab: Lab, tmp_path: Path) -> None:
         (tmp_path / "lb-1.toml").write_text(f"{text}weight = 2\n")
         pid = lab.run("lb-1", ["ss", "--listening", "--tcp", "--processes"]).stdout
         os.kill(int(re.findall(r"pid=(\d+)", pid)[0]), signal.SIGHUP)
-        says(lab, "config history", "weight 1 -> 2")
+        until_output_contains(lab, "config history", "weight 1 -> 2")
         served_by(lab, "node-1")
 
-        says(lab, f"node remove {first}", f"node {first}: forgotten")
+        until_output_contains(lab, f"node remove {first}", f"node {first}: forgotten")
         assert [node["id"] for node in data(lab, "lb-1", "node list")] == [second]
         ctl(lab, "lb-1", f"member add default {first}")
         served_by(lab, "node-0", "node-1")

@@ -17,23 +17,23 @@ from selectors import EVENT_READ, DefaultSelector
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.labs import patient_lab
+from e2e.faults import helpers
+from e2e.labs import lenient_lab
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.dataplane.hairpin.pair import VethPair
 from gale.lab import netns, processes, view
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("labs of their own")
 
-OPTIONS = patient_lab(nodes=1, colocated=3, udp=True, floating=True, site=True)
+OPTIONS = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, site=True)
 ONE_ARM = replace(OPTIONS, one_arm=True, site=False, ipv6=True)
-WIRINGS = [pytest.param(2, id="site"), pytest.param(1, id="one-arm", marks=pytest.mark.lab(ONE_ARM))]
+TOPOLOGIES = [pytest.param(2, id="site"), pytest.param(1, id="one-arm", marks=pytest.mark.lab(ONE_ARM))]
 SIZE, TRIES = 1 << 20, 300
 ACCEPT_LOCAL = "net.ipv4.conf.lo.accept_local"
-Place = tuple[str, int]
+Endpoint = tuple[str, int]
 
 
 def run(lab: Lab, name: str, command: str) -> str:
@@ -42,12 +42,12 @@ def run(lab: Lab, name: str, command: str) -> str:
     return done.stdout
 
 
-def connect(lab: Lab, client: str, place: Place, kind: int = socket.SOCK_STREAM) -> socket.socket:
-    family = socket.AF_INET6 if ":" in place[0] else socket.AF_INET
+def connect(lab: Lab, client: str, endpoint: Endpoint, kind: int = socket.SOCK_STREAM) -> socket.socket:
+    family = socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET
     opened = netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family, kind))
     with ExitStack() as stack:
         stack.enter_context(opened).settimeout(WAIT_S)
-        opened.connect(place)
+        opened.connect(endpoint)
         stack.pop_all()
     return opened
 
@@ -70,19 +70,19 @@ def echo(connection: socket.socket, datagram: bytes = b"?") -> bytes:
     raise TimeoutError(f"{connection}: {len(datagram)} bytes")
 
 
-def one_to_each(
-    lab: Lab, client: str, place: Place, servers: Collection[str], kind: int = socket.SOCK_STREAM
+def connect_to_every_server(
+    lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str], kind: int = socket.SOCK_STREAM
 ) -> Iterator[tuple[str, socket.socket]]:
     left = set(servers)
     for _ in range(TRIES):
-        with connect(lab, client, place, kind) as connection:
+        with connect(lab, client, endpoint, kind) as connection:
             name = (ask if kind == socket.SOCK_STREAM else echo)(connection).split()[0].decode()
             if name in left:
                 left.remove(name)
                 yield name, connection
         if not left:
             return
-    raise AssertionError(f"{client} never reached {left} at {place}")
+    raise AssertionError(f"{client} never reached {left} at {endpoint}")
 
 
 def transfer(name: str, connection: socket.socket) -> None:
@@ -90,14 +90,14 @@ def transfer(name: str, connection: socket.socket) -> None:
     assert ask(connection, body=b"x" * SIZE).decode() == f"{name} {SIZE}\n"
 
 
-def reaches_all(lab: Lab, client: str, place: Place, servers: Collection[str]) -> None:
-    for name, connection in one_to_each(lab, client, place, servers):
+def reaches_all(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str]) -> None:
+    for name, connection in connect_to_every_server(lab, client, endpoint, servers):
         transfer(name, connection)
-    for name, connection in one_to_each(lab, client, place, servers, socket.SOCK_DGRAM):
+    for name, connection in connect_to_every_server(lab, client, endpoint, servers, socket.SOCK_DGRAM):
         assert echo(connection, b"x" * 4_000).startswith(name.encode())
 
 
-def prepared(lab: Lab) -> tuple[list[str], list[Place]]:
+def prepared(lab: Lab) -> tuple[list[str], list[Endpoint]]:
     """The load balancers' names, and where the first one serves."""
     names = [lb.name for lb in lab.topology.lbs]
     for name in names:
@@ -110,20 +110,20 @@ def route_through(lab: Lab, client: str, name: str, address: str) -> None:
     run(lab, client, f"ip route replace {address} via {gateway}")
 
 
-@pytest.mark.leaves_whole
-@pytest.mark.parametrize("interfaces", WIRINGS)
+@pytest.mark.leaves_healthy
+@pytest.mark.parametrize("interfaces", TOPOLOGIES)
 def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
-    names, places = prepared(lab)
-    servers, holder = [*names, "node-0"], scenes.holder(lab)
-    for place in places:
+    names, service_endpoints = prepared(lab)
+    servers, holder = [*names, "node-0"], helpers.holder(lab)
+    for endpoint in service_endpoints:
         for client in (lab.topology.usual_client.name, *names):
-            reaches_all(lab, client, place, servers)
-        for gateway in (holder, scenes.others(lab, holder)[0])[:interfaces]:
-            route_through(lab, "node-0", gateway, place[0])
-            reaches_all(lab, "node-0", place, servers)
+            reaches_all(lab, client, endpoint, servers)
+        for gateway in (holder, helpers.others(lab, holder)[0])[:interfaces]:
+            route_through(lab, "node-0", gateway, endpoint[0])
+            reaches_all(lab, "node-0", endpoint, servers)
 
 
-def accepted(selector: DefaultSelector) -> tuple[socket.socket, Place]:
+def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
     """The connection and the client that the PROXY header names. Checks name none."""
     while True:
         (key, _), *_ = selector.select(WAIT_S)
@@ -143,10 +143,12 @@ def ctl(lab: Lab, words: str) -> str:
 @pytest.mark.lab(ONE_ARM)
 def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
     """Two of the servers stop listening, while their checks at another port pass."""
-    names, places = prepared(lab)
-    keys = "".join(f" --address {address}" for address, _ in places) + "".join(f" --node {name}" for name in names)
+    names, service_endpoints = prepared(lab)
+    keys = "".join(f" --address {address}" for address, _ in service_endpoints) + "".join(
+        f" --node {name}" for name in names
+    )
     listen = partial(socket.create_server, ("::", 81), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
-    holder = scenes.holder(lab)
+    holder = helpers.holder(lab)
     with ExitStack() as stack, DefaultSelector() as selector:
         servers = {lb.name: stack.enter_context(netns.inside(lb.namespace, listen)) for lb in lab.topology.lbs}
         for server in servers.values():
@@ -156,18 +158,18 @@ def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
         show = [sys.executable, "-m", "gale.cli.ctl", "service", "show", "named", "--server", lab.servers[0]]
         until(lambda: None if lab.run("lb-0", show).stdout.count("routing") >= 3 else "three members", within_s=20)
         lab.wait_routing(STARTS_WITHIN_S)
-        for refusing in ("", holder, scenes.others(lab, holder)[0]):
+        for refusing in ("", holder, helpers.others(lab, holder)[0]):
             if refusing:
                 selector.unregister(servers[refusing])
                 servers[refusing].close()
-            for _, client, (address, _) in product(range(5), ("client", *names), places):
+            for _, client, (address, _) in product(range(5), ("client", *names), service_endpoints):
                 own = lab.topology.instance(client).address("private", ip_address(address).version)
                 with connect(lab, client, (address, 81)) as connection:
                     served, named = accepted(selector)
                     with served:
                         connection.sendall(b"?")
                         assert (named, served.recv(9)) == ((own, connection.getsockname()[1]), b"?")
-        idle = [stack.enter_context(connect(lab, name, places[0])) for name in names]
+        idle = [stack.enter_context(connect(lab, name, service_endpoints[0])) for name in names]
         assert all(map(ask, idle))
         ctl(lab, "flows kill --service default")
         for connection in idle:
@@ -178,23 +180,25 @@ def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
         stack.callback(ctl, lab, f"client unban {banned}")
         for name in names:
             assert lab.run(name, ["curl", "-m", "0.3", f"http://{lab.topology.endpoints[0]}/"]).returncode
-        assert ask(stack.enter_context(connect(lab, "client", places[0])))
+        assert ask(stack.enter_context(connect(lab, "client", service_endpoints[0])))
 
 
 @pytest.mark.discards
-@pytest.mark.parametrize("interfaces", WIRINGS)
+@pytest.mark.parametrize("interfaces", TOPOLOGIES)
 def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaults, interfaces: int) -> None:
-    names, places = prepared(lab)
+    names, service_endpoints = prepared(lab)
     for holds in (False, True):
-        holder = scenes.holder(lab)
-        victim = holder if holds else scenes.others(lab, holder)[0]
+        holder = helpers.holder(lab)
+        victim = holder if holds else helpers.others(lab, holder)[0]
         alive = [name for name in names if name != victim]
-        ways = [(client, place) for client in (lab.topology.usual_client.name, *alive) for place in places]
+        paths = [
+            (client, endpoint) for client in (lab.topology.usual_client.name, *alive) for endpoint in service_endpoints
+        ]
         with ExitStack() as stack:
             kept = [
                 (name, stack.enter_context(connection.dup()))
-                for client, place in ways
-                for name, connection in one_to_each(lab, client, place, alive)
+                for client, endpoint in paths
+                for name, connection in connect_to_every_server(lab, client, endpoint, alive)
             ]
             faults.isolate(victim)
             lab.kill(victim)
@@ -203,28 +207,28 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
         with lab.watch() as watch:
             asked = [server for lb, server in zip(names, lab.servers, strict=True) if lb in alive]
             until(lambda: view.missing_for_removal(watch.latest, asked, victim), within_s=20)  # noqa: B023
-        for client, place in ways:
-            reaches_all(lab, client, place, alive)
+        for client, endpoint in paths:
+            reaches_all(lab, client, endpoint, alive)
         if not holds:
             faults.repair()
             lab.start(victim)
             lab.wait_routing(STARTS_WITHIN_S)
 
 
-def unsaid(lab: Lab, route: str, words: str) -> str | None:
+def missing_text(lab: Lab, route: str, words: str) -> str | None:
     said = run(lab, "lb-0", f"curl -s http://127.0.0.1:5556/{route}")
     return None if words in said else f"/{route} lacks {words}: {said[:200]}"
 
 
-def unanswered(lab: Lab, client: str, place: Place, servers: Collection[str]) -> str | None:
-    url = f"http://{place[0]}:{place[1]}/?[1-60]"
+def unanswered(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str]) -> str | None:
+    url = f"http://{endpoint[0]}:{endpoint[1]}/?[1-60]"
     said = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
     names = {line.split()[0] for line in said.stdout.splitlines()}
-    return None if names == set(servers) and not said.returncode else f"{client} reaches {names} at {place}"
+    return None if names == set(servers) and not said.returncode else f"{client} reaches {names} at {endpoint}"
 
 
 @pytest.mark.discards
-@pytest.mark.lab(patient_lab(load_balancers=2, nodes=1, colocated=2, udp=True, one_arm=True, agentless=True))
+@pytest.mark.lab(lenient_lab(load_balancers=2, nodes=1, colocated=2, udp=True, one_arm=True, agentless=True))
 def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
     """Checks and the other load balancer's flows must reach the server, and clients the service."""
     names, _ = prepared(lab)
@@ -244,22 +248,22 @@ def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
 
 
 @pytest.mark.discards
-@pytest.mark.lab(patient_lab(load_balancers=1, nodes=1, colocated=1, udp=True, ipv6=True))
+@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, colocated=1, udp=True, ipv6=True))
 def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tmp_path: Path) -> None:
-    _, places = prepared(lab)
+    _, service_endpoints = prepared(lab)
     servers, config = ["lb-0", "node-0"], lab.store.config("lb-0")
-    for place in places:
-        route_through(lab, "node-0", "lb-0", place[0])
+    for endpoint in service_endpoints:
+        route_through(lab, "node-0", "lb-0", endpoint[0])
         for client in ("client", *servers):
-            reaches_all(lab, client, place, servers)
+            reaches_all(lab, client, endpoint, servers)
 
     processes.end([lab.running("lb-0")["lb"]], WAIT_S)
-    reaches_all(lab, "lb-0", places[0], servers)
+    reaches_all(lab, "lb-0", service_endpoints[0], servers)
 
     text = re.sub(r"virtual_addresses.*|\[\[node\]\]\n(.+\n)+", "", config.read_text())
     config.write_text(text.replace('= "public"', '= ["public", "second"]'))
     lab.start("lb-0")
-    until(partial(unanswered, lab, "lb-0", places[0], ["node-0"]), STARTS_WITHIN_S)
+    until(partial(unanswered, lab, "lb-0", service_endpoints[0], ["node-0"]), STARTS_WITHIN_S)
     assert "there is no interface second" in lab.log("lb-0")
     run(lab, "lb-0", f"ip link add second type veth peer second netns {lab.topology.client.namespace}")
     for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
@@ -269,7 +273,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
     command = lab.command("lb-0", [sys.executable, "-m", "gale.cli.node", "--config", str(tmp_path / "node.toml")])
     with subprocess.Popen(command) as agent, ExitStack() as stack:
         stack.callback(agent.kill)
-        second = "10.77.30.1", places[0][1]
+        second = "10.77.30.1", service_endpoints[0][1]
         until(partial(unanswered, lab, "client", second, servers), STARTS_WITHIN_S)
         reaches_all(lab, "client", second, servers)
         pair = VethPair("public")
@@ -283,10 +287,10 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
         run(lab, "lb-0", f"ip link del {pair.near}")
         run(lab, "lb-0", f"ip link property add dev lo altname {pair.far}")
         processes.send(gale_lb, signal.SIGCONT)
-        until(partial(unsaid, lab, "readyz", "no hairpin, so l4 serves only clients on public"), WAIT_S)
-        until(partial(unsaid, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
+        until(partial(missing_text, lab, "readyz", "no hairpin, so l4 serves only clients on public"), WAIT_S)
+        until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
         run(lab, "lb-0", f"ip link property del dev lo altname {pair.far}")
-        until(partial(unsaid, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)
+        until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)
         until(partial(unanswered, lab, "client", second, servers), WAIT_S)
 
     lab.stop("lb-0")

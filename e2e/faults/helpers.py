@@ -19,19 +19,19 @@ from gale.lab import netns, view
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.cluster import Lab
 from gale.lab.topology import api_server
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 RAFT_PORT = 9090
 ATTACKS = Path(__file__).with_name("attacks.py")
 PACED = Path(__file__).with_name("paced.lua")
-RATE_LEAST = 1_000  # requests per second before the fault: a run with fewer says nothing
+MIN_RATE = 1_000  # requests per second before the fault: a run with fewer says nothing
 TRAFFIC_RATE = 100  # requests per second and load balancer, each on a connection of its own
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
 @dataclass(slots=True)
-class UnderLoad:
+class LoadResult:
     """`rate`: requests per second before the fault. `failed`: after the end, all that failed on kept and on new
     connections."""
 
@@ -42,12 +42,12 @@ class UnderLoad:
     failures: dict[str, int] = field(default_factory=dict)
 
     @property
-    def told(self) -> str:
+    def summary(self) -> str:
         return f"{self.failed} of {self.answered + self.failed} requests failed at {self.rate:.0f}/s"
 
 
 @contextmanager
-def under_load(lab: Lab, name: str, long: bool) -> Iterator[UnderLoad]:
+def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
     """Requests through every load balancer on new connections, and on kept ones through `name`: in the long form as
     many as go, in the short one some thousands a second, for other tests need the processors too."""
     endpoints = dict(zip((lb.name for lb in lab.topology.lbs), lab.topology.endpoints, strict=True))
@@ -57,10 +57,10 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[UnderLoad]:
             until(lambda: None if traffic.between(0).ok else "the first answers", within_s=10)
             time.sleep(0.5)
         rate = load.end().rate
-        assert not long or rate >= RATE_LEAST, f"{rate:.0f} requests/s before the fault"
+        assert not long or rate >= MIN_RATE, f"{rate:.0f} requests/s before the fault"
         begin_s = time.monotonic()
         load = run_wrk(lab, endpoints[name], lua=script)
-        scene = UnderLoad(traffic, rate)
+        scene = LoadResult(traffic, rate)
         try:
             yield scene
         finally:
@@ -107,20 +107,20 @@ def servers(lab: Lab, names: Sequence[str]) -> list[str]:
     return [api_server(lab.topology.instance(name)) for name in names]
 
 
-def routing(lab: Lab, watch: StatusFeed, nodes: Sequence[str] = ()) -> str | None:
+def missing_routing(lab: Lab, watch: StatusFeed, nodes: Sequence[str] = ()) -> str | None:
     """What is missing until these nodes, or all, route on every load balancer."""
     named = nodes or [node.name for node in lab.topology.node_instances]
     return view.missing_for_routing(watch.latest, lab.servers, named)
 
 
-def until_level(watch: StatusFeed, asked: Sequence[str], within_s: float) -> float:
+def wait_caught_up(watch: StatusFeed, asked: Sequence[str], within_s: float) -> float:
     """Wait until each of these servers sees a quorum and has applied what any of them says first from now on, however
     much is committed meanwhile; returns the seconds it took."""
     began_s = time.monotonic()
-    return until(lambda: _missing_for_level(watch.since(began_s), asked), within_s)
+    return until(lambda: _missing_for_catch_up(watch.since(began_s), asked), within_s)
 
 
-def _missing_for_level(reports: Sequence[view.StatusReport], asked: Sequence[str]) -> str | None:
+def _missing_for_catch_up(reports: Sequence[view.StatusReport], asked: Sequence[str]) -> str | None:
     last: dict[str, view.StatusReport] = {}
     first: dict[str, int] = {}
     for report in reports:
@@ -139,7 +139,7 @@ def _missing_for_level(reports: Sequence[view.StatusReport], asked: Sequence[str
     return f"applied up to {goal}: {now}" if min(now.values()) < goal else None
 
 
-def answering(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | None:
+def missing_quorum(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | None:
     """What is missing until these servers have said, after a monotonic time, that they see a quorum."""
     for server in asked:
         report = watch.latest.get(server)
@@ -148,7 +148,7 @@ def answering(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | 
     return None
 
 
-def own(watch: StatusFeed) -> Mapping[str, Any]:
+def own_status(watch: StatusFeed) -> Mapping[str, Any]:
     """What the only one that is asked, on its own machine, said last."""
     (report,) = watch.last_reply.values()
     assert report.status is not None
@@ -165,7 +165,7 @@ def leaderships(watch: StatusFeed, begin_s: float) -> list[tuple[int, str]]:
     return sorted(named)
 
 
-def fallen(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str]:
+def removed_nodes(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str]:
     """Those of some nodes that anybody has said not to route since then."""
     return {
         node
@@ -181,15 +181,15 @@ def undrain(lab: Lab, watch: StatusFeed) -> None:
     statuses = [report.status for report in watch.latest.values() if report.status]
     drained = {node["id"] for status in statuses for node in status["nodes"] if node["drained"]}
     with ExitStack() as stack:
-        for orders in [
+        for calls in [
             stack.enter_context(run_operators(lab, [node], kinds=["undrain"], interval_s=0.1)) for node in drained
         ]:
-            until(partial(missing_order, orders), within_s=10)
+            until(partial(missing_commit, calls), within_s=10)
 
 
-def missing_order(orders: OperatorFeed, began_s: float = 0.0) -> str | None:
+def missing_commit(calls: OperatorFeed, began_s: float = 0.0) -> str | None:
     """None once an order that was given after a monotonic time is done."""
-    return None if orders.done(began_s) else f"an order that is done: {orders.all[-3:]}"
+    return None if calls.done(began_s) else f"an order that is done: {calls.all[-3:]}"
 
 
 def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
@@ -199,16 +199,16 @@ def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
     return [(int(found[3]), f"{found[1]} -> {found[2]}") for found in pattern.finditer(lab.log(name))]
 
 
-def differing(lab: Lab, node: str) -> int:
+def count_disagreements(lab: Lab, node: str) -> int:
     """Transitions of a node that two load balancers tell differently."""
-    told: dict[int, set[str]] = {}
+    summary: dict[int, set[str]] = {}
     for name in others(lab):
         for sequence, change in transitions(lab, name, node):
-            told.setdefault(sequence, set()).add(change)
-    return sum(len(changes) > 1 for changes in told.values())
+            summary.setdefault(sequence, set()).add(change)
+    return sum(len(changes) > 1 for changes in summary.values())
 
 
-def first_frame(lab: Lab, name: str, listener: str) -> bytes:
+def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
     """What a load balancer says first to another one: what that one says itself, but for the address."""
     to = (str(lab.topology.instance(listener).private), RAFT_PORT)
     with netns.inside(lab.topology.instance(name).namespace, lambda: socket.create_connection(to, 5)) as connection:
@@ -231,7 +231,7 @@ def logged(lab: Lab, name: str, words: str) -> int:
     return lab.log(name).count(words)
 
 
-def slow_s(took_s: Sequence[float]) -> tuple[int, float]:
+def latency_s(took_s: Sequence[float]) -> tuple[int, float]:
     """The 99th percentile; of fewer than a thousand the 95th, for theirs would be the worst or the one before."""
     percent = 99 if len(took_s) >= 1_000 else 95
     return percent, statistics.quantiles(took_s, n=100)[percent - 1] if len(took_s) > 1 else float("inf")

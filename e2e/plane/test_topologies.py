@@ -3,15 +3,15 @@
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import CELL_NAMES, CELLS, at
+from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from gale.lab.cluster import Lab
 
 NODES_MTU = 1300
 TRANSFER = 100_000
-ONE_ARM = patient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True, site=True)
-SUBNETS = patient_lab(
+ONE_ARM = lenient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True, site=True)
+SUBNETS = lenient_lab(
     1,
     modes=("l3", "l4"),
     tunnel="ipv6",
@@ -23,41 +23,41 @@ SUBNETS = patient_lab(
     nodes_mtu=NODES_MTU,
 )
 
-pytestmark = [pytest.mark.thorough("labs of its own"), pytest.mark.leaves_whole]
+pytestmark = [pytest.mark.thorough("labs of its own"), pytest.mark.leaves_healthy]
 
 
-def check(lab: Lab, mode: str, version: int) -> None:
+def assert_forwards(lab: Lab, mode: str, version: int) -> None:
     """Requests, datagrams, and a transfer each way."""
-    where = at(lab, mode, version)
-    assert set(clients.curl(lab, where, 50)) == clients.nodes(lab)
-    with clients.flows(lab, where, 20, "udp") as kept:
-        clients.asked(kept, kept.rounds[-1].ended_s)
+    target = endpoint_of(lab, mode, version)
+    assert set(clients.curl(lab, target, 50)) == clients.nodes(lab)
+    with clients.flows(lab, target, 20, "udp") as kept:
+        clients.wait_for_round(kept, kept.rounds[-1].ended_s)
     assert kept.last is not None
     assert (kept.last.alive, kept.last.crossed, kept.last.moved) == (20, 0, 0), kept.broken
-    assert clients.download(lab, where, TRANSFER, "east") == TRANSFER
-    assert clients.upload(lab, where, TRANSFER, "east") == TRANSFER
+    assert clients.download(lab, target, TRANSFER, "east") == TRANSFER
+    assert clients.upload(lab, target, TRANSFER, "east") == TRANSFER
 
 
 @pytest.mark.lab(ONE_ARM)
-@pytest.mark.parametrize(("mode", "version"), CELLS, ids=CELL_NAMES)
+@pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 def test_one_arm(lab: Lab, mode: str, version: int) -> None:
-    check(lab, mode, version)
+    assert_forwards(lab, mode, version)
 
 
 @pytest.mark.lab(SUBNETS)
 @pytest.mark.parametrize("version", [4, 6])
 def test_l3_reaches_nodes_behind_a_router_with_either_version_inside_ipv6(lab: Lab, version: int) -> None:
-    check(lab, "l3", version)
+    assert_forwards(lab, "l3", version)
 
 
 @pytest.mark.lab(SUBNETS)
 @pytest.mark.parametrize("version", [4, 6])
 def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Results, version: int) -> None:
     """The nodes announce segments that do not fit through their own wire: only ICMP makes uploads smaller."""
-    clients.forget_paths(lab)
-    check(lab, "l4", version)
-    told = clients.learned(lab, NODES_MTU, version)
-    results.judge(
+    clients.flush_path_mtu_caches(lab)
+    assert_forwards(lab, "l4", version)
+    told = clients.machines_with_path_mtu(lab, NODES_MTU, version)
+    results.check(
         "ICMP fragmentation needed, packet too big",
         f"l4 IPv{version}: 100 KB to nodes behind a link of {NODES_MTU} bytes",
         "completes, and ICMP reaches the client",
@@ -66,6 +66,6 @@ def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Res
     )
 
 
-@pytest.mark.lab(patient_lab(1, 2, one_arm=True))
+@pytest.mark.lab(lenient_lab(1, 2, one_arm=True))
 def test_a_node_on_one_arm_can_be_a_client(lab: Lab) -> None:
-    assert set(clients.curl(lab, at(lab, "l4", 4), 40, "node-0")) == clients.nodes(lab)
+    assert set(clients.curl(lab, endpoint_of(lab, "l4", 4), 40, "node-0")) == clients.nodes(lab)

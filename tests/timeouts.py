@@ -8,7 +8,7 @@ import inspect
 import time
 from collections.abc import Callable
 
-PATIENCE = 5
+TIMEOUT_FACTOR = 5
 
 WAIT_S = 60.0
 """How long a test waits for an answer, a connection or the end of a program."""

@@ -4,26 +4,29 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from e2e.plane import clients
-from e2e.plane.clients import CELLS, at
+from e2e.plane.clients import MATRIX, endpoint_of
 from e2e.tools.clients import FlowFeed
 from gale.lab.cluster import Lab
 
-Cells = dict[tuple[str, int], FlowFeed]
+FlowMatrix = dict[tuple[str, int], FlowFeed]
 
 
 @contextmanager
-def flows_everywhere(lab: Lab, lb: str = "lb-0", count: int = 30, protocol: str = "tcp") -> Iterator[Cells]:
+def open_flow_matrix(lab: Lab, lb: str = "lb-0", count: int = 30, protocol: str = "tcp") -> Iterator[FlowMatrix]:
     """Flows in every mode with both IP versions, all at the same time."""
     with ExitStack() as stack:
-        yield {cell: stack.enter_context(clients.flows(lab, at(lab, *cell, lb), count, protocol)) for cell in CELLS}
+        yield {
+            cell: stack.enter_context(clients.flows(lab, endpoint_of(lab, *cell, lb), count, protocol))
+            for cell in MATRIX
+        }
 
 
-def asked(cells: Cells, since_s: float) -> None:
+def wait_for_round(cells: FlowMatrix, since_s: float) -> None:
     for kept in cells.values():
-        clients.asked(kept, since_s)
+        clients.wait_for_round(kept, since_s)
 
 
-def check_nothing_crossed(cells: Cells) -> None:
+def assert_no_misrouting(cells: FlowMatrix) -> None:
     for cell, kept in cells.items():
         assert kept.last is not None
         assert (kept.last.crossed, kept.last.moved) == (0, 0), cell

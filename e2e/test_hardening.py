@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from e2e.faults.floating import settled, under_flows
-from e2e.labs import UP_WITHIN_S, patient_lab
-from e2e.tools.commands import gale, one_line
+from e2e.faults.floating import under_flows, wait_for_holder
+from e2e.labs import UP_WITHIN_S, lenient_lab
+from e2e.tools.commands import assert_one_line_error, gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.floating.without_quorum import SILENT_MS
 from gale.lab import certificates
@@ -23,17 +23,17 @@ from gale.lb.access import INSTALLATION
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
-OPTIONS = patient_lab(nodes=2, floating=True, checks_timeout="5s")
+OPTIONS = lenient_lab(nodes=2, floating=True, checks_timeout="5s")
 NOBODY = pwd.getpwnam("nobody")
 # The checkout may be closed to other users, so gale-ctl may read files. That does not change whose sockets it opens.
-AS_NOBODY = (
+RUN_AS_NOBODY = (
     *("setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups"),
     *("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"),
 )
 
 
 def as_nobody(lab: Lab, *words: str, server: str = "127.0.0.1") -> CompletedProcess[str]:
-    return lab.run("lb-0", [*AS_NOBODY, sys.executable, "-m", "gale.cli.ctl", *words, "--server", f"{server}:5555"])
+    return lab.run("lb-0", [*RUN_AS_NOBODY, sys.executable, "-m", "gale.cli.ctl", *words, "--server", f"{server}:5555"])
 
 
 def status(lab: Lab, name: str = "lb-0") -> Any:
@@ -71,11 +71,11 @@ def restart(lab: Lab, name: str) -> None:
     until(missing, STARTS_WITHIN_S)
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(lab: Lab) -> None:
     own = str(lab.topology.instance("lb-0").private)
     for server in ("127.0.0.1", own):
-        one_line(as_nobody(lab, "config", "export", server=server), "gale-ctl", "the local user nobody")
+        assert_one_line_error(as_nobody(lab, "config", "export", server=server), "gale-ctl", "the local user nobody")
     assert "2 of 2 nodes route" in as_nobody(lab, "cluster", "status").stdout
     assert warnings(lab) == []
 
@@ -86,7 +86,7 @@ def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(l
 
     edit(lab, "lb-0", lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"))
     reload(lab, "lb-0")
-    one_line(as_nobody(lab, "client", "ban", "192.0.2.1"), "gale-ctl", "add the user to the group gale")
+    assert_one_line_error(as_nobody(lab, "client", "ban", "192.0.2.1"), "gale-ctl", "add the user to the group gale")
     assert warnings(lab) == []
 
 
@@ -102,14 +102,14 @@ def turn_tls_on(lab: Lab) -> None:
     lbs, nodes = ([each.name for each in kind] for kind in (lab.topology.lbs, lab.topology.node_instances))
     certificates.issue_all(lab.store.tls, lab.topology)
     tables = {name: certificates.toml(lab.store.tls, name) for name in (*lbs, *nodes)}
-    settled(lab)
+    wait_for_holder(lab)
     failed = [lab.log(name).count("to=failed") for name in lbs]
-    with under_flows(lab, 50) as scene:
+    with under_flows(lab, 50) as load:
         for name in (lbs[1], lbs[0], lbs[2]):  # the middle one both calls a peer without TLS and is called by one
             edit(lab, name, lambda text, name=name: text + tables[name] + "optional = true\n")
             restart(lab, name)
         assert str(lab.topology.instance(nodes[0]).private) in warnings(lab)[0]
-        one_line(as_nobody(lab, "config", "export"), "gale-ctl", "the local user nobody")
+        assert_one_line_error(as_nobody(lab, "config", "export"), "gale-ctl", "the local user nobody")
         assert gale(lab, "lb-0", "ctl", "config", "export").returncode == 0
         for name in nodes:
             edit(lab, name, lambda text, name=name: text + tables[name])
@@ -118,12 +118,14 @@ def turn_tls_on(lab: Lab) -> None:
         for name in lbs:
             edit(lab, name, lambda text: text.replace("optional = true\n", ""))
             restart(lab, name)
-    assert scene.traffic.final is not None
-    assert (scene.broken, scene.traffic.final.total.failures, scene.answers.twice) == (0, {}, 0)
+    assert load.traffic.final is not None
+    assert (load.broken, load.traffic.final.total.failures, load.answers.twice) == (0, {}, 0)
     assert [lab.log(name).count("to=failed") for name in lbs] == failed
     assert not any("refused: the flows" in lab.log(name) for name in lbs)
     assert warnings(lab) == []
-    one_line(gale(lab, "lb-0", "ctl", "cluster", "status"), "gale-ctl", "--ca, --cert and --key", codes=(3,))
+    assert_one_line_error(
+        gale(lab, "lb-0", "ctl", "cluster", "status"), "gale-ctl", "--ca, --cert and --key", codes=(3,)
+    )
 
 
 def stop_every_load_balancer(lab: Lab) -> None:
@@ -150,7 +152,7 @@ def stop_every_load_balancer(lab: Lab) -> None:
         lab.start(name)
     until(lambda: None if (found := status(lab)) and found["quorum"] else "a quorum", UP_WITHIN_S)
     until(lambda: None if any(lb["addresses"] for lb in status(lab)["load_balancers"][:2]) else "a new holder", 30)
-    with under_flows(lab, 5) as scene:
+    with under_flows(lab, 5) as load:
         request_for(0.5)
-    assert scene.answers.answered
-    assert not scene.answers.twice
+    assert load.answers.answered
+    assert not load.answers.twice

@@ -14,19 +14,19 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from e2e.faults import scenes
-from e2e.labs import patient_lab
+from e2e.faults import helpers
+from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("labs that other tests share")
 
-COLOCATED = patient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
-ROUTED = patient_lab(routed=True)
+COLOCATED = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
+ROUTED = lenient_lab(routed=True)
 SERVICE, PORT, SERVERS_PORT = "ending", 7000, 7001
 
 
@@ -42,7 +42,7 @@ def ctl(lab: Lab, words: str) -> Any:
     return json.loads(done.stdout)
 
 
-def opened(lab: Lab, instance: str, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
+def open_socket(lab: Lab, instance: str, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     made = netns.inside(lab.topology.instance(instance).namespace, partial(socket.socket, family, kind))
     made.settimeout(WAIT_S)
@@ -64,7 +64,7 @@ def set_service(lab: Lab, nodes: Sequence[str], keys: str = "") -> None:
 def servers(lab: Lab, nodes: Sequence[str], kind: int = socket.SOCK_STREAM) -> Iterator[dict[socket.socket, str]]:
     """Open a socket for the service on each node, and remove the service in the end."""
     with ExitStack() as stack:
-        sockets = {stack.enter_context(opened(lab, node, "::", kind)): node for node in nodes}
+        sockets = {stack.enter_context(open_socket(lab, node, "::", kind)): node for node in nodes}
         for each in sockets:
             each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             each.bind(("::", SERVERS_PORT))
@@ -80,7 +80,7 @@ def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
 
     def try_once(address: str) -> str | None:
         with ExitStack() as ends, suppress(ConnectionRefusedError):
-            client = ends.enter_context(opened(lab, "client", address))
+            client = ends.enter_context(open_socket(lab, "client", address))
             client.connect((address, PORT))
             (ready, *_), _, _ = select(list(listening), [], [], WAIT_S)
             server = ends.enter_context(ready.accept()[0])
@@ -138,7 +138,7 @@ def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) ->
     with servers(lab, nodes) as listening, ExitStack() as stack:
         if lab.options.routed:  # The client is the router here, and no routing daemon tells it who serves.
             stack.callback(route_through, lab, "lb-0")
-            route_through(lab, scenes.holder(lab))
+            route_through(lab, helpers.holder(lab))
         set_service(lab, nodes, header)
         connections = connect_to_each(lab, listening, stack)
         ctl(lab, f"flows kill --service {SERVICE}")
@@ -196,7 +196,7 @@ def test_a_udp_flow_stays_in_a_drain_and_leaves_a_member_that_is_removed(lab: La
     address, nodes = addresses(lab)[0], ["node-0", "lb-1"]
     with (
         servers(lab, nodes, socket.SOCK_DGRAM) as listening,
-        opened(lab, "client", address, socket.SOCK_DGRAM) as client,
+        open_socket(lab, "client", address, socket.SOCK_DGRAM) as client,
     ):
 
         def reached() -> str:

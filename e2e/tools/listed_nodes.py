@@ -12,15 +12,15 @@ from typing import Any
 from gale.lab.cluster import Lab
 
 
-def page(lab: Lab, name: str = "lb-0") -> Any:
+def status_page(lab: Lab, name: str = "lb-0") -> Any:
     return json.loads(lab.run(name, ["curl", "--silent", "http://127.0.0.1:5556/page.json"]).stdout)
 
 
 def phases(lab: Lab) -> dict[str, str]:
-    return {node["name"]: node["phase"] for node in page(lab)["nodes"]}
+    return {node["name"]: node["phase"] for node in status_page(lab)["nodes"]}
 
 
-def unlike(found: object, wanted: object) -> str | None:
+def mismatch(found: object, wanted: object) -> str | None:
     return None if found == wanted else f"{wanted}: it is {found}"
 
 

@@ -56,7 +56,7 @@ add rule ip nat out oifname private masquerade
 """
 
 
-class MeshLab:
+class WireguardLab:
     """`directory`: for configurations, keys, state and logs. `nat`: nodes are behind one."""
 
     def __init__(
@@ -189,27 +189,27 @@ class MeshLab:
 
     def answered_by(self, lb: str, count: int = 40, version: int = 4) -> set[str]:
         """The nodes that answer requests."""
-        where = f"http://{endpoint(self.topology.instance(lb), PORT, version)}/n[1-{count}]"
-        code, output, errors = self.run("client", ["curl", "-sS", "-m", "10", "-H", "Connection: close", where])
+        target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}/n[1-{count}]"
+        code, output, errors = self.run("client", ["curl", "-sS", "-m", "10", "-H", "Connection: close", target])
         assert code == 0, errors
         return {line.split()[0] for line in output.splitlines()}
 
     def transfers(self, lb: str, size: int, version: int = 4) -> tuple[int, int]:
         """How many bytes came from a node, and to one."""
-        where = f"http://{endpoint(self.topology.instance(lb), PORT, version)}"
+        target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}"
         words = ["curl", "-sS", "-m", "20"]
-        down = self.run("client", [*words, "-o", "/dev/null", "-w", "%{size_download}", f"{where}/bytes/{size}"])[1]
+        down = self.run("client", [*words, "-o", "/dev/null", "-w", "%{size_download}", f"{target}/bytes/{size}"])[1]
         file = self.directory / "upload"
         file.write_bytes(bytes(size))
-        up = self.run("client", [*words, "-H", "Expect:", "-T", str(file), f"{where}/up"])[1]
+        up = self.run("client", [*words, "-H", "Expect:", "-T", str(file), f"{target}/up"])[1]
         return int(down), int((up.split() or ["0"])[-1])
 
     def upload(self, lb: str, size: int) -> int:
         """How many bytes came to a node. As fast as a `download`."""
         file = self.directory / "long"
         file.write_bytes(bytes(size))
-        where = f"http://{self.topology.instance(lb).public}:{PORT}/up"
-        words = ["curl", "-sS", "--limit-rate", str(download.PER_S), "-H", "Expect:", "-T", str(file), where]
+        target = f"http://{self.topology.instance(lb).public}:{PORT}/up"
+        words = ["curl", "-sS", "--limit-rate", str(download.PER_S), "-H", "Expect:", "-T", str(file), target]
         return int((self.run("client", words)[1].split() or ["0"])[-1])
 
     def peers(self, name: str) -> dict[str, str]:
@@ -248,17 +248,17 @@ class Download:
     def __init__(self, log: Path) -> None:
         self._log = log
 
-    def told(self) -> tuple[int, float]:
+    def progress(self) -> tuple[int, float]:
         lines = self._log.read_text().splitlines() if self._log.exists() else []
         size, pause_s = lines[-1].split() if lines else ("0", "0")
         return int(size), float(pause_s)
 
-    def goes_on(self, within_s: float = 20.0) -> None:
-        before, _ = self.told()
-        until(lambda: None if self.told()[0] > before + 1_000_000 else "more of the download", within_s)
+    def wait_for_progress(self, within_s: float = 20.0) -> None:
+        before, _ = self.progress()
+        until(lambda: None if self.progress()[0] > before + 1_000_000 else "more of the download", within_s)
 
-    def stands(self, for_s: float) -> bool:
+    def is_stalled(self, for_s: float) -> bool:
         """Nothing comes for so long."""
-        before, _ = self.told()
+        before, _ = self.progress()
         time.sleep(for_s)
-        return self.told()[0] == before
+        return self.progress()[0] == before

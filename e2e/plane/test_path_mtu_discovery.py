@@ -2,27 +2,27 @@
 
 import pytest
 
-from e2e.labs import patient_lab
+from e2e.labs import lenient_lab
 from e2e.plane import clients
-from e2e.plane.clients import at
+from e2e.plane.clients import endpoint_of
 from gale.lab.cluster import Lab
 
 CARRIED, TUNNEL = 1400, 20
 TRANSFER = 100_000
 
-pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.leaves_whole]
+pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.leaves_healthy]
 
 
-@pytest.mark.lab(patient_lab(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
+@pytest.mark.lab(lenient_lab(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(("mode", "fits"), [("l3", CARRIED - TUNNEL), ("l4", CARRIED)])
 def test_clients_are_told_what_fits(lab: Lab, mode: str, fits: int, version: int) -> None:
-    clients.forget_paths(lab)
-    where = at(lab, mode, version)
+    clients.flush_path_mtu_caches(lab)
+    target = endpoint_of(lab, mode, version)
     lab.run("router", ["ip", "link", "set", "nodes", "mtu", str(CARRIED)])
     try:
-        assert clients.upload(lab, where, TRANSFER, "client") == TRANSFER
-        assert clients.download(lab, where, TRANSFER, "client") == TRANSFER
-        assert "client" in clients.learned(lab, fits, version)
+        assert clients.upload(lab, target, TRANSFER, "client") == TRANSFER
+        assert clients.download(lab, target, TRANSFER, "client") == TRANSFER
+        assert "client" in clients.machines_with_path_mtu(lab, fits, version)
     finally:
         lab.run("router", ["ip", "link", "set", "nodes", "mtu", "1500"])

@@ -29,16 +29,16 @@ TAGGING = {
 """Programs that call bpf_skb_vlan_push with the VLAN, and bpf_skb_vlan_pop, and let the frame go on."""
 
 
-class Wires:
+class GuestNetwork:
     """`prefix` begins the names of the namespaces.
 
     The switch has a side for clients and one for nodes. The client is on both: it reaches a load balancer with one
     interface there, and nodes reach it in l2 and l3. A port can be in a VLAN, and adds and removes its tag.
     """
 
-    def __init__(self, prefix: str, ends: Sequence[tuple[Card, str]]) -> None:
+    def __init__(self, prefix: str, required_cards: Sequence[tuple[Card, str]]) -> None:
         self._prefix = prefix
-        self._ends = ends
+        self._ends = required_cards
         self.descriptors: list[int] = []
 
     def namespace(self, name: str) -> str:
@@ -65,7 +65,7 @@ class Wires:
             self.descriptors += netns.inside(self.namespace("switch"), partial(tap, f"tap{number}", card.queues))
             self.run("switch", f"ethtool -K tap{number} tx off >/dev/null; ip link set tap{number} master {side} up")
 
-    def plug(self, case: Case) -> None:
+    def configure(self, case: Case) -> None:
         """For one case: who is in the VLAN, and the ways to the services' addresses."""
         for port, (_, side) in PORTS.items():
             tagged = case.layer == "vlan" and case.side == side
@@ -113,10 +113,10 @@ def tap(name: str, queues: int) -> list[int]:
     return files
 
 
-def devices(ends: Sequence[tuple[Card, str]], descriptors: Sequence[int]) -> list[str]:
+def devices(required_cards: Sequence[tuple[Card, str]], descriptors: Sequence[int]) -> list[str]:
     """qemu's options for these cards. The last byte of a card's MAC address is its number."""
     options, left = [], list(descriptors)
-    for number, (card, _) in enumerate(ends):
+    for number, (card, _) in enumerate(required_cards):
         files, left = left[: card.queues], left[card.queues :]
         several = card.queues > 1
         how = f"fds={':'.join(map(str, files))}" if several else f"fd={files[0]}"

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from e2e.faults import scenes
+from e2e.faults import helpers
 from e2e.labs import SITE
 from e2e.plane import clients
 from e2e.tools.commands import gale
@@ -14,7 +14,7 @@ from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
-from tests.patience import WAIT_S
+from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("further faults")
 
@@ -35,24 +35,24 @@ def addresses(lab: Lab) -> list[str]:
     return [address for _, address in lab.topology.lbs[0].serves]
 
 
-def all_are_answered(lab: Lab) -> None:
+def assert_all_served(lab: Lab) -> None:
     for client in ("east", "west"):
-        for cell in clients.CELLS:
-            clients.curl(lab, clients.at(lab, *cell), 3, client)
+        for cell in clients.MATRIX:
+            clients.curl(lab, clients.endpoint_of(lab, *cell), 3, client)
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 def test_routers_keep_the_mac_address_of_another_load_balancer(lab: Lab) -> None:
-    wrong = mac_of(lab, scenes.others(lab, scenes.holder(lab))[0])
+    wrong = mac_of(lab, helpers.others(lab, helpers.holder(lab))[0])
     with ExitStack() as stack:
         for router in lab.topology.routers:
             for address in addresses(lab):
                 ip(lab, router.name, "neighbour", "replace", address, "dev", "public", "lladdr", wrong)
                 stack.callback(ip, lab, router.name, "neighbour", "del", address, "dev", "public")
-        all_are_answered(lab)
+        assert_all_served(lab)
 
 
-@pytest.mark.leaves_whole
+@pytest.mark.leaves_healthy
 def test_idle_load_balancers_send_keepalives(lab: Lab) -> None:
     silent = {mac_of(lab, lb.name) for lb in lab.topology.lbs}
     with netns.inside(lab.topology.client.namespace, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW)) as link:
@@ -78,7 +78,7 @@ def test_the_last_one_restarts_alone_and_then_names_a_rival(lab: Lab, faults: Ho
         return json.loads(output)[0][key] if output.startswith("[") else None
 
     until(lambda: None if listed("lease_ms") else "a holder", within_s=STARTS_WITHIN_S)
-    all_are_answered(lab)
+    assert_all_served(lab)
     assert listed("conflicts") == {}
     rival = mac_of(lab, "client")
     for address in addresses(lab):

@@ -1,0 +1,215 @@
+"""gale makes the WireGuard network itself. Nodes behind a NAT are invited, change their keys, and are expelled."""
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import cycle
+
+import pytest
+
+from e2e.faults.results import Results
+from e2e.labs import checkout_prefix
+from e2e.tools.wireguard_lab import WireguardLab
+from e2e.tools.wiretap import wiretap
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.core.wireguard.peers import PREFIX6, address6
+from gale.net.wireguard_keys import public_key
+
+MAX_PAUSE_S = 0.5
+TRANSFER, LARGE, LONG = 1_000_000, 20_000_000, 60_000_000
+TUNNEL_PREFIXES = bytes((10, 99)), PREFIX6.packed[:12]
+"""How addresses inside the tunnels begin."""
+LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
+
+pytestmark = [
+    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
+    pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables"),
+]
+
+
+@pytest.fixture(scope="module")
+def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
+    lab = WireguardLab(checkout_prefix("gale-mesh"), tmp_path_factory.mktemp("mesh"))
+    try:
+        lab.up()
+        yield lab
+    finally:
+        lab.down()
+
+
+@pytest.fixture
+def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+    return wireguard_lab
+
+
+def invited_key(wireguard_lab: WireguardLab, node: str) -> str:
+    """The public key of the invitation."""
+    found = re.search(r'^key = "(.*)"$', wireguard_lab.config(node), re.MULTILINE)
+    assert found
+    return public_key(found[1])
+
+
+def restart_nodes(wireguard_lab: WireguardLab) -> None:
+    """They fail first. Else "routing" may be from before, and a slow start lets them fail during the next transfer."""
+    for node in NODES:
+        wireguard_lab.kill(node)
+    until(
+        lambda: None if all(wireguard_lab.missing(node, at=["lb-1"]) for node in NODES) else "a killed node routes", 10
+    )
+    for node in NODES:
+        wireguard_lab.start(node)
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+
+
+def missing_peer_count(wireguard_lab: WireguardLab, lb: str, peers: int) -> str | None:
+    """None once a load balancer has so many peers."""
+    found = len(wireguard_lab.peers(lb))
+    return None if found == peers else f"{lb} has {found} peers, and not {peers}"
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_invited_nodes_behind_a_nat_serve_clients_of_all_load_balancers(cluster: WireguardLab, version: int) -> None:
+    for lb in LBS:
+        assert cluster.answered_by(lb, version=version) == NODES
+
+
+def test_nothing_leaves_in_clear(cluster: WireguardLab) -> None:
+    """Not even when the tunnel is away for a moment, and the machines have other routes to everywhere."""
+    for family, gateway in (("-4", "10.77.2.254"), ("-6", "fd77:2::254")):
+        assert cluster.run("lb-0", ["ip", family, "route", "replace", "default", "via", gateway])[0] == 0
+    with wiretap(cluster.topology, {*LBS, *NODES}, TUNNEL_PREFIXES) as tap:
+        for version in (4, 6):
+            assert cluster.transfers("lb-0", LARGE, version) == (LARGE, LARGE)
+        with cluster.download("lb-0", version=6) as download:
+            download.wait_for_progress()
+            assert cluster.run("lb-0", ["ip", "link", "del", "gale0"])[0] == 0
+            download.wait_for_progress()
+        assert tap.seen > 100
+        assert not tap.clear
+        for address in ("10.99.9.9", address6("10.99.9.9")):  # these are outside the network
+            command = ["bash", "-c", f"echo > /dev/udp/{address}/9"]
+            tap.assert_detects_leaks(lambda command=command: not cluster.run("lb-0", command)[0])
+    for family in ("-4", "-6"):
+        assert cluster.run("lb-0", ["ip", family, "route", "del", "default"])[0] == 0
+
+
+def test_an_invitation_is_worthless_once_the_node_has_joined(cluster: WireguardLab) -> None:
+    for lb in LBS:
+        until(partial(missing_peer_count, cluster, lb, peers=4), within_s=10)
+        assert not {invited_key(cluster, node) for node in NODES} & cluster.peers(lb).keys()
+
+
+def test_tunnels_are_shown_on_load_balancers_and_on_nodes(cluster: WireguardLab) -> None:
+    parts = json.loads(cluster.ctl("lb-1", "wireguard", "status", "-o", "json"))
+    own = cluster.ctl("node-0", "wireguard", "status", "--config", str(cluster.directory / "node-0.toml"), "-o", "json")
+    balancers = {f"10.99.0.{number}" for number in (1, 2, 3)}
+    shown = {part["address"]: {peer["name"] for peer in part["peers"]} for part in [*parts, *json.loads(own)]}
+    assert shown == {f"{ip}:9090": balancers - {ip} | NODES for ip in balancers} | {"node-0": balancers}
+    assert all(peer["received_bytes"] and peer["sent_bytes"] for part in parts for peer in part["peers"])
+
+
+def test_keys_change_during_transfers_in_both_directions(cluster: WireguardLab, results: Results) -> None:
+    changes = 0
+    with cluster.download("lb-0", size=LONG) as download, ThreadPoolExecutor(1) as thread:
+        upload = thread.submit(cluster.upload, "lb-0", LONG)
+        download.wait_for_progress()
+        for node in cycle(sorted(NODES)):  # each may have either
+            assert "has the new key" in cluster.ctl("lb-1", "node", "rekey", node)
+            if upload.done() or download.progress()[0] == LONG:
+                break
+            changes += 1
+        assert upload.result() == LONG
+        until(
+            lambda: None if download.progress()[0] == LONG else f"all of the download: {download.progress()}",
+            within_s=30,
+        )
+    assert results.in_time(changes >= len(NODES))
+    assert results.in_time(download.progress()[1] <= MAX_PAUSE_S)
+
+
+def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
+    with cluster.download("lb-0") as download:
+        download.wait_for_progress()
+        cluster.kill("lb-0")
+        download.wait_for_progress()
+        cluster.start("lb-0")
+        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+        download.wait_for_progress()
+        restart_nodes(cluster)
+    assert cluster.answered_by("lb-0") == NODES
+
+
+@pytest.mark.parametrize("mtu", [1280, 1400, 1500])
+def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -> None:
+    """Neither the load balancers nor the clients know of them."""
+    try:
+        set_mtu(cluster, mtu)
+        for version in (4, 6) * 6:  # both nodes get some
+            assert cluster.transfers("lb-1", TRANSFER, version) == (TRANSFER, TRANSFER)
+    finally:
+        set_mtu(cluster, 1500)
+
+
+def set_mtu(wireguard_lab: WireguardLab, mtu: int) -> None:
+    assert wireguard_lab.run("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)])[0] == 0
+    for node in sorted(NODES):
+        assert wireguard_lab.run(node, ["ip", "link", "set", "private", "mtu", str(mtu)])[0] == 0
+    restart_nodes(wireguard_lab)
+    shown = [wireguard_lab.run("node-0", ["ip", kind, "show", "dev", "gale0"])[1] for kind in ("link", "route")]
+    assert f"mtu {mtu - 80} " in "".join(shown)
+
+
+def test_a_way_that_drops_large_packets_is_named(cluster: WireguardLab) -> None:
+    """And nobody says that they are too large."""
+    rules = "add table ip holes\nadd chain ip holes large { type filter hook forward priority 0; }\n"
+    rules += "add rule ip holes large ip length > 1300 drop"
+    assert cluster.run("router", ["nft", rules])[0] == 0
+    try:
+        cluster.kill("lb-0")
+        cluster.start("lb-0")  # it looks at its start
+        until(lambda: missing_mtu_warning(cluster), within_s=30)
+    finally:
+        assert cluster.run("router", ["nft", "delete table ip holes"])[0] == 0
+    assert "only small packets arrive" in cluster.ctl("lb-0", "node", "show", "node-0")
+
+
+def missing_mtu_warning(wireguard_lab: WireguardLab) -> str | None:
+    """None once lb-0 says so."""
+    code, output, errors = wireguard_lab.run(
+        "lb-0", wireguard_lab.program("ctl", "node", "show", "node-0", "-o", "json")
+    )
+    if code:
+        return errors
+    parts = {part["address"]: part for part in json.loads(output)["load_balancers"]}
+    return None if any(path["small_only"] for path in parts["10.99.0.1:9090"]["reached"]) else "node show names nothing"
+
+
+def test_nodes_may_not_give_commands(cluster: WireguardLab) -> None:
+    for server in ("10.99.0.1:5555",):
+        code, _, errors = cluster.run("node-0", cluster.program("ctl", "node", "expel", "node-1", "--server", server))
+        assert code == 1
+        assert "run gale-ctl on a load balancer" in errors
+        code, output, _ = cluster.run("node-0", cluster.program("ctl", "node", "list", "--server", server))
+        assert code == 0
+        assert "node-1" in output
+
+
+def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_again(cluster: WireguardLab) -> None:
+    with cluster.download("lb-0") as download:
+        download.wait_for_progress()
+        for node in sorted(NODES):
+            cluster.ctl("lb-1", "node", "expel", node)
+        until(partial(missing_peer_count, cluster, "lb-0", peers=2), within_s=10)
+        assert download.is_stalled(for_s=2)
+    for node in sorted(NODES):
+        assert cluster.phases()[node] == "left"
+        cluster.kill(node)
+        cluster.invite(node)
+        cluster.start(node)
+    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+    assert cluster.answered_by("lb-2") == NODES

@@ -1,0 +1,135 @@
+"""What fails in gale's own WireGuard network: addresses of nodes, a majority of the load balancers, a disk."""
+
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+
+from e2e.faults.results import Results
+from e2e.labs import checkout_prefix
+from e2e.tools.wireguard_lab import WireguardLab
+from e2e.waiting import STARTS_WITHIN_S, until
+
+LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
+GATEWAY = "10.77.3.254"
+LONG = 60_000_000
+
+pytestmark = [
+    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
+]
+
+
+@pytest.fixture(scope="module")
+def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
+    lab = WireguardLab(checkout_prefix("gale-fail"), tmp_path_factory.mktemp("mesh"), nat=False, checks_timeout="5s")
+    try:
+        lab.up()
+        yield lab
+    finally:
+        lab.down()
+
+
+@pytest.fixture
+def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+    return wireguard_lab
+
+
+def hosts(wireguard_lab: WireguardLab, lb: str) -> set[str]:
+    """Where a load balancer sends its peers' packets."""
+    return {endpoint.rpartition(":")[0] for endpoint in wireguard_lab.peers(lb).values()}
+
+
+def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | None:
+    """None once a load balancer sends packets there."""
+    return None if host in hosts(wireguard_lab, lb) else f"{lb} sends nothing to {host}"
+
+
+def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) -> None:
+    moves = {node: (f"10.77.3.{100 + number}", f"10.77.3.{150 + number}") for number, node in enumerate(sorted(NODES))}
+    with cluster.download("lb-0") as download, ThreadPoolExecutor(1) as thread:
+        upload = thread.submit(cluster.upload, "lb-0", LONG)
+        download.wait_for_progress()
+        for node, (old, new) in moves.items():
+            file = cluster.directory / f"{node}.move"
+            file.write_text(
+                f"addr del {old}/24 dev private\naddr add {new}/24 dev private\nroute replace default via {GATEWAY}\n"
+            )
+            for lb in LBS:
+                assert old in hosts(cluster, lb)
+            assert cluster.run(node, ["ip", "-batch", str(file)])[0] == 0
+            for lb in LBS:
+                until(partial(missing_endpoint, cluster, lb, new), within_s=5)
+                assert cluster.answered_by(lb) == NODES
+            download.wait_for_progress()
+        assert results.in_time(not upload.done())
+        assert upload.result() == LONG
+    assert cluster.missing(*NODES) is None
+    assert '"failed"' not in cluster.ctl("lb-0", "events", "-o", "json")
+
+
+def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster: WireguardLab) -> None:
+    before = cluster.peers("lb-0")
+    with cluster.download("lb-0") as download:
+        download.wait_for_progress()
+        for lb in LBS[1:]:
+            cluster.kill(lb)
+        for words in (["invite", "node-9"], ["expel", "node-0"], ["rekey", "node-0"]):
+            code, output, errors = cluster.run("lb-0", cluster.program("ctl", "node", *words))
+            assert (code, output) == (1, "")
+            assert "there is no leader" in errors or "there is no quorum" in errors
+        assert cluster.peers("lb-0") == before
+        assert cluster.answered_by("lb-0") == NODES
+        download.wait_for_progress()
+        for lb in LBS[1:]:
+            cluster.start(lb)
+        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+        assert cluster.peers("lb-0") == before, "what was refused is not done later"
+        download.wait_for_progress()
+
+
+def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
+    """As docs/NETWORKS.md says."""
+    lost, others = "lb-2", LBS[:2]
+    old = cluster.key(lost)
+    cluster.kill(lost)
+    assert cluster.run(lost, ["ip", "link", "del", "gale0"])[0] == 0
+    shutil.rmtree(cluster.directory / lost)
+    code, _, errors = cluster.run(lost, cluster.program("lb", "--config", str(cluster.directory / f"{lost}.toml")))
+    assert code == 2
+    assert "gale-ctl wireguard key" in errors
+
+    new = cluster.key(lost)
+    assert new != old
+    for name in (*LBS, *NODES):
+        cluster.edit(name, old, new)
+    for name in (*others, *sorted(NODES)):
+        cluster.kill(name)
+        assert cluster.answered_by("lb-0") == NODES
+        cluster.start(name)
+        until(lambda: cluster.missing(*NODES, at=others), STARTS_WITHIN_S)
+    cluster.start(lost)
+    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+    assert cluster.peers(lost).keys() | {new} == cluster.peers("lb-0").keys() | {cluster.key("lb-0")}
+    until(lambda: unready(cluster, lost), STARTS_WITHIN_S)
+    assert cluster.answered_by(lost) == NODES
+
+
+def test_a_load_balancer_is_rebooted(cluster: WireguardLab) -> None:
+    """Its interface has forgotten the nodes' sessions."""
+    cluster.kill("lb-2")
+    assert cluster.run("lb-2", ["ip", "link", "del", "gale0"])[0] == 0
+    cluster.start("lb-2")
+    until(lambda: unready(cluster, "lb-2"), STARTS_WITHIN_S)
+    tunnels = cluster.ctl("lb-2", "wireguard", "status", "-o", "json")
+    assert '"handshake_age_s": null' not in tunnels
+    assert cluster.answered_by("lb-2") == NODES
+
+
+def unready(wireguard_lab: WireguardLab, lb: str) -> str | None:
+    """None once clients may use the load balancer."""
+    code, output, errors = wireguard_lab.run(lb, ["curl", "-sS", "--fail-with-body", "http://127.0.0.1:5556/readyz"])
+    return None if code == 0 else output + errors
