@@ -21,7 +21,7 @@ check unit rpc raft packet e2e: ## one layer of the tests, whole
 
 faults: ## what gale must survive, on real processes under traffic, with every figure beside its bound
 	rm -rf build/faults
-	.venv/bin/python -m pytest e2e/plane e2e/faults --faults long; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
+	.venv/bin/python -m pytest e2e/dataplane e2e/faults --faults long; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
 
 kernel-e2e: ## packet tests and every mode on Debian's stock kernel, under qemu
 	scripts/kernel-e2e

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
+from e2e.dataplane import clients
 from e2e.faults import helpers
 from e2e.labs import SITE
-from e2e.plane import clients
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until

@@ -11,10 +11,10 @@ from http.client import HTTPResponse, IncompleteRead
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.faults import helpers
 from e2e.labs import SITE
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
 from gale.lab import netns

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import endpoint_of
 from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import endpoint_of
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import Broken
 from e2e.waiting import until

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, endpoint_of
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, endpoint_of
 from gale.errors import LabError
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions

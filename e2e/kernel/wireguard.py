@@ -14,7 +14,7 @@ from e2e.tools.wireguard_lab import WireguardLab
 from gale.config import load_lb
 from gale.net.wireguard_keys import new_private_key, public_key
 
-TESTS = ["e2e/plane/test_managed_wireguard.py", "-k", "serve_clients or during_transfers or expelled"]
+TESTS = ["e2e/dataplane/test_managed_wireguard.py", "-k", "serve_clients or during_transfers or expelled"]
 PYTEST = ["-m", "pytest", "-c", "/dev/null", "--rootdir", ".", "-W", "ignore", "-p", "no:cacheprovider", "-v", "-x"]
 """Without plugins, which a slow guest imports for a minute."""
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 import gale
+from e2e.dataplane.clients import MATRIX, endpoint_of, flows, nodes
+from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.faults import helpers
 from e2e.faults.startup import start
 from e2e.labs import UP_WITHIN_S, Labs, checkout_prefix, lenient_lab
-from e2e.plane.clients import MATRIX, endpoint_of, flows, nodes
-from e2e.plane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, python
 from gale.lab.clients.traffic import __file__ as client_file

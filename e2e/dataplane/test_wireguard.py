@@ -5,9 +5,9 @@ import time
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import endpoint_of
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import endpoint_of
 from e2e.tools.wiretap import wiretap
 from e2e.waiting import until
 from gale.lab.clients.feed import TrafficFeed

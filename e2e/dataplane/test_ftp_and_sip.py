@@ -17,8 +17,8 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.l2 import Ether
 from scapy.utils import wrpcap
 
+from e2e.dataplane.clients import MATRIX, MATRIX_IDS, MODES
 from e2e.labs import lenient_lab
-from e2e.plane.clients import MATRIX, MATRIX_IDS, MODES
 from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.cluster import Lab

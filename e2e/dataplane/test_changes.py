@@ -8,11 +8,11 @@ from functools import partial
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, endpoint_of
+from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.faults import helpers
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, endpoint_of
-from e2e.plane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until

@@ -12,10 +12,10 @@ from functools import partial
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import endpoint_of
 from e2e.faults import helpers
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import endpoint_of
 from e2e.tools.clients import FlowFeed
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until

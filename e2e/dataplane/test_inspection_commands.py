@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.waiting import until
 from gale.dataplane.programs.pins import Pins
 from gale.lab import netns

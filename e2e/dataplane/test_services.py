@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from e2e.dataplane import clients
 from e2e.faults.startup import start
 from e2e.labs import lenient_lab
-from e2e.plane import clients
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab

@@ -7,9 +7,9 @@ import shutil
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import endpoint_of
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import endpoint_of
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.topology import OPERATOR_HOST, Segment, address

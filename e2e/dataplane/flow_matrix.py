@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, endpoint_of
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, endpoint_of
 from e2e.tools.clients import FlowFeed
 from gale.lab.cluster import Lab
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from e2e.dataplane.clients import MATRIX, endpoint_of, nodes
 from e2e.faults import helpers
 from e2e.labs import lenient_lab
-from e2e.plane.clients import MATRIX, endpoint_of, nodes
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.clients.feed import StatusFeed, TrafficFeed
 from gale.lab.cluster import Lab

@@ -2,10 +2,10 @@
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.faults.results import Results
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from gale.lab.cluster import Lab
 
 NODES_MTU = 1300

@@ -2,9 +2,9 @@
 
 import pytest
 
+from e2e.dataplane import clients
+from e2e.dataplane.clients import endpoint_of
 from e2e.labs import lenient_lab
-from e2e.plane import clients
-from e2e.plane.clients import endpoint_of
 from gale.lab.cluster import Lab
 
 CARRIED, TUNNEL = 1400, 20
