@@ -28,12 +28,15 @@
  * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags and a
  * 16-bit version.
  */
-#define WORD_TIMESTAMP 0xffffffffULL
-#define WORD_GENERATION 32
-#define WORD_FLAGS 40
-#define WORD_VERSION (1ULL << 48)
+#define WORD_TIMESTAMP 0xffffffffULL /* This is the mask of the timestamp. */
+#define WORD_GENERATION 32           /* This is the shift of the generation. */
+#define WORD_FLAGS 40                /* This is the shift of the flags. */
+#define WORD_VERSION (1ULL << 48)    /* Adding this increments the version. */
 
-/* These are the flags. gale/dataplane/flows/entry_state.py reads their names from this file. */
+/*
+ * These are the flags. gale/dataplane/flows/entry_state.py reads their names from this file. ENDED without USED has a
+ * meaning of its own: gale-lb has killed the flow (kill.c).
+ */
 #define USED (1ULL << (WORD_FLAGS + 0))        /* The entry holds a flow. */
 #define LOCKED (1ULL << (WORD_FLAGS + 1))      /* A writer is changing the entry. */
 #define ESTABLISHED (1ULL << (WORD_FLAGS + 2)) /* Both ends have proved that they reach each other. */
@@ -167,9 +170,9 @@ static __always_inline __u64 source_fingerprint(const union address *source) {
  * index of port 0, and the upper half is the step from one port to the next.
  *
  * The step is made odd, so no two ports share an entry if the table has at least as many entries as there are ports.
- * Each node has its own step, so that the ports of several nodes do not crowd one part of the table. Tables created by
- * 0.2.0 keep that release's step of 1, because some of their flows would collide under another rule. A new rule needs a
- * new value of PLACEMENT (gale/dataplane/programs/program.py).
+ * Each node has its own step, so that the ports of several nodes do not crowd one part of the table. For tables created
+ * by 0.2.0, RETURN_STEP_MASK is 0, so return_index() uses that release's step of 1. Some of their flows would collide
+ * under another rule. A new rule needs a new value of PLACEMENT (gale/dataplane/programs/program.py).
  */
 static __always_inline __u64 return_base(__u64 node, __be16 node_port, __u8 protocol) {
     return hash_mix(SECRET_1 ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file defines the maps and the MAC addresses of the hairpin, which hairpin.c explains. gale/dataplane/hairpin/
- * uses the same numbers. The struct and field names are part of the stored layouts.
+ * uses the same numbers. A new gale-lb compares the layouts of maps with those of the running one by name, so the
+ * struct and field names must not change (abi.h).
  */
 #pragma once
 #include "address.h"

@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file forwards packets to interfaces that do not accept frames from XDP, such as bonds, bridges, VLANs and
- * tunnels. XDP decides and rewrites as usual, writes a mark in place of the MAC addresses, and passes the frame. The TC
- * program gale_handover on the public interface then sends it, before the kernel's IP stack sees it.
+ * This file hands packets over from XDP to TC, for interfaces that do not accept frames from XDP, such as bonds,
+ * bridges, VLANs and tunnels. It has nothing to do with failover or upgrades. XDP decides and rewrites as usual, writes
+ * a mark in place of the MAC addresses, and passes the frame. The TC program gale_handover on the public interface then
+ * sends it, before the kernel's IP stack sees it.
  *
  * The mark consists of HANDOVER_MARK, which has 62 secret random bits, and an index into `handovers`. HANDOVER_MARK is
  * derived from secrets that outlive gale-lb, so the programs of the next start recognise frames that the previous ones
  * have marked.
+ *
+ * The file ends with three helpers for other cases that need TC: leaving the hairpin, delivering to this machine, and
+ * adding an Ethernet header to a packet that has none.
  */
 
 /* Set up the XDP redirect for a hop, or mark the packet for gale_handover. Return false if the hop is not usable. */
@@ -62,6 +66,7 @@ int gale_handover(struct __sk_buff *skb) {
 static __always_inline int leave_hairpin(struct xdp_md *ctx, enum verdict verdict, __u16 node) {
     struct ethhdr *eth = FRAME(ctx);
 
+    /* REDIRECTED is a bit set with one bit for each verdict that sends the packet on (verdict.h). */
     if ((void *)(eth + 1) <= FRAME_END(ctx) && REDIRECTED >> verdict & 1)
         write_hairpin_mac(eth->h_source, FOR_NODE | (verdict == TO_HOLDER ? NO_OWNER : node));
     return XDP_PASS;

@@ -8,12 +8,15 @@
  * Both entries of a flow become free at once. But until another flow reuses them, they keep their key, the flag ENDED
  * and the time of the removal. From that the packet path knows which packets should get a reset instead of being
  * dropped.
+ *
+ * With floating addresses, the LRU map `killed_flows` records the removal too. floating.c consults it, so that a late
+ * packet does not rebuild the flow as if another load balancer had opened it.
  */
 
 #define KILLS_PER_FRAME 16                 /* One frame lists at most this many flows. */
 #define KILLED_MEMORY (60 * JIFFIES_PER_S) /* This is as long as DERIVE_PERIOD in floating.c. */
 
-/* Return true if a state word belongs to an entry that was killed recently. */
+/* Return true if a state word belongs to an entry that was killed recently. Such a word has ENDED without USED. */
 static __always_inline bool is_killed(__u64 word, __u32 now) {
     return (word & (USED | LOCKED | ENDED)) == ENDED && word_age(word, now) < KILLED_MEMORY;
 }
@@ -72,6 +75,7 @@ struct kill_request {
 static __always_inline void kill_entry(const struct return_path *path, __u64 killed) {
     struct flow_match match;
 
+    /* `match.node` and `path->number` are both node numbers. `path->node` is a fingerprint of addresses. */
     if (!find_flow(&path->client, path->client_port, path->listener, &match) || match.node != path->number ||
         match.source_port != path->source_port || match.source != FLOW_SOURCE(path))
         return;
@@ -115,6 +119,7 @@ long kill_flow(struct kill_request *request) {
 
 /* Remove the flows that the frame lists, and write each result into the frame. */
 int gale_kill(struct xdp_md *ctx) {
+    /* `slot` points to the current request in the frame. It is unrelated to the slots of a service. */
     struct kill_request *slot = (void *)(long)ctx->data + ETH_HLEN;
 
 #pragma unroll

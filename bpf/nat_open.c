@@ -3,6 +3,11 @@
  * This file opens l4 flows. For a client's packet that has no flow, it decides whether the packet may open one, chooses
  * the node, allocates a SNAT port, and inserts the flow into both tables. nat_open() runs these steps for the full
  * path, and nat_fast.c reuses some of them.
+ *
+ * A step that succeeds returns UNDECIDED, which means "go on with the next step". Any other result ends the packet.
+ *
+ * A flow is normally OPENED by its first packet. It is DERIVED if it is picked up in mid-stream after a failover,
+ * because another load balancer had opened it (floating.c).
  */
 
 /* Return true if both the node and the load balancer have an address of this IP version. */
@@ -18,7 +23,10 @@ static __always_inline bool taking_over(__u32 now) {
     return until && *until && (__s32)(*until - now) > 0;
 }
 
-/* Return the segment's acknowledgement number, which a derived flow stores in place of the ISN (floating.c). */
+/*
+ * Return the segment's acknowledgement number. A derived flow stores it in `isn`, because this load balancer has not
+ * seen the SYN/ACK (floating.c).
+ */
 static __always_inline __be32 acknowledged(const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
 
@@ -58,7 +66,7 @@ long nat_admit(struct call call) {
 
 /* Return this CPU's scratch space for the flow that is being opened. */
 static __always_inline struct new_flow *current_new_flow(void) {
-    __u32 index = DRY_RUN;
+    __u32 index = DRY_RUN; /* A dry run uses entry 1, so that it cannot disturb a real packet in entry 0. */
 
     return new_flows.lookup(&index);
 }
@@ -83,6 +91,7 @@ static __always_inline void describe_flow(struct new_flow *new_flow, const struc
     __builtin_memset(new_flow, 0, sizeof(*new_flow));
     new_flow->now = bpf_jiffies64();
     new_flow->generation = node->birth;
+    /* In a return path, `node` is a hash of the two addresses, and `number` is what identifies the node. */
     path->node = path_fingerprint(&address, &source, version);
     path->node_port = target_port_of(node, listener);
     path->protocol = meta->protocol;
@@ -112,6 +121,7 @@ long nat_choose(struct call call) {
     __u32 number, version = meta->version, source_number = meta->nat_source;
     const struct node *node = choose_node(listener, &meta->source, meta->source_port, version, &number, DRY_RUN);
 
+    /* `meta->node` is NO_OWNER unless select_member() has chosen a node, which then replaces the slot's owner. */
     if (meta->node != NO_OWNER && meta->node != number) {
         node = node_at(number = meta->node);
         if (DRY_RUN)
@@ -204,6 +214,10 @@ static __always_inline enum verdict find_port(struct new_flow *new_flow) {
                 cpu->failed_searches = failed_searches / 2;
             return UNDECIDED;
         }
+        /*
+         * Give up early if recent searches have failed (snat_port.h): at every PORT_PROBES_FLOOD-th probe if a
+         * half-open flow can be evicted, and at PORT_PROBES_CROWDED in any case.
+         */
         if (probe % PORT_PROBES_FLOOD == 0 && probe <= PORT_PROBES_CROWDED && failed_searches >= CROWDED_AFTER &&
             (probe == PORT_PROBES_CROWDED || new_flow->rank >= RANK(HALF_OPEN)))
             break;

@@ -3,6 +3,13 @@
  * This file finds the node for an l2 or l3 packet whose slot has moved, and maintains the table of pinned connections.
  * That keeps established TCP connections on their node when slots are reassigned. pinned_connections.h explains the
  * rules, and why the map and its structs are called `strays` and `stray`.
+ *
+ * Other releases read these structs, so their fields keep names that are easy to misread:
+ *
+ * - `birth` is not a time, but the generation of a node's number.
+ * - `opening` is the sequence number after the last SYN, and `next` is the node that got that SYN.
+ * - In a move, `since` is when the slot was flagged, `began` is when its learning period started, and `earlier` is the
+ *   node that owned it before.
  */
 
 /*

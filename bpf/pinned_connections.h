@@ -44,14 +44,17 @@
 struct stray_key {
     union address client, address;
     __be16 client_port, port;
-    __u32 zero; /* This is 0 or KEY_PINS_LISTENER. It also fills what would be padding. */
+    __u32 zero; /* Despite its name, this is a type tag: 0 pins to a node, and KEY_PINS_LISTENER to a listener. */
 };
 
 /* An entry with this key pins a connection to a listener (previous_listener.c). Its `node` and `next` are listener
  * numbers. */
 #define KEY_PINS_LISTENER 1
 
-/* This is a pinned connection. The names of the struct and its fields are part of the stored layout. */
+/*
+ * This is a pinned connection. A new gale-lb takes the map over from the running one, so the names of the struct and
+ * its fields cannot change (abi.h).
+ */
 struct stray {
     __u32 seen;      /* This is the time of the last packet, in jiffies. */
     __u32 opening;   /* This is the sequence number that follows the last SYN. */

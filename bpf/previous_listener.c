@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file keeps connections working when a service's mode or target port changes. The service then has a current
- * listener and a previous one, which the field `earlier` names. Connections that were open continue with the previous
- * listener, and all packets of new connections go to the current one.
+ * This file keeps connections working when a service changes in a way that they cannot follow: its mode, in l4 its
+ * target port, SNAT address or PROXY setting, and in l2 and l3 its affinity. The service then has a current listener
+ * and a previous one, which the field `earlier` names. Connections that were open continue with the previous listener,
+ * and all packets of new connections go to the current one.
  *
  * In l4, a flow's entry says which listener it belongs to. That holds until the flow expires, because by then the
  * client may have reused its port. Modes l2 and l3 have no such state, so their TCP connections are pinned in the map
@@ -22,7 +23,10 @@ static __always_inline __u32 changed_at(const struct directory *directory, __u16
     return ((const __u32 *)directory->changed)[listener & (LISTENERS - 1)];
 }
 
-/* Return the listener that owns a DSR connection: the current or the previous one. This also updates its pin. */
+/*
+ * Return the listener that owns a DSR connection: the current or the previous one. This also updates its pin. The key's
+ * field `zero` tags the entry as a pin to a listener, and in such an entry `node` and `next` hold listener numbers.
+ */
 static __always_inline __u16 dsr_connection_listener(const struct directory *directory, const union address *client,
                                                      __be16 client_port, const struct packet *packet, bool is_segment,
                                                      __u16 current, __u16 previous, const bool dry_run) {

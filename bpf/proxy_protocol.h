@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file builds the header of the PROXY protocol, version 2, and defines the state that gale keeps about a handshake
- * that carries it. proxy_protocol.c explains the mechanism. The struct and field names are part of the stored layouts.
+ * that carries it. proxy_protocol.c explains the mechanism. A new gale-lb compares the layouts of maps with those of
+ * the running one by name, so the struct and field names must not change (abi.h).
  */
 #pragma once
 #include "abi.h"

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file remembers the SYN cookies that clients may have seen, so that proxy_protocol.c can stop them from being
- * replayed.
+ * This file remembers the SYN cookies that nodes have sent to clients, so that proxy_protocol.c can stop a client from
+ * replaying one. gale issues no cookies itself.
  *
  * A node that uses SYN cookies keeps no state during a handshake. It opens a connection for any segment that belongs to
  * no other one and whose `ack - seq` has the right value, give or take 3. That value, which we call the offset, depends
@@ -40,17 +40,24 @@ static __always_inline __u64 *filter_word(__u64 hash) {
     return cookie_filter.lookup(&index);
 }
 
-/* Return the two bits within that word that a hash selects. */
+/*
+ * Return the two bits within that word that a hash selects. Each of the hash's two highest 16-bit parts is scaled to a
+ * position from 0 to COOKIE_BITS - 1.
+ */
 static __always_inline __u64 filter_bits(__u64 hash) {
     return 1ULL << ((hash >> 48) * COOKIE_BITS >> 16) | 1ULL << ((hash >> 32 & 0xffff) * COOKIE_BITS >> 16);
 }
 
-/* Return a word of the filter as it should be now, without the bits of expired epochs. */
+/*
+ * Return a word of the filter as it should be now, without the bits of expired epochs. From its highest bit, a word has
+ * the 16-bit number of its epoch, the bits of the epoch before, and the bits of its own epoch.
+ */
 static __always_inline __u64 aged_word(__u64 word) {
     __u64 epoch = bpf_jiffies64() / COOKIE_EPOCH & 0xffff, age = (epoch - (word >> 2 * COOKIE_BITS)) & 0xffff;
 
     if (!age || age == 0xffff) /* Another processor may have read the clock a moment later. */
         return word;
+    /* Start a new epoch. If the word is exactly one epoch old, its own bits become those of the epoch before. */
     return epoch << 2 * COOKIE_BITS | (age == 1 ? (word & COOKIE_MASK) << COOKIE_BITS : 0);
 }
 

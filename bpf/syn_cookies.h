@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file defines the sizes and values of the maps that remember possible SYN cookies. syn_cookies.c explains their
- * purpose.
+ * This file defines the maps that record the SYN/ACKs of nodes. Any of them may carry a SYN cookie, which a client must
+ * not be able to replay. syn_cookies.c explains why.
  */
 #pragma once
 #include <linux/types.h>
