@@ -1,4 +1,7 @@
-"""Keeps the conditions that currently hold (gale/core/conditions.py), and logs each when it begins and when it ends."""
+"""Tracks the active alarms and warnings, and logs each one when it is raised and when it clears.
+
+gale calls them conditions. gale/core/conditions.py defines the type.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -55,6 +58,10 @@ class ConditionTracker:
         """End the condition of this kind, if it holds."""
         if ended := self._active.pop((kind.code, subject), None):
             _log_end(ended)
+
+    def forget(self, kind: Condition, subject: str = "") -> None:
+        """Drop a condition without logging its end, because its subject is gone and has not recovered."""
+        self._active.pop((kind.code, subject), None)
 
     @contextmanager
     def catching(self, kind: Condition) -> Iterator[None]:

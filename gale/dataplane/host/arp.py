@@ -11,10 +11,9 @@ The sysctls are described in the kernel's Documentation/networking/ip-sysctl.rst
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache
 
-import structlog
-
+from gale.conditions import ConditionTracker
+from gale.core.conditions import Condition, Severity
 from gale.dataplane.packets import announcements
 from gale.errors import GaleError
 from gale.linux.host.plan import HostChange
@@ -22,8 +21,6 @@ from gale.linux.host.reconcile import BestEffort, HostState, Requirement
 from gale.linux.host.routing import LOOPBACK
 from gale.linux.host.sysctls import Sysctl, SysctlChange, read_sysctl, value_without_gale
 from gale.linux.netlink.interfaces import interface_addresses
-
-log = structlog.get_logger()
 
 CONF = "net/ipv4/conf/"
 STRICT_VALUES = {"arp_ignore": (1, 2, 8), "arp_announce": (2,)}
@@ -35,6 +32,14 @@ _SCOPE_GLOBAL = 0
 _ANNOUNCED_MAX = 3
 """Switches limit the rate of ARP frames, so only this many addresses are announced. For the others, neighbours ask
 again when the wrong NIC stops answering."""
+
+_NOT_STRICT = Condition(
+    "arp_not_strict",
+    severity=Severity.NOTICE,
+    event="other interfaces may answer ARP requests for gale's, and so take its packets",
+)
+_conditions = ConditionTracker()
+"""The sysctls belong to the machine, so one tracker serves all sets of programs that this process loads."""
 
 
 def requirements(public: str, has_floating_addresses: bool, host: HostState) -> list[Requirement]:
@@ -53,7 +58,7 @@ def requirements(public: str, has_floating_addresses: bool, host: HostState) -> 
 
     def warn_about_first(error: GaleError) -> None:
         reasons.append(str(error))
-        _warn_once(reasons[0])
+        _conditions.report(_NOT_STRICT.because(reasons[0]))
 
     return [BestEffort(sysctl, warn_about_first) for sysctl in sysctls]
 
@@ -93,8 +98,3 @@ def _has_loopback_addresses(host: HostState) -> bool:
         address.interface in indexes and address.version == 4 and address.scope == _SCOPE_GLOBAL
         for address in host.addresses
     )
-
-
-@cache
-def _warn_once(reason: str) -> None:
-    log.warning("other interfaces may answer ARP requests for gale's, and so take its packets", reason=reason)

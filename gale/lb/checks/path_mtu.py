@@ -15,7 +15,9 @@ from contextlib import suppress
 
 import structlog
 
+from gale.conditions import ConditionTracker
 from gale.contracts import Operator
+from gale.core.conditions import Condition, Severity
 from gale.net.ping import HEADER, REPLY, SMALL, echo_request
 
 log = structlog.get_logger()
@@ -33,13 +35,15 @@ PAUSE_S = 0.05
 _IP_MTU_DISCOVER, _PMTUDISC_DO = 10, 2
 _SOL_RAW, _ICMP_FILTER = 255, 1
 
+_BLACK_HOLE = Condition("path_mtu", severity=Severity.NOTICE, cleared_event="large packets reach the node again")
+_BLACK_HOLE_TEXT = "only small packets reach a node: lower the MTU towards it, unless a firewall drops just large pings"
+
 
 class PathMtuCheck:
     """A PathMtuCheck pings all nodes in use. Without the capability CAP_NET_RAW, it finds nothing."""
 
     def __init__(self) -> None:
-        self.small_only = frozenset[str]()
-        """These are the addresses of the nodes that only small packets reach."""
+        self._conditions = ConditionTracker()
         self._identifier = int.from_bytes(os.urandom(2))
         self._socket: socket.socket | None = None
         try:
@@ -48,6 +52,11 @@ class PathMtuCheck:
             self._socket.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", ~(1 << REPLY) & 0xFFFFFFFF))
         except OSError as error:
             log.warning("the path MTU to the nodes cannot be checked", reason=error.strerror)
+
+    @property
+    def small_only(self) -> frozenset[str]:
+        """Return the addresses of the nodes that only small packets reach."""
+        return frozenset(condition.subject for condition in self._conditions)
 
     def close(self) -> None:
         if self._socket:
@@ -61,15 +70,13 @@ class PathMtuCheck:
 
     def record(self, nodes: Collection[str], arrive: Mapping[str, bool]) -> None:
         """Update `small_only` from a result of `probe`. A node that replies to no ping keeps its last result."""
-        small_only = frozenset(node for node in nodes if not arrive.get(node, node not in self.small_only))
-        for address in sorted(small_only - self.small_only):
-            log.warning(
-                "only small packets reach a node: lower the MTU towards it, unless a firewall drops just large pings",
-                address=address,
-            )
-        for address in sorted(self.small_only & arrive.keys() - small_only):
-            log.info("large packets reach the node again", address=address)
-        self.small_only = small_only
+        for address in self.small_only.difference(nodes, arrive):
+            self._conditions.forget(_BLACK_HOLE, address)
+        for address, large_pings_arrive in sorted(arrive.items()):
+            if large_pings_arrive or address not in nodes:
+                self._conditions.clear(_BLACK_HOLE, address)
+            else:
+                self._conditions.report(_BLACK_HOLE.because(_BLACK_HOLE_TEXT, subject=address, address=address))
 
     async def probe(self, mtus: Mapping[str, int]) -> dict[str, bool]:
         """Ping each address with packets of its MTU. Return whether they arrive, for the addresses that reply."""

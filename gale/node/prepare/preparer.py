@@ -40,6 +40,12 @@ _NOT_CLAMPED = Condition(
     "not_clamped", severity=Severity.NOTICE, event="the MSS cannot be clamped, so segments may not fit the tunnel"
 )
 """The node can still serve, because path MTU discovery also shortens the segments, only later."""
+_NOT_PREPARED = Condition(
+    "not_prepared",
+    severity=Severity.NOTICE,
+    event="this node is not prepared, trying again",
+    cleared_event="this node is prepared",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +160,7 @@ class PreparationLoop:
         self._configs: dict[str, LoadBalancerConfig] = {}
         self._stale = False
         self._outcome = Readiness()
+        self._conditions = ConditionTracker()
         self.changed = asyncio.Event()
 
     @property
@@ -216,10 +223,7 @@ class PreparationLoop:
         if before == outcome:
             return
         for name, reason in outcome.reasons.items():
-            if reason and reason != before.reasons.get(name):
-                log.warning("this node is not prepared, trying again", load_balancer=name, reason=reason)
-            elif before.reasons.get(name) and not reason:
-                log.info("this node is prepared", load_balancer=name)
+            self._conditions.report(_NOT_PREPARED.because(reason, subject=name, load_balancer=name))
         self.changed.set()
         self.changed = asyncio.Event()
 
