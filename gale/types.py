@@ -1,4 +1,4 @@
-"""Defines the values that the parts of a load balancer exchange.
+"""Defines the records for status, counters, flows and packet explanations that gale-lb's components pass around.
 
 Several of them are copied into gRPC messages, and their fields have the same names as in proto/.
 """

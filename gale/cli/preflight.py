@@ -1,4 +1,4 @@
-"""Finds what would keep a valid configuration from working on this machine, for the warnings of --check.
+"""Collects and prints the warnings of --check, about a configuration that is valid but may not work on this machine.
 
 An obstacle keeps the daemon from starting or working. A caution is something that works, but may surprise.
 """

@@ -1,4 +1,4 @@
-"""Encodes changes of the configuration: as parts that fit into log entries, and as the file `loaded`.
+"""Splits a change of the configuration into parts that fit into log entries, and stores past versions of lb.toml.
 
 The file `loaded` in the state directory holds the last versions of lb.toml that gale-lb has loaded:
 

@@ -1,4 +1,7 @@
-"""Compares the hellos that two load balancers exchange before any Raft message.
+"""Decides whether two load balancers belong to the same cluster, and may therefore exchange Raft messages.
+
+Each connection starts with a hello from both sides. The peer is ignored if the lists of load balancers do not fit
+together, if it has another cluster's log, or if its configuration differs while a single one is enforced.
 
 Both sides apply the same rule, so both know and log why one ignores the other.
 """

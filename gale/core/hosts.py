@@ -1,4 +1,8 @@
-"""Compares services and bans with the addresses and ports that the load balancers' machines use themselves."""
+"""Describes the load balancers' own addresses and ports, so that operators can be warned about risky changes.
+
+Examples are a service on a port that a local program uses, a service address that no machine has, and a ban that covers
+the cluster itself. This module has the tests and some of the texts for such warnings. It rejects nothing.
+"""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,15 +17,16 @@ from gale.core.shared_config import SharedConfig
 class Host:
     """A Host describes the machine of one load balancer."""
 
-    address: str  # the load balancer's quorum address
+    address: str  # the load balancer's Raft address
     error: str = ""  # If it did not respond, this says why, and the other fields are empty.
-    interfaces: tuple[str, ...] = ()  # its addresses with their networks, such as "10.0.0.2/24"
+    interfaces: tuple[str, ...] = ()  # its addresses with their prefix lengths, such as "10.0.0.2/24"
     public: tuple[str, ...] = ()  # where it serves the services that name no address
     sockets: frozenset[tuple[str, int, str]] = frozenset()  # address, port and protocol of its listening programs
     flows: Mapping[str, int] = field(default_factory=dict)  # the number of new flows so far, by service
 
     @cached_property
     def networks(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
+        """Return the addresses in `interfaces` in parsed form, each with its prefix length."""
         return tuple(map(ip_interface, self.interfaces))
 
     @cached_property

@@ -1,4 +1,7 @@
-"""Keeps the state's nodes in step with the [[node]] entries of lb.toml, which load balancers check themselves.
+"""Keeps the nodes in the replicated state in step with the [[node]] entries of lb.toml.
+
+These listed nodes run no gale-node, so the load balancers send health checks to them. services/listed_node.py defines
+the keys of an entry.
 
 Such a node is identified by its address. It keeps its flows when it is renamed, and a new address makes it another
 node. The leader's reports say which nodes exist, with their weights and services. All load balancers keep checking a

@@ -1,4 +1,7 @@
-"""Chooses what a load balancer proposes next, apart from health reports.
+"""Chooses the next housekeeping command that a load balancer proposes to the Raft log.
+
+Every load balancer announces its own version and configuration. The leader also records which load balancers are alive,
+lifts expired bans, advances slow starts, and shares the secret for the flow tables. Health reports are made elsewhere.
 
 A proposal follows from the difference between the actual situation and the committed state. A lost proposal is
 therefore made again, and a committed one is not.

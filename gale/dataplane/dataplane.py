@@ -1,4 +1,4 @@
-"""Connects the parts of the data plane that belong to one set of loaded programs.
+"""Represents one loaded set of BPF programs, together with its maps, its setup of the host and its background work.
 
 `BpfDataplane` performs the writes of a plan (gale/core/plan.py), and answers queries about counters and packets. When a
 change needs other programs, manager.py creates another one and lets it take over.

@@ -1,11 +1,11 @@
-"""Assigns numbers to listeners and services, and holds them in a directory.
+"""Builds the table of listeners that the packet path reads, and keeps open flows working when a listener changes.
 
-A listener is an address, a port and a protocol that clients connect to. The packet path finds it in the directory, and
-flow entries refer to it by its number. `assign_numbers` keeps these numbers stable across restarts and changes of the
-configuration, so that an open flow is never taken for a flow of another listener.
+A listener is an address, a port and a protocol that clients connect to. The table is called the directory, after its
+BPF map. Flow entries refer to a listener by its number in that table. `assign_numbers` keeps these numbers stable
+across restarts and changes of the configuration, so that an open flow is never taken for a flow of another listener.
 
-When a listener changes in a way that its open connections cannot follow, it gets a new number. Its old entry stays as
-its previous listener for as long as those connections need it.
+When a listener changes in a way that its open connections cannot follow (`ListenerEntry.is_compatible_with`), it gets a
+new number. Its old entry stays as its previous listener for as long as those connections need it.
 """
 
 import itertools
@@ -41,8 +41,8 @@ class ListenerEntry:
     tunnel: int
     """In mode l3, this is the IP version of the outer header."""
     previous: int = NO_LISTENER
-    """This is the number that the listener had before its mode or target port changed. Older connections use that
-    entry.
+    """This is the number that the listener had before its last incompatible change (`is_compatible_with`). Older
+    connections use that entry.
     """
     served: bool = True
     """A served listener is in its hash chain, where the packet path looks for the listener of a new flow."""
@@ -67,10 +67,10 @@ class ListenerEntry:
         return (self.address, self.port, self.protocol)
 
     def is_compatible_with(self, other: "ListenerEntry") -> bool:
-        """Tell whether the flows of this entry can continue with the other one.
+        """Return whether the flows of this entry can continue with the other one.
 
-        Target port, source and PROXY header only matter in l4. Affinity only matters in l2 and l3, where the slot is
-        computed again for each packet.
+        The mode must be the same. In l4, so must the target port, the source address and the use of the PROXY protocol.
+        In l2 and l3, so must the affinity, because the slot is computed again for each packet.
         """
         if self.mode == "l4":
             if (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL:
@@ -307,10 +307,10 @@ def assign_numbers(
 def match_unchanged(
     wanted: Mapping[Key, ListenerEntry], numbers_before: Mapping[Key, int], old: Directory, now: int, learning: int
 ) -> dict[int, ListenerEntry]:
-    """Apply rule 1: a listener keeps its number until its mode, target port or affinity changes, and then gets a new
-    one.
+    """Return the wanted listeners that keep a number, by that number.
 
-    If that change is reverted, the listener gets its previous number back, and the two entries swap roles.
+    A listener keeps its number as long as its open flows can continue (`ListenerEntry.is_compatible_with`). If an
+    incompatible change is reverted, the listener gets its previous number back, and the two entries swap roles.
     """
     matched = {}
     for key, entry in wanted.items():
@@ -327,20 +327,21 @@ def match_unchanged(
     return matched
 
 
-def _reverted_at(before: ListenerEntry, now: int, learning: int) -> int:
-    """Return the time at which the change to `before` counts as reverted.
+def _reverted_at(outgoing: ListenerEntry, now: int, learning: int) -> int:
+    """Return the value of `changed` for an l2 or l3 listener that went from A to B, and now goes back to A.
 
-    A connection that is not pinned to any listener belongs to `before` from that time on. But if that change was still
-    in its learning time, such connections are older than the change. The learning time then counts as over already.
+    `outgoing` is B. Normally a new learning time starts now, in which unknown connections are pinned to B. But if B's
+    own learning time is not over, unknown connections are older than B and belong to A. The time is then backdated, so
+    that the new learning time is over at once.
     """
-    was_learning = age(before.changed, now) < learning
+    was_learning = age(outgoing.changed, now) < learning
     return (now - learning if was_learning else now) % JIFFIES
 
 
 def retain_in_use(
     old: Directory, matched: Container[int], predecessors: Container[int], used: Container[int]
 ) -> dict[int, ListenerEntry]:
-    """Apply rule 2: a listener that is no longer served keeps its entry, outside of any chain, while flows may need it.
+    """Return the entries that are no longer served, but that flows may still need. They stay outside of any chain.
 
     Flows of l4 refer to their listener. Modes l2 and l3 have no flow entries, so their listeners stay as long as a
     successor refers to them. A listener that was served until now always stays, because it may have opened flows a
@@ -361,11 +362,10 @@ def allocate(
     old: Directory,
     numbers: range,
 ) -> tuple[list[int], frozenset[int]]:
-    """Apply rule 3: a number is reused once no flow refers to it. If too few are free, flows of removed listeners are
-    dropped.
+    """Return `count` numbers for new listeners, and those among them whose old flows must be removed first.
 
-    It returns `count` numbers, and those among them whose flows must be removed. It raises DataplaneError if there are
-    not enough.
+    A number is normally reused only once no flow refers to it. If too few are free, the numbers of removed listeners
+    are taken, and their flows are dropped. Raises DataplaneError if there are still not enough.
     """
     candidates = (
         number for number in numbers if number not in used and number not in matched and number not in retained

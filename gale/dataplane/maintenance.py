@@ -1,4 +1,4 @@
-"""Does the background work that keeps one set of BPF programs forwarding correctly between two commits.
+"""Refreshes next hops and removes unused map entries in the background, for one set of BPF programs.
 
 There are two kinds of work. The first follows the kernel: routes, neighbours and MAC addresses change without a commit,
 so their copies in the maps are updated after each kernel event and once a second. The second cleans up: it removes

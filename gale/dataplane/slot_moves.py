@@ -1,8 +1,9 @@
-"""Computes the flags of slots that have moved to another node, in the slot table of an l2 or l3 service.
+"""Marks the slots of an l2 or l3 service that get another node, so that their open connections stay on the old one.
 
-These modes keep no flow entries, so a connection would break when its slot gets another owner. In a flagged slot the
-packet path therefore looks for pinned connections, which must stay on the previous owner (bpf/pinned_connections.h).
-For a learning time after the move, it also pins every established connection that it sees there.
+These modes keep no flow entries, so a connection would break when its slot gets another owner. Such a slot therefore
+gets the flag MOVED, which makes the packet path look for pinned connections (bpf/pinned_connections.h). For a grace
+period after the move, called the learning time, it also pins every established connection that it sees there.
+flows/cleanup.py clears the flag once that time is over and no connection needs the slot any more.
 
 The owners are the same on all load balancers. The flags are not, because they depend on the connections that each one
 has seen. All times here are in jiffies.
@@ -24,7 +25,7 @@ _MOVE = struct.Struct("=IIHxx")
 """This is `struct move` of bpf/abi.h: when the slot was flagged, when its learning time last began, and its owner until
 then.
 """
-_OWNER = 2  # bytes
+_OWNER = 2
 JIFFIES = 1 << 32
 """Timestamps are jiffies modulo this number."""
 _zeroes = cache(bytes)
@@ -32,7 +33,7 @@ _zeroes = cache(bytes)
 
 @dataclass(frozen=True)
 class MovedSlots:
-    """MovedSlots is the slot table of one service, in the layout that the packet path reads."""
+    """A FlaggedSlotTable holds all slots of one service with their flags, in the layout that the packet path reads."""
 
     owners: bytes
     """Each slot has two bytes here: the number of its owner, and the flag MOVED."""
@@ -73,7 +74,7 @@ class MovedSlots:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
     def learned(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
-        """Yield each flagged slot whose learning time is over, with its start. `learning` is its length."""
+        """Yield each flagged slot whose learning time is over, and when that time began. `learning` is its length."""
         for slot in self.moved:
             _, began, _ = _move(self.moves, slot)
             if age(began, now) >= learning:

@@ -1,4 +1,6 @@
-"""Decides whether an owner's entries in gale's log were written for this cluster. The functions are pure.
+"""Decides whether the services under this controller's name in gale were written for this Kubernetes cluster.
+
+That name is their owner in gale's configuration (owner.py). The functions here are pure.
 
 Two clusters with the same `name` would otherwise remove each other's services. Each change therefore carries a mark in
 its `why`, which names the cluster. Version 0.4 wrote no marks, and the history forgets old changes, so the entries

@@ -1,4 +1,9 @@
-"""Reads and changes the entries of one owner through gale's public API."""
+"""Writes this Kubernetes cluster's services into gale's configuration, through gale's public API.
+
+In gale, every entry of the configuration has an owner, which is the source that wrote it. This cluster is one such
+owner. The term is unrelated to ownerReferences. If gale-lb refuses a change, this module finds the Services or Nodes at
+fault by bisection. It also finds out whether all load balancers are new enough for the keys that it wants to write.
+"""
 
 import json
 from collections.abc import Awaitable, Callable, Container, Mapping
@@ -15,8 +20,10 @@ from gale.rpc.client import OperatorLink, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 
 TIMEOUT_S = 60.0
-FAILURE_KEYS_SINCE = (0, 5)  # This release added `on_failure` and `rise`, and the renewal of the Lease.
+FAILURE_KEYS_SINCE = (0, 5)
+"""This release added the keys `on_failure` and `rise`. It is also the first whose controller renews the Lease."""
 TablesByStem = Mapping[str, list[Json]]
+"""These are the [[service]] tables of each Kubernetes Service. The key is their common name up to the last dot."""
 T = TypeVar("T")
 
 
@@ -34,7 +41,8 @@ class ConfigOwner:
         self._pools = [pool.floating_address for pool in config.pools]
         self.revision = 0  # This revision was last read or written.
         self.ranges: list[str] = []  # These are the ranges of the owner's pools in the log.
-        self.mark = ""  # The owner's last known change had this mark (identity.py).
+        # A mark identifies the Kubernetes cluster that made a change. It is stored in the change's `why` (identity.py).
+        self.mark = ""  # The owner's last known change had this mark.
         self.own_mark = ""  # The next change gets this mark.
         self.overtaken = False  # The last refresh found a change by another instance for this cluster.
         # These are the entries by label. If it is None, the next change replaces all entries.
@@ -92,14 +100,18 @@ class ConfigOwner:
         self._ledger.failure_keys = self._ledger.failure_keys or in_use or await self._is_upgraded()
 
     async def all_writers_use_lease(self, lease_exists: bool) -> bool:
-        """Return whether the leader's instance would renew the Lease. One of version 0.4 writes without doing so."""
+        """Return whether every instance of this controller that may write also renews the Kubernetes Lease.
+
+        In version 0.4, the instance on the Raft leader's machine writes without renewing it.
+        """
         written = [change for change in await self._history() if change.owner == self._name and PROGRAM in change.who]
         return (lease_exists or not written or written[-1].why.startswith(MARK)) and await self._is_upgraded()
 
     async def commit(self, wanted: TablesByStem, addresses6: Mapping[str, str]) -> dict[str, str]:
         """Apply these tables, or find out what gale-lb refuses in them, so that the next translation avoids it.
 
-        Return the refused Services with the reasons. Refused keys and refused addresses of Nodes go into the ledger.
+        Return the newly refused Services with the reasons. An empty result does not mean that the tables were applied:
+        refused keys and refused addresses of Nodes are recorded in the ledger instead, for the next attempt.
         """
         ledger = self._ledger
         if not (why := await self._apply(wanted, addresses6)):

@@ -1,7 +1,7 @@
-"""Has the open flows of services with `balance = "least_connections"` counted again, so that the counts stay right.
+"""Recounts the open flows of each member for services with `balance = "least_connections"`.
 
-The packet path counts the flows that open, but not those that end. A recount therefore runs once a second, and at once
-after the slots of such a service have changed.
+The packet path adds one to a member's count when a flow opens, but never subtracts, so a recount is the only way for a
+count to go down. It runs once a second, and at once after the slots of such a service have changed.
 """
 
 from collections.abc import Callable, Iterable, Mapping

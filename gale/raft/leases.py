@@ -14,12 +14,13 @@ from gale.core.state import ClusterState
 from gale.raft.lease_messages import LeaseMessage
 
 REQUEST_MS = 50
+# These are reasons why a load balancer must not get addresses. "It" is that load balancer.
 OUTDATED = "its state is out of date"
 STARTING = "it starts"
 
 
 class LeaseOwner(Protocol):
-    """A LeaseOwner is the part of the replica that the leases need to know."""
+    """A LeaseOwner is what this module needs to know about the local Raft replica. It is not a lease's holder."""
 
     @property
     def state(self) -> ClusterState: ...
@@ -48,8 +49,9 @@ class LeaseOwner(Protocol):
 class RaftLeases:
     """RaftLeases requests this load balancer's leases, and grants those of all load balancers while it leads.
 
-    `send` sends a message to the load balancer with the given address. `renewed` is called when this load balancer may
-    begin to answer for an address.
+    `owner` is the local Raft replica. `send` sends a message to the load balancer with the given address. The attribute
+    `renewed` is a callback for the start of a lease, when this load balancer may begin to answer for an address. It is
+    not called when a running lease is extended.
     """
 
     def __init__(self, owner: LeaseOwner, me: str, clock: Clock, send: Callable[[str, LeaseMessage], None]) -> None:
@@ -59,6 +61,7 @@ class RaftLeases:
         self._clock = clock
         self._send = send
         self._held = HeldLeases()
+        # Only the leader has a granter. To "lend" is to grant a lease, and to "borrow" is to accept a grant.
         self._lender: LeaseGranter | None = None
         self._ineligible = STARTING
         self.outdated = False  # The replica cannot follow the others, so its addresses should move elsewhere.
@@ -88,6 +91,7 @@ class RaftLeases:
         lender.update(owner.state, now_ms)
         command = next_assignment(owner.state, lender.readiness(now_ms), lender.term, time_ms)
         if command and command.ended:
+            # `was` is the log index of the assignment that the command replaces.
             lender.withhold(command.address, command.was)
         return command
 

@@ -1,9 +1,15 @@
-"""Tells a graceful stop from other failures, by which of a failing node's ports refuse connections.
+"""Recognises a server that is stopping gracefully by its closed service port, so that its connections are kept.
 
-A server that stops gracefully closes its port first, and its open connections should go on (services/on_failure.py).
-The log must know the closed ports before it learns of the failure, or the failure would reset those connections. A port
-that accepts connections again stays on the list until its node is healthy, because a restarted server needs a few
-checks to return.
+Such a server closes its listening port first and then finishes its open connections (services/on_failure.py). So after
+a failed check, the load balancer probes the node's service ports. If a port refuses the connection, its flows go on.
+Otherwise they are reset.
+
+Most of this module keeps the list of closed ports in step with the Raft log. The log must know them before it learns of
+the failure, or the failure would reset those connections. A port that accepts connections again stays on the list until
+its node is healthy, because a restarted server needs a few checks to return.
+
+Ports are listed by node and by the key of the check that failed. Two keys are special: MACHINE is the load balancers'
+check of the whole node, and AGENT is the check that gale-node runs.
 """
 
 from collections import Counter
@@ -18,7 +24,7 @@ from gale.core.shared_config import SharedConfig
 from gale.core.state import DOWN, ClusterState, Node, Refusing
 from gale.core.versions import ON_FAILURE_SINCE
 
-PORTS_MAX = 64  # that are probed after one failed check
+PORTS_MAX = 64  # At most this many ports are probed after one failed check.
 
 Endpoint = tuple[str, int]  # an address and a port
 SubjectTest = Callable[[str, str], bool]  # It takes the name of a node and the key of a check.
@@ -31,9 +37,11 @@ def endpoints_to_probe(shared: SharedConfig, node: Node, key: str, refused: bool
     """
     endpoints: dict[Endpoint, None] = {}
     for service, _, port, member_key in member_endpoints(shared, node, key):
-        if member_key is None:
+        if member_key is None:  # The node is no longer a member, and may be finishing flows on any of its ports.
             endpoints.update(dict.fromkeys((node.info.address, own_port) for own_port in node.ports))
-        # In l2 and l3 a server may listen on the service's address alone. The node's address then always refuses.
+        # With an explicit `on_failure`, a closed port makes no difference, so only services without it are probed. In
+        # l2 and l3 a server may listen on the service's address alone, and the node's address then always refuses.
+        # There, a closed port counts only if the check itself was refused too.
         if not service.on_failure and "tcp" in service.protocols and (refused or service.mode == "l4"):
             only_ipv6 = service.needs_address6 and all(":" in address for address in service.addresses)
             endpoints[node.info.address6 if only_ipv6 and node.info.address6 else node.info.address, port] = None
@@ -43,7 +51,7 @@ def endpoints_to_probe(shared: SharedConfig, node: Node, key: str, refused: bool
 
 
 class ClosedPorts:
-    """ClosedPorts holds the closed ports that the load balancer with the quorum address `me` has found.
+    """ClosedPorts holds the closed ports that one load balancer has found. `me` is its Raft address.
 
     Results of port probes are passed in as causes (causes.py). The cause is empty where a port accepts the connection.
     """

@@ -1,7 +1,8 @@
 """Lets a load balancer without a quorum remove the nodes that it sees failing from its own maps.
 
-Nothing can be committed without a quorum, and the quorum may stay away for hours. The overlay only ever removes nodes
-and members from the last committed view. When the quorum returns, the overlay is dropped and the log decides again.
+Nothing can be committed without a quorum, and the quorum may stay away for hours. The overlay is a local override of
+the last committed view, and has nothing to do with overlay networks. It only ever removes nodes and members. When the
+quorum returns, the overlay is dropped and the log decides again.
 """
 
 from collections.abc import Mapping
@@ -43,7 +44,8 @@ class NoQuorumOverlay:
         needed = state.shared.health.checks_before_routing
 
         def has_recovered(name: str) -> bool:
-            return name not in members_out if "/" in name else detector.has_recovered(name, needed, now_ms)
+            is_member = "/" in name
+            return name not in members_out if is_member else detector.has_recovered(name, needed, now_ms)
 
         removed = {name: reason for name, reason in self.removed.items() if not has_recovered(name)}
         if detector.timeout_has_passed(self.since_ms, now_ms):
@@ -70,6 +72,7 @@ class NoQuorumOverlay:
             self._tables = state.tables
             self._tables_without = {}
         if removed.keys() != self._tables_without.keys():
+            # `weights` expects a node as its name, and a member as the pair (node, key).
             without = {*removed, *(tuple(name.split("/", 1)) for name in removed)}
             tables = {}
             for name, table in self._tables.items():
@@ -93,4 +96,5 @@ def _is_in_use(state: ClusterState, subject: str) -> bool:
     node = state.nodes.get(name)
     if node is None or not node.phase.forwards:
         return False
+    # `results` has the committed result of each member's check. A whole node has the empty key.
     return key not in node.results or node.results[key].result in ("", UP)

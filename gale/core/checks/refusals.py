@@ -1,4 +1,9 @@
-"""Decides which heartbeats to refuse, and remembers the reasons so that the nodes can be told."""
+"""Refuses the heartbeats of nodes that must not join, and remembers the reasons so that the nodes can be told.
+
+A node is refused if its name or address conflicts with another node's, if lb.toml lists it as a node without gale-node,
+or if it runs on a load balancer where its services cannot work. Refused TCP connections are the subject of
+closed_ports.py.
+"""
 
 from collections.abc import Container, Iterable
 from typing import NamedTuple

@@ -9,11 +9,18 @@ from gale.core.services.on_failure import MACHINE as MACHINE
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 
-CHECKS_IN_TIMEOUT = 3  # Checks run as often as gale-node sends heartbeats.
+CHECKS_IN_TIMEOUT = 3
+"""This many probes are sent per `checks_timeout`. It is also the default `fall` of a check with its own `interval`."""
 INITIAL_PROBES = 3  # A new target gets so many probes without a pause, so that a new node gets traffic without delay.
 EARLY_PAUSES_S = (0.2, 0.3, 0.4, 0.5, 0.6, 1.0)  # These follow while it is not up, as its server may just be starting.
-DATA_PATH_GRACE_MS = 5_000  # The source address may have just moved here, and one load balancer's verdict may decide.
-DATA_PATH_PROBES_PER_S = 200  # for all data paths that are open
+DATA_PATH_GRACE_MS = 5_000
+"""A data path must fail for at least this long before it is down.
+
+A data path is probed with packets that look like those of clients (data_paths.py). The limit is generous because a
+floating source address may have just moved here, and because only its holder can probe from it, so that one load
+balancer's verdict can be enough to take a node out of service.
+"""
+DATA_PATH_PROBES_PER_S = 200  # All data paths that are passing their probes share this rate.
 
 Subject = tuple[str, str]
 """A Subject is what a verdict is about: the name of a node, and either MACHINE or the key of a member's check."""
@@ -28,6 +35,11 @@ class CheckTarget(NamedTuple):
     mode: str = "l4"
     service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
     proxied: bool = False  # The server expects a PROXY header.
+
+    @property
+    def is_data_path(self) -> bool:
+        """Return whether this target tests if clients' packets reach the node, instead of being a configured check."""
+        return bool(self.source)
 
 
 class ProbeOutcome(NamedTuple):
@@ -63,7 +75,7 @@ class CheckTally:
         """Return a new tally. A check with its own `interval` or `fall` counts failures instead of timing them."""
         check = target.check
         tally = cls(rise=check.rise, fall=check.fall or (CHECKS_IN_TIMEOUT if check.interval_ms else 0))
-        if target.source:
+        if target.is_data_path:
             tally.initial = 0
             tally.early = ()
             tally.grace_ms = DATA_PATH_GRACE_MS
@@ -102,7 +114,7 @@ class CheckTally:
         if self.fall:
             if self.failed >= self.fall:
                 self.verdict = DOWN
-            # Probes in quick succession would use the count up before its time.
+            # The fast initial probes would reach `fall` too early, so the usual interval applies from now on.
             self.initial = 0
             self.early = ()
             return
@@ -139,13 +151,14 @@ class Tallies(dict[CheckTarget, CheckTally]):
         new = [target for target in targets if target not in self]
         for target in new:
             self[target] = CheckTally.of(target)
-            self._data_paths += bool(target.source)
+            if target.is_data_path:
+                self._data_paths += 1
         return new
 
     def remove(self, targets: Iterable[CheckTarget]) -> None:
         for target in targets:
-            if self.pop(target, None):
-                self._data_paths -= bool(target.source)
+            if self.pop(target, None) and target.is_data_path:
+                self._data_paths -= 1
 
     def count(self, target: CheckTarget, outcome: ProbeOutcome, policy: HealthPolicy, now_ms: int) -> float:
         """Add one result to a target's tally, and return the pause before its next probe."""
@@ -154,7 +167,7 @@ class Tallies(dict[CheckTarget, CheckTally]):
             tally.passed_ms = outcome.started_ms
         tally.count(outcome.problem, outcome.drain, policy, now_ms)
         interval_s = target.check.interval_ms / 1_000 or usual_interval_s(policy)
-        if target.source and not tally.failing:
+        if target.is_data_path and not tally.failing:
             interval_s = max(interval_s, self.data_path_round_s)
             tally.grace_ms = DATA_PATH_GRACE_MS + round(1_000 * self.data_path_round_s)
         return tally.next_pause_s(interval_s)

@@ -238,7 +238,7 @@ class HealthTracker:
         pause_s = self.tallies.count(target, outcome, self._policy, now_ms)
         if not outcome.problem and target in self._control_targets:
             self.detector.note_contact(now_ms)
-        if not target.source:
+        if not target.is_data_path:
             for name, key in self.plan.subjects.get(target, ()):
                 if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
                     self.evaluate(state, (name, key), now_ms)

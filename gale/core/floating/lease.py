@@ -15,11 +15,15 @@ LEASE_MS = 400
 It never counts from the arrival of the grant, because a process that was paused reads old grants when it resumes.
 """
 ENDED_MS = 480
-"""When the leader has granted no lease on an address for this long, every lease on it has ended.
+"""The leader waits this long after its last grant for an address. By then, every lease on the address has ended.
 
-A new leader counts from its election: a majority last followed the previous leader before that, and grants count from
-such a majority. This is longer than a lease because clocks differ in speed, and chrony adjusts a clock's speed by up to
-a twelfth.
+A new leader does not know the grants of the previous one, so it waits this long after its election. That is safe:
+
+1. A lease ends at most LEASE_MS after a majority last confirmed the leader that granted it.
+2. That majority shares a member with the one that elected the new leader, so the confirmation came before the election.
+3. All leases of the previous leader therefore end within LEASE_MS of the election.
+
+The wait is longer than a lease because clocks differ in speed, and chrony adjusts a clock's speed by up to a twelfth.
 """
 ALIVE_MS = 250
 """A load balancer is alive if its last request arrived within this time."""
@@ -132,7 +136,10 @@ class LeaseGranter:
         return None
 
     def grant(self, state: ClusterState, holder: str, majority_confirmed_ms: int | None, now_ms: int) -> LeaseGrant:
-        """Reply to the holder's last request. No lease is granted while `majority_confirmed_ms` is None."""
+        """Reply to the holder's last request. No lease is granted while `majority_confirmed_ms` is None.
+
+        An address that is about to move gets no lease either. Its field `to` then names the next holder.
+        """
         request = self._peers[holder].request
         assignments: list[int] = []
         if majority_confirmed_ms is not None and self._receives_grants(request, now_ms):

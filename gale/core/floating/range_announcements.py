@@ -1,4 +1,6 @@
-"""Orders the announcements of addresses inside ranges, which are too many for the timers of announcements.py.
+"""Queues the ARP and neighbour announcements for whole ranges of floating addresses, and picks the next one to send.
+
+A range has too many addresses for announcements.py, which keeps timers for each one.
 
 Each address goes through three rounds: a gratuitous request, a gratuitous reply, and a probe. After that, the addresses
 take turns at being announced.

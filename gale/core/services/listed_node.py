@@ -1,4 +1,8 @@
-"""Defines the keys and rules of a [[node]] in lb.toml, which the load balancers check themselves."""
+"""Defines the keys and rules of one [[node]] entry in lb.toml.
+
+Such a listed node runs no gale-node, so the load balancers send health checks to it. gale/core/listed_nodes.py applies
+the entries to the replicated state.
+"""
 
 import re
 from collections.abc import Mapping

@@ -1,8 +1,9 @@
-"""Keeps clients served during a change that replaces a service's members, and also how members are addressed.
+"""Delays a service's new mode, target port or PROXY setting for as long as only its old members are serving.
 
-The former members serve until a new one has passed its check, but they expect neither a new target port nor a new PROXY
-header. The kernel therefore keeps the former settings while only former members have slots, and they get no slots after
-that. The former settings come from the history, so all load balancers compute the same view.
+One change may both replace a service's members and alter these settings, which together are called its addressing. The
+old members serve until a new one has passed its check, but they expect the old addressing. So the kernel keeps it while
+only old members have slots. As soon as a new member has slots, the new addressing applies and the old members lose
+theirs. The old addressing comes from the history, so all load balancers compute the same view.
 """
 
 from dataclasses import replace
@@ -29,7 +30,12 @@ def view_during_replacement(state: ClusterState, view: View) -> View:
     for name in readdressed & state.tables.keys():
         service, owners = current[name], state.slot_owners(name) - {NO_NODE}
         former = _former_members(state, service, owners)
-        before = _as_last_served(state, service, *next(iter(former.items()))) if former else service
+        if not former:
+            continue
+        # A service has only one addressing at a time, so one former member has to decide. They are sorted by the names
+        # of their nodes, so that all load balancers pick the same.
+        number, node = next(iter(former.items()))
+        before = _as_last_served(state, service, number, node)
         if before.addressing == service.addressing:
             continue
         if owners <= former.keys():

@@ -1,7 +1,9 @@
-"""Applies changes to the shared configuration in the log, and keeps its history.
+"""Combines the configuration from its owners, and previews, commits and undoes their changes.
 
-Each service, listed node and floating address has exactly one owner, and a change affects the entries of one owner. It
-is accepted or refused as a whole. Until the first change, the leader's file is in force (legacy.py).
+An owner is a source of configuration, such as lb.toml, an operator or a Kubernetes cluster. Each service, listed node
+and floating address belongs to exactly one owner, and no other may change it. A change affects the entries of one
+owner, and is accepted or refused as a whole. A large one is staged in parts. Each committed change becomes a revision
+in the history. Until the first change, the leader's file is in force (legacy.py).
 """
 
 import re
@@ -223,15 +225,18 @@ def merged(owners: Mapping[str, SharedConfig], before: SharedConfig) -> SharedCo
 def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]:
     """Yield one owner's entries as they take effect among those of all owners.
 
-    A service without addresses gets its owner's floating addresses, or else the file's. Only the file's nodes take part
-    in other owners' services without being listed there.
+    A service without addresses gets its owner's floating addresses, or else the file's.
+
+    A service without `nodes` normally uses every node. That is right for the nodes of lb.toml, but another owner's
+    nodes must not end up in foreign services. So they are written into the `nodes` of their owner's services, and each
+    of them is restricted to the services that name it.
     """
     default_addresses = shared.default_addresses or file.default_addresses
     services: list[Service] = []
-    private = [node for node in shared.nodes if node.address] if shared is not file else []
+    owners_nodes = [node for node in shared.nodes if node.address] if shared is not file else []
     for service in shared.services:
         nodes = service.nodes
-        own = [] if nodes else [node for node in private if not node.services or service.name in node.services]
+        own = [] if nodes else [node for node in owners_nodes if not node.services or service.name in node.services]
         if own:
             members = (Member(node.name) for node in own if service.takes_implicitly(node.name, node.address))
             nodes = tuple(members) or NO_MEMBERS
@@ -246,6 +251,7 @@ def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]
             yield node
         else:
             names = tuple(dict.fromkeys(service.name for service in resolved.services_naming(node.name, node.address)))
+            # The key `services` of a node allows at most 64 names (listed_node.py).
             yield replace(node, services=names[:64], named_only=not names)
 
 
@@ -260,8 +266,10 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         draft.staged = {**draft.staged, proposer: parts}
         return Applied()
     change = joined(parts)
-    if command.file:
-        # A file's change has a base only since MERGING_SINCE, so older logs replay as before.
+    is_from_file = bool(command.file)  # The field holds the digest of the proposer's lb.toml.
+    if is_from_file:
+        # Releases before MERGING_SINCE never set the `base` of a file's change, so `_outdated` rejects nothing in their
+        # logs, and needs no test of the version.
         reason = state.why_unsupported(CONFIGURATION_SINCE) or _outdated(state, change)
     else:
         reason = why_change_refused(state, change)
@@ -269,7 +277,9 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         return Rejected(reason)
     if not state.config_in_log and not (change.whole and change.owner == FILE and state.reference):
         return Rejected("the first change must be the leader's whole lb.toml")
-    if not command.file or command.edited or not state.config_in_log:
+    # A file that was not edited changes nothing, unless it is the first configuration. Only its digest is recorded.
+    only_records_digest = is_from_file and not command.edited and state.config_in_log
+    if not only_records_digest:
         try:
             # Older replicas must record the same texts. `redact_record` removes the secrets when those are shown.
             preview = yield from preview_change(
@@ -279,7 +289,7 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
             return Rejected(str(error))
         if preview.changed or not state.config_in_log:
             _commit(draft, preview, command.audit.why[:WHY_MAX])
-    if command.file:
+    if is_from_file:
         draft.files = {**state.files, proposer: command.file}
     return Applied(draft.new_events())
 
@@ -307,6 +317,7 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
             draft.record("configuration", "configured", "changed", f"{cause}; {len(lines) - EVENTS_MAX} more entries")
     draft.owners = preview.owners
     draft.history = tuple(history)
+    # The Reference is the configuration in force.
     draft.put_reference(Reference(preview.shared, state.enforced))
 
 

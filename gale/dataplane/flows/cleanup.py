@@ -1,8 +1,9 @@
-"""Removes what only old connections have needed, once those connections are over.
+"""Clears MOVED flags, deletes pinned connections and frees listener numbers once no open connection needs them.
 
 Two things outlive a change of a service for the sake of open connections: the flags of slots that have moved to another
-node (modes l2 and l3), and the numbers of listeners that are no longer served. Both are limited or cost packets time,
-so a sweep removes them when they are no longer needed. gale/dataplane/maintenance.py runs the sweeps.
+node (modes l2 and l3), and the numbers of listeners that are no longer served. A flag costs a lookup for each TCP
+packet in its slot, and listener numbers are scarce, so gale/dataplane/maintenance.py runs the sweeps in this module to
+remove them. Ordinary l4 flows do not expire here, but in the packet path (bpf/flow_timeout.h).
 """
 
 from collections import defaultdict
@@ -86,7 +87,8 @@ class PinnedConnectionSweeper:
     def _examine(self, sweep: _Sweep, service: str, key: Any, connection: Any) -> None:
         """Delete one entry, or record the slot or the listener that it still needs."""
         idle_s = idle_seconds(connection.seen, sweep.now)
-        if key.zero:  # The connection is pinned to a listener, whose number is in the field `node`.
+        pins_listener = bool(key.zero)  # Despite its name, this field holds 0 or KEY_PINS_LISTENER.
+        if pins_listener:  # The field `node` then holds the number of a listener.
             if sweep.has_previous_listeners and is_needed(connection, idle_s):
                 sweep.needed_listeners.add(connection.node)
             else:

@@ -1,4 +1,4 @@
-"""Repeats PROXY headers that a server has dropped while its client waits for a greeting.
+"""Retransmits lost PROXY headers, which would otherwise stall protocols in which the server speaks first, such as SMTP.
 
 The header travels in the client's last ACK of the handshake. A server whose accept queue is full drops that segment.
 If it has answered with a SYN cookie, it does not ask again, and a client never repeats a bare ACK. The packet path

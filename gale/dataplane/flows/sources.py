@@ -1,8 +1,10 @@
-"""Writes and reads the map `sources`, which lists the source addresses that l4 nodes see with `announce = "route"`.
+"""Gives each SNAT address a stable number, and keeps these numbers in the BPF map `sources`.
 
-Routers then lead clients to every load balancer, so a listener has no single source. Each flow records its source as a
-number instead. A number therefore keeps its addresses for as long as they are configured, across restarts and changes
-of the configuration.
+The map matters when routers spread clients over all load balancers (ECMP, `announce = "route"`). A listener then has no
+single SNAT address, so each l4 flow records the number of its own. A number keeps its addresses for as long as they are
+configured, across restarts and changes of the configuration. Number 0 is this load balancer's own address.
+
+A source's number is its key in the map. It is unrelated to the index of its floating address in the configuration.
 """
 
 import struct
@@ -39,14 +41,17 @@ def number_sources(wanted: Sequence[bytes], before: Mapping[int, bytes], capacit
 
 def write_sources(table: BpfMap, settings: DataplaneSettings, old: BpfMap | None) -> None:
     """Fill the map. `old` is the map of the previous programs, whose numbers are kept."""
-    used = {index: _addresses(floating.source) for index, floating in enumerate(settings.floating) if floating.source}
-    floating_indexes = list(used)
+    configured = [
+        (floating_number, _addresses(floating.source))
+        for floating_number, floating in enumerate(settings.floating, start=1)  # In the map, 0 means "not floating".
+        if floating.source
+    ]
     before = numbered_sources(old)
-    numbers = number_sources(list(used.values()), before, table.max_entries)
+    positions = number_sources([addresses for _, addresses in configured], before, table.max_entries)
     entries = {number: _ENTRY.pack(addresses, 0) for number, addresses in before.items()}
-    for number, position in numbers.items():
-        index = floating_indexes[position]
-        entries[number] = _ENTRY.pack(used[index], index + 1)
+    for number, position in positions.items():
+        floating_number, addresses = configured[position]
+        entries[number] = _ENTRY.pack(addresses, floating_number)
     entries[0] = _ENTRY.pack(_addresses(filter(None, (settings.source_address, settings.source_address6))), 0)
     for number, entry in entries.items():
         table.update(number, entry)

@@ -1,4 +1,4 @@
-"""Tracks how far the loaded programs are from what is wanted, and how far their replacement has got.
+"""Tracks which changes the loaded programs have not applied yet, and which phase their replacement is in.
 
 The data plane manager holds one ReplacementState, and changes it only through the methods here.
 

@@ -83,7 +83,7 @@ class NodeChecks(Feature):
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
         result = await self._probe(target, timeout_s)
-        if result.problem and not result.drain and not target.source and target in health.tallies:
+        if result.problem and not result.drain and not target.is_data_path and target in health.tallies:
             await self._port_prober.after_failed_check(target, result.problem, health.tallies[target].verdict == DOWN)
         if health.tallies.get(target) is not tally:
             return None

@@ -48,7 +48,7 @@ class CheckSchedule:
         now_s = asyncio.get_running_loop().time()
         for target, may_wait in targets.items():
             tally = self._tallies[target]
-            if target.source:  # The probes of data paths are spread over one round.
+            if target.is_data_path:  # The probes of data paths are spread over one round.
                 self._schedule(now_s + random.random() * self._tallies.data_path_round_s, target, tally)
             elif may_wait:
                 self._waiting.append((target, tally))

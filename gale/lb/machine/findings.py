@@ -1,4 +1,6 @@
-"""Finds what keeps a valid configuration from working on this machine.
+"""Checks gale-lb's configuration against this machine's interfaces, addresses and routes.
+
+It finds, for example, a node that a service's mode cannot reach. gale/cli/preflight.py prints the findings for --check.
 
 gale-lb and its option --check both use these functions, so they report the same findings.
 """

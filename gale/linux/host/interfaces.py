@@ -1,4 +1,4 @@
-"""Requires and removes clsact qdiscs and TC filters on interfaces, and turns their offloads off and on again."""
+"""Sets up clsact qdiscs and TC filters on interfaces and turns their offloads off, in a way that can be undone."""
 
 from contextlib import suppress
 from typing import ClassVar, Self

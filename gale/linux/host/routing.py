@@ -1,4 +1,5 @@
-"""Requires and removes addresses on the loopback interface, unreachable routes, and MTUs of local routes."""
+"""Adds addresses to the loopback interface, unreachable routes and MTUs of local routes, in a way that can be
+undone."""
 
 import errno
 import os

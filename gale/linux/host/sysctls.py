@@ -1,4 +1,4 @@
-"""Requires and restores numeric sysctls. A sysctl is named by its path below /proc/sys."""
+"""Sets numeric sysctls, and restores their old values later. A sysctl is named by its path below /proc/sys."""
 
 import errno
 from collections.abc import Container

@@ -27,7 +27,9 @@ STRICT, LOOSE = 1, 2
 LOOPBACK = "lo"
 
 SEGMENTS_MAX, LOAD_BALANCERS_MAX = 1024, 64
-"""These are the sizes of the maps in bpf/decap.c."""
+"""A node supports this many service addresses, and this many addresses of load balancers. These are the sizes of the
+maps in bpf/decap.c.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,7 @@ class Review:
     accept: str | None
     ask_hosts: AskHosts
     replaces: bool = False  # This is true if the request replaces single services. It is passed to `losses`.
-    known: Sequence[str] = ()  # These warnings do not follow from the configuration.
+    known: Sequence[str] = ()  # The caller adds these warnings, which do not follow from the configuration.
     warnings: list[str] = field(default_factory=list)
     token: str = ""  # This is set if the change is held back.
 
@@ -72,6 +72,7 @@ def review_of(
 
 
 def answer(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
+    """Build the response to a change of the configuration, with the warnings and the token of its review."""
     return pb.ConfigChanged(
         revision=changed.revision,
         differences=truncate_lines(changed.differences),
