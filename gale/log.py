@@ -87,7 +87,7 @@ class LogRateLimiter:
         self._begun_ms = 0
         self._lines = self._suppressed = 0
 
-    def may(self, now_ms: int) -> bool:
+    def allows(self, now_ms: int) -> bool:
         """Return whether one more line may be logged now, and count it as logged or as suppressed."""
         self.settle(now_ms)
         if self._lines >= self._most:
@@ -115,4 +115,4 @@ class _LibraryRateLimit(logging.Filter):
         self._limiter = LogRateLimiter("log lines of libraries were suppressed")
 
     def filter(self, record: logging.LogRecord) -> bool:
-        return self._limiter.may(round(1_000 * time.monotonic()))
+        return self._limiter.allows(round(1_000 * time.monotonic()))

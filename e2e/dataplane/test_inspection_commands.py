@@ -175,7 +175,7 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
     until(counted, within_s=5)
 
 
-def test_what_somebody_else_changed_is_found_and_mended(lab: Lab) -> None:
+def test_what_somebody_else_changed_is_found_and_repaired(lab: Lab) -> None:
     """A load balancer compares maps by itself once a minute, and then mends what a question would have found."""
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     for _ in range(2):

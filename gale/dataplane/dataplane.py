@@ -228,7 +228,7 @@ class BpfDataplane:
             if self.floating:
                 self.floating.set_ranged_addresses(settings.ranged)
             awaited = (service.access.digest for service in self.written.view.services if service.access)
-            self._maps.access.keep_only({*self._maps.directory.lists.values(), *awaited})
+            self._maps.access.keep_only({*self._maps.directory.access_digests.values(), *awaited})
             self.flows.ender.listeners_changed(old)
             self.flows.ender.poll()
         self._settings = settings

@@ -17,7 +17,7 @@ from types import MappingProxyType
 from gale.core.services.validation import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
-from gale.dataplane.slot_moves import JIFFIES, age
+from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
 
 NO_LISTENER = 0
@@ -164,7 +164,7 @@ class Directory:
         return {name: number for number, name in enumerate(self.services) if name}
 
     @cached_property
-    def lists(self) -> Mapping[int, int]:
+    def access_digests(self) -> Mapping[int, int]:
         """Return the digest of each listener's access list, by number. A previous listener has its successor's."""
         digests = {}
         for number, entry in self.entries.items():
@@ -182,7 +182,7 @@ class Directory:
             if entry.previous and self.entries[entry.previous].mode != "l4"
         }
 
-    def settled(self, needed: Collection[int], now: int, learning: int) -> "Directory | None":
+    def without_unused_previous(self, needed: Collection[int], now: int, learning: int) -> "Directory | None":
         """Return the directory without the previous l2 and l3 listeners that no connection needs, or None if there are
         none.
 
@@ -335,7 +335,7 @@ def _reverted_at(outgoing: ListenerEntry, now: int, learning: int) -> int:
     that the new learning time is over at once.
     """
     was_learning = age(outgoing.changed, now) < learning
-    return (now - learning if was_learning else now) % JIFFIES
+    return (now - learning if was_learning else now) % JIFFIES_MODULUS
 
 
 def retain_in_use(

@@ -98,7 +98,7 @@ class Maps:
         self.slots = SlotTables(self._maps, self._arrays["active"], settings, self.directory, tables)
         self.access = AccessRules(self._maps)
         self.load_lists(settings)
-        self.access.tightened = bool(self.directory.lists)
+        self.access.tightened = bool(self.directory.access_digests)
         leaf = self._maps["directory"].Leaf()
         directory_map.write(self.directory, leaf, self._own)
         self._arrays["directory"].write(0, leaf)
@@ -142,8 +142,8 @@ class Maps:
 
         `needed` has the numbers of those that connections still used at the time `since`, in jiffies.
         """
-        if settled := self.directory.settled(needed, since, self.slots.learning):
-            self.write_directory(settled)
+        if without_unused_previous := self.directory.without_unused_previous(needed, since, self.slots.learning):
+            self.write_directory(without_unused_previous)
 
     def write_directory(self, directory: Directory) -> None:
         """Change listeners and services while packets are being forwarded. If it raises, they are handled as before."""
@@ -160,7 +160,7 @@ class Maps:
         directory_map.write(directory, self._live_directory, self._own, old)
         copy.raw(0)[:] = memoryview(leaf).cast("B")
         self.directory = directory
-        self.access.tightened |= not directory.lists.items() <= old.lists.items()
+        self.access.tightened |= not directory.access_digests.items() <= old.access_digests.items()
         self.slots.use_directory(directory)
 
     def zero_service(self, number: int) -> None:

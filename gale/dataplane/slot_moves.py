@@ -25,8 +25,8 @@ _MOVE = struct.Struct("=IIHxx")
 """This is `struct move` of bpf/abi.h: when the slot was flagged, when its learning time last began, and its owner until
 then.
 """
-_OWNER = 2
-JIFFIES = 1 << 32
+_OWNER_BYTES = 2
+JIFFIES_MODULUS = 1 << 32
 """Timestamps are jiffies modulo this number."""
 _zeroes = cache(bytes)
 
@@ -43,17 +43,17 @@ class MovedSlots:
     @staticmethod
     def of_bytes(table: bytes) -> "MovedSlots":
         """Read a value of the map `slot_tables`, which versions up to 0.3 have."""
-        owners = len(table) * _OWNER // (_OWNER + _MOVE.size)
+        owners = len(table) * _OWNER_BYTES // (_OWNER_BYTES + _MOVE.size)
         return MovedSlots(table[:owners], table[owners:])
 
     @staticmethod
     def of(owners: bytes) -> "MovedSlots":
         """Return a table in which no slot has moved."""
-        return MovedSlots(owners, _zeroes(len(owners) // _OWNER * _MOVE.size))
+        return MovedSlots(owners, _zeroes(len(owners) // _OWNER_BYTES * _MOVE.size))
 
     @property
     def slots(self) -> int:
-        return len(self.owners) // _OWNER
+        return len(self.owners) // _OWNER_BYTES
 
     @cached_property
     def has_moved(self) -> bool:
@@ -61,7 +61,7 @@ class MovedSlots:
         quickly.
         """
         high_byte = 1 if sys.byteorder == "little" else 0
-        return not self.owners[high_byte::_OWNER].isascii()
+        return not self.owners[high_byte::_OWNER_BYTES].isascii()
 
     @cached_property
     def moved(self) -> frozenset[int]:
@@ -73,7 +73,7 @@ class MovedSlots:
     def owner(self, slot: int) -> int:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
-    def learned(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
+    def past_learning(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
         """Yield each flagged slot whose learning time is over, and when that time began. `learning` is its length."""
         for slot in self.moved:
             _, began, _ = _move(self.moves, slot)
@@ -132,7 +132,7 @@ def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlo
     return MovedSlots(new_owners.tobytes(), bytes(moves))
 
 
-def settled(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
+def without_flags(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
     """Return the table without the flags of these slots."""
     owners, moves = array("H", table.owners), bytearray(table.moves)
     for slot in slots:
@@ -141,32 +141,34 @@ def settled(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
     return MovedSlots(owners.tobytes(), bytes(moves))
 
 
-def flagged(table: MovedSlots, slots: Mapping[int, int], began: int) -> MovedSlots:
+def with_flags(table: MovedSlots, slots: Mapping[int, int], began: int) -> MovedSlots:
     """Return the table with these slots flagged, each since the given time.
 
     `began` is recorded as the start of their learning time. It must be so long ago that this time is over.
     """
     owners, moves = array("H", table.owners), bytearray(table.moves)
     for slot, since in slots.items():
-        _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES, began % JIFFIES, owners[slot] & ~MOVED)
+        _MOVE.pack_into(
+            moves, slot * _MOVE.size, since % JIFFIES_MODULUS, began % JIFFIES_MODULUS, owners[slot] & ~MOVED
+        )
         owners[slot] |= MOVED
     return MovedSlots(owners.tobytes(), bytes(moves))
 
 
-def renewed(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
+def with_flag_time(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
     """Return the table as if these slots had been flagged at that time. Connections last seen before then no longer
     count.
     """
     moves = bytearray(table.moves)
     for slot in slots:
         _, began, previous = _move(moves, slot)
-        _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES, began, previous)
+        _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES_MODULUS, began, previous)
     return MovedSlots(table.owners, bytes(moves))
 
 
 def age(moment: int, now: int) -> int:
     """Return the jiffies between two timestamps, also if the clock has wrapped in between."""
-    return (now - moment) % JIFFIES
+    return (now - moment) % JIFFIES_MODULUS
 
 
 def _move(moves: bytes | bytearray, slot: int) -> tuple[int, int, int]:

@@ -83,16 +83,16 @@ class SlotTables:
 
     def settle(self, service: str, slots: Iterable[int]) -> None:
         """Remove the flags of these slots, so that the packet path stops looking for pinned connections in them."""
-        self._write(service, slot_moves.settled(self.tables[service], slots))
+        self._write(service, slot_moves.without_flags(self.tables[service], slots))
 
     def renew(self, service: str, slots: Iterable[int], since: int) -> None:
         """Let these flagged slots count as having moved at the time `since`, in jiffies."""
-        self._write(service, slot_moves.renewed(self.tables[service], slots, since))
+        self._write(service, slot_moves.with_flag_time(self.tables[service], slots, since))
 
     def flag(self, service: str, slots: Mapping[int, int]) -> None:
         """Make the packet path look for pinned connections in these slots, each from the given time in jiffies."""
         learning_began = jiffies.now() - self.learning
-        self._write(service, slot_moves.flagged(self.tables[service], slots, learning_began))
+        self._write(service, slot_moves.with_flags(self.tables[service], slots, learning_began))
 
     @property
     def has_moved(self) -> bool:

@@ -125,7 +125,7 @@ class KubernetesLoop:
             tasks = [group.create_task(coroutine) for coroutine in work]
             while await self._role() == role:
                 reread = writer is not None and await self._owner.refresh()
-                if reread and self._owner.overtaken and not just_listed:
+                if reread and self._owner.other_instance_wrote and not just_listed:
                     break  # The other instance may have seen objects that these watches have missed.
                 just_listed = False
                 if reread or (writer and writer.waits) or self._changed.is_set():

@@ -44,7 +44,7 @@ class ConfigOwner:
         # A mark identifies the Kubernetes cluster that made a change. It is stored in the change's `why` (identity.py).
         self.mark = ""  # The owner's last known change had this mark.
         self.own_mark = ""  # The next change gets this mark.
-        self.overtaken = False  # The last refresh found a change by another instance for this cluster.
+        self.other_instance_wrote = False  # The last refresh found a change by another instance for this cluster.
         # These are the entries by label. If it is None, the next change replaces all entries.
         self._sent: dict[str, Json] | None = None
         self._foreign_nodes = set[str]()
@@ -61,7 +61,9 @@ class ConfigOwner:
         marked = [
             change for change in await self._history() if change.owner == self._name and change.why.startswith(MARK)
         ]
-        self.overtaken = any(change.revision > self.revision and change.why == self.own_mark for change in marked)
+        self.other_instance_wrote = any(
+            change.revision > self.revision and change.why == self.own_mark for change in marked
+        )
         names = {entry["name"] for kind in ("service", "node") for entry in own.get(kind, ())}
         others = {
             kind: [entry for entry in whole.get(kind, ()) if entry["name"] not in names] for kind in ("service", "node")

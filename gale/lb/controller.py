@@ -14,7 +14,7 @@ import structlog
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Consensus, Dataplane
-from gale.core.checks.refusals import HeartbeatRefused
+from gale.core.checks.heartbeat_refusals import HeartbeatRefused
 from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.conditions import Condition
@@ -183,9 +183,9 @@ class Controller:
         for event in self.health.take_events():
             fields = {"node": event.node.id, "address": event.node.address}
             if isinstance(event, HeartbeatRefused):
-                if self._refusal_lines.may(now_ms):
+                if self._refusal_lines.allows(now_ms):
                     log.warning("check refused", **fields, reason=event.reason)
-            elif self._check_lines.may(now_ms):
+            elif self._check_lines.allows(now_ms):
                 if event.reason:
                     log.warning("node does not pass its check", **fields, reason=event.reason)
                 else:

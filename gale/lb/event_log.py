@@ -50,7 +50,7 @@ class EventLog:
         if not transitions or transitions[-1].sequence == self._last_sequence:
             return
         for transition in transitions:
-            if transition.sequence > self._last_sequence and not replayed and self._lines.may(now_ms):
+            if transition.sequence > self._last_sequence and not replayed and self._lines.allows(now_ms):
                 event, subject_fields = classify_stored_subject(transition)
                 log.info(
                     event,

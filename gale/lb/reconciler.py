@@ -164,7 +164,7 @@ class Reconciler:
                 self._neighbours_ms = now_ms
                 changes = self._dataplane.refresh_neighbours()
                 for change in changes:
-                    if self._next_hop_lines.may(now_ms):
+                    if self._next_hop_lines.allows(now_ms):
                         log.info("next hop changed", change=str(change))
             self._conditions.clear(WRITE_FAILED)
         except DataplaneError as error:
@@ -238,7 +238,7 @@ class Reconciler:
             self._viewing = None
             return state.view()
         if self._viewing is None or self._viewing[0] != inputs:
-            self._viewing = inputs, self._health.overlay.viewing(state)
+            self._viewing = inputs, self._health.overlay.view_steps(state)
         progress = run_slice(self._viewing[1], SLICE_S, self._now_s)
         if progress.finished:
             self._viewing = None

@@ -14,7 +14,7 @@ from gale.dataplane import listeners
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.maps import Maps, read_nodes
-from gale.dataplane.slot_moves import MovedSlots, settled
+from gale.dataplane.slot_moves import MovedSlots, without_flags
 from gale.dataplane.slot_tables import read_slot_tables
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -151,7 +151,7 @@ def forget_moves(maps: Maps) -> None:
     """Clear all flags for moved slots, as if the current owners had always had them."""
     for service, table in maps.slots.tables.items():
         if table.moved:
-            write_table(maps, service, settled(table, table.moved))
+            write_table(maps, service, without_flags(table, table.moved))
 
 
 def write_table(maps: Maps, service: str, table: MovedSlots) -> None:

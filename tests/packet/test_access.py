@@ -139,7 +139,7 @@ def test_a_flow_from_before_a_change_of_mode_is_subject_to_the_new_list(lb: Bala
     assert lb.public(BUILDER.from_client()).verdict == "forwarded"
     change(lb, mode="l3", access=(listed := AccessList.of((), BOTH)))
     assert fate(lb, flags="A") == "denied"
-    assert lb.maps.directory.lists[lb.flows.entries()[0].listener] == listed.digest
+    assert lb.maps.directory.access_digests[lb.flows.entries()[0].listener] == listed.digest
 
 
 def test_a_partly_loaded_list_admits_no_client_that_the_full_list_denies(lb: Balancer) -> None:

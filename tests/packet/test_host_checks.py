@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from gale.cli.lb import main as gale_lb
 from gale.config import load_lb
-from gale.core.checks.refusals import HeartbeatRefusals
+from gale.core.checks.heartbeat_refusals import HeartbeatRefusals
 from gale.core.services.service import Service
 from gale.core.state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import lock_interfaces

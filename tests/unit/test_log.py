@@ -73,7 +73,7 @@ def test_colours_are_for_terminals(variables: dict[str, str], coloured: bool) ->
 def test_suppressed_lines_are_reported_as_a_count() -> None:
     limiter = LogRateLimiter("more than this", most=2)
     with capture_logs() as lines:
-        assert [limiter.may(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
+        assert [limiter.allows(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
             True,
             True,
             False,
@@ -84,7 +84,7 @@ def test_suppressed_lines_are_reported_as_a_count() -> None:
         assert lines == []
         limiter.settle(6_000)
         limiter.settle(7_000)
-        assert limiter.may(7_001)
+        assert limiter.allows(7_001)
     assert lines == [{"event": "more than this", "lines": 3, "log_level": "warning"}]
 
 

@@ -59,9 +59,9 @@ class NoQuorumOverlay:
 
     def view(self, state: ClusterState) -> View:
         """Return the committed view without the removed nodes. The other nodes get their slots."""
-        return at_once(self.viewing(state))
+        return at_once(self.view_steps(state))
 
-    def viewing(self, state: ClusterState) -> Steps[View]:
+    def view_steps(self, state: ClusterState) -> Steps[View]:
         """Compute the same as `view`, with one step for each slot table."""
         removed = self.removed
         if not removed:

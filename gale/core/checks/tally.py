@@ -82,7 +82,7 @@ class CheckTally:
         return tally
 
     @property
-    def holds(self) -> bool:
+    def counts_as_passing(self) -> bool:
         """Return whether the check still counts in favour of its node."""
         return self.verdict != DOWN if self.fall else not self.failing
 

@@ -40,9 +40,9 @@ from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.checks.data_paths import BlockedPaths, OwnSources
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.heartbeat_refusals import HeartbeatRefusals, HeartbeatRefused
 from gale.core.checks.outliers import Outliers
 from gale.core.checks.overlay import NoQuorumOverlay
-from gale.core.checks.refusals import HeartbeatRefusals, HeartbeatRefused
 from gale.core.checks.retirement import Retirement
 from gale.core.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcome, Subject, Tallies
 from gale.core.commands import Report, ReportMembers
@@ -276,10 +276,10 @@ class HealthTracker:
             status = self._data_path_status(state, node, key) or (UP if kept else tallies[0].verdict)
             self._vote_on_member(subject, Health(status, reason))
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
-            holds = all(tally.holds for tally in tallies)
-            healthy = kept or (holds and self._has_opinion(state, name, tallies))
+            counts_as_passing = all(tally.counts_as_passing for tally in tallies)
+            healthy = kept or (counts_as_passing and self._has_opinion(state, name, tallies))
             self._vote_on_machine(state, node, healthy, reason, now_ms, assumed=kept and subject in self._failing)
-            if not (kept or holds):
+            if not (kept or counts_as_passing):
                 self.detector.check_failed(name, reason, now_ms, final=self._has_fallen(node, key, tallies))
 
     def _first_reason(self, node: CheckedNode, key: str) -> str:
@@ -316,7 +316,7 @@ class HealthTracker:
 
     def _has_fallen(self, node: CheckedNode, key: str, tallies: Sequence[CheckTally]) -> bool:
         """Return whether a check has used up its own `fall`, so that the node need not wait for `checks_timeout`."""
-        if not any(tally.fall and not tally.holds for tally in tallies):
+        if not any(tally.fall and not tally.counts_as_passing for tally in tallies):
             return False
         return key == MACHINE or all(self._member_votes.get((node.info.id, other)) == DOWN for other in node.checks)
 

@@ -186,11 +186,11 @@ class FlowClassifier:
                     del causes[index]
         if checks_clients:
             maps = self._tables.maps
-            lists = maps.directory.lists
+            access_digests = maps.directory.access_digests
             admits = cache(maps.access.admits)
             for index in part.used:
                 client = part.client(index).to_bytes(16)
-                if not admits(client, lists.get(listeners[index], 0)):
+                if not admits(client, access_digests.get(listeners[index], 0)):
                     causes[index] = _DENIED if admits(client, 0) else _BANNED
         return causes
 

@@ -34,7 +34,7 @@ class _Sweep:
     now: int
     tables: Mapping[str, MovedSlots]
     has_previous_listeners: bool = False
-    learned: dict[str, dict[int, int]] = field(default_factory=dict)
+    past_learning: dict[str, dict[int, int]] = field(default_factory=dict)
     """For each service, these are the flagged slots whose learning time is over, with the time when it began."""
     needed_slots: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     needed_listeners: set[int] = field(default_factory=set)
@@ -61,7 +61,7 @@ class PinnedConnectionSweeper:
         self._may_have_entries = self._pins_connections()
         sweep = _Sweep(jiffies.now(), dict(self._maps.slots.tables))
         for service, table in sweep.tables.items():
-            sweep.learned[service] = dict(table.learned(sweep.now, self._maps.slots.learning))
+            sweep.past_learning[service] = dict(table.past_learning(sweep.now, self._maps.slots.learning))
             if table.has_moved:
                 yield
         sweep.has_previous_listeners = self._maps.has_previous_listeners
@@ -71,7 +71,7 @@ class PinnedConnectionSweeper:
             yield
         if sweep.has_previous_listeners:
             self._maps.settle_listeners(sweep.needed_listeners, sweep.now)
-        for service, slots in sweep.learned.items():
+        for service, slots in sweep.past_learning.items():
             if slots and self._has_same_size(sweep, service):
                 self._unflag_slots(sweep, service)
                 yield
@@ -100,7 +100,7 @@ class PinnedConnectionSweeper:
         slot = connection.slot % table.slots
         if slot not in table.moved or idle_s >= FORGOTTEN_S:
             self._pinned.forget(key)
-        elif slot in sweep.learned[service]:
+        elif slot in sweep.past_learning[service]:
             is_on_other_node = connection.node not in (NO_NODE, table.owner(slot))
             if is_on_other_node and is_needed(connection, idle_s):
                 sweep.needed_slots[service].add(slot)
@@ -108,10 +108,10 @@ class PinnedConnectionSweeper:
     def _unflag_slots(self, sweep: _Sweep, service: str) -> None:
         """Unflag the slots that no connection needs, unless they have moved again during the sweep."""
         tables = self._maps.slots
-        learned_now = dict(tables.tables[service].learned(sweep.now, tables.learning))
+        learned_now = dict(tables.tables[service].past_learning(sweep.now, tables.learning))
         unneeded = [
             slot
-            for slot, began in sweep.learned[service].items()
+            for slot, began in sweep.past_learning[service].items()
             if slot not in sweep.needed_slots[service] and learned_now.get(slot) == began
         ]
         if unneeded:

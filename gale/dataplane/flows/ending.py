@@ -256,7 +256,7 @@ class FlowEnder:
 
     def _log(self, scan: _Scan) -> None:
         for ((reason, cause), service, node), count in scan.ended.items():
-            if self._log_limiter.may(int(time.monotonic() * 1_000)):
+            if self._log_limiter.allows(int(time.monotonic() * 1_000)):
                 log.info("flows ended", reason=str(reason), service=service, node=node, flows=count, cause=cause)
 
 

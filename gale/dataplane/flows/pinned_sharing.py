@@ -15,7 +15,7 @@ from gale.core.view import NO_NODE
 from gale.dataplane.flows.live_tables import receives_traffic
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
-from gale.dataplane.slot_moves import JIFFIES, MovedSlots, age
+from gale.dataplane.slot_moves import JIFFIES_MODULUS, MovedSlots, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -142,7 +142,7 @@ class PinnedConnectionTransfer:
                 unflagged[service][slot] = max(idle, unflagged[service].get(slot, 0))
             identity = number, self._maps.generation_of(number, address), min(ended, 1)
             if connection := self._updated_entry(self._existing_entry(key, table, now), identity, idle, now):
-                connection.slot, connection.seen = hashed, (now - idle) % JIFFIES
+                connection.slot, connection.seen = hashed, (now - idle) % JIFFIES_MODULUS
                 changed[key] = connection
         self._table.update_many(changed)
         if len(self._pinned.copies) > self._table.max_entries:  # The kernel has evicted some of them.
@@ -191,7 +191,7 @@ def _listener_key(key: bytes) -> bytes:
 def _idle_jiffies(seen: int, now: int) -> int:
     """Return the jiffies since `seen`, which the packet path may have written a little later than `now`."""
     ticks = age(seen, now)
-    return ticks if ticks < JIFFIES // 2 else 0
+    return ticks if ticks < JIFFIES_MODULUS // 2 else 0
 
 
 def _is_in_effect(table: MovedSlots, slot: int, idle: int, now: int) -> bool:

@@ -215,7 +215,7 @@ class ServerResets:
         return True
 
     def _warn(self, text: str, server: Server) -> None:
-        if self._log_limiter.may(int(time.monotonic() * 1_000)):
+        if self._log_limiter.allows(int(time.monotonic() * 1_000)):
             backlog = self._backlogs.get(server, _Backlog())
             why = {"reason": backlog.error} if backlog.error else {}
             log.warning(text, server=server.address, source=server.source, connections=len(backlog.tries), **why)

@@ -144,12 +144,12 @@ class OutlierDetection(Feature):
             with suppress(DataplaneError):  # The map of ejections is full.
                 while (target := self._target(member, listener)) and await self._fails(member, listener, target):
                     self._dataplane().ejections.eject(member, listener)
-                    if not ejected and self._lines.may(self._now_ms()):
+                    if not ejected and self._lines.allows(self._now_ms()):
                         log.info("new connections avoid a member", reason=self._outliers.reason(member))
                     ejected = True
                     await asyncio.sleep(ROUND_PAUSE_S)
                 self._dataplane().ejections.restore(member)
-                if target and ejected and self._lines.may(self._now_ms()):
+                if target and ejected and self._lines.allows(self._now_ms()):
                     log.info("a member accepts connections again", address=target.address, port=member.port)
         finally:
             self._outliers.restore(member)

@@ -27,7 +27,7 @@ def plan(
         for name, value in needed.settings.items()
         if not host.fits(name, value)
     ]
-    for program, interfaces in ((DECAP, needed.tunnels), (CLAMP, needed.exits)):
+    for program, interfaces in ((DECAP, needed.decap_interfaces), (CLAMP, needed.exits)):
         for interface in sorted(interfaces):
             change = Attached(interface, program, contents, _had_clsact(interface, program, records, host))
             if records.get(change.key) != change or (interface, program) not in host.programs:
@@ -42,7 +42,7 @@ def needed_keys(needed: Needs) -> frozenset[Key]:
         [
             *(sysctl_key(name) for name in needed.settings),
             *(LoopbackAddress(address).key for address in needed.addresses),
-            *(program_key(interface, DECAP) for interface in needed.tunnels),
+            *(program_key(interface, DECAP) for interface in needed.decap_interfaces),
             *(program_key(interface, CLAMP) for interface in needed.exits),
         ]
     )

@@ -26,7 +26,7 @@ STRICT, LOOSE = 1, 2
 
 LOOPBACK = "lo"
 
-SEGMENTS_MAX, LOAD_BALANCERS_MAX = 1024, 64
+SERVICE_ADDRESSES_MAX, LOAD_BALANCERS_MAX = 1024, 64
 """A node supports this many service addresses, and this many addresses of load balancers. These are the sizes of the
 maps in bpf/decap.c.
 """
@@ -72,7 +72,7 @@ class SourceRoute:
 class Host:
     """A Host is a snapshot of everything about the machine that the preparation depends on."""
 
-    loopback: bool = True
+    loopback_up: bool = True
     """This is set if the loopback interface is up."""
     addresses: Mapping[str, str] = field(default_factory=dict)
     """This maps each local address to its interface."""
@@ -115,7 +115,7 @@ class Needs:
     """These sysctls must have the given values, or others with the same effect."""
     addresses: frozenset[str] = frozenset()
     """These service addresses must be on the loopback interface."""
-    tunnels: frozenset[str] = frozenset()
+    decap_interfaces: frozenset[str] = frozenset()
     """Tunnelled packets arrive on these interfaces."""
     exits: frozenset[str] = frozenset()
     """Replies in mode l3 may leave through these interfaces."""
@@ -153,7 +153,7 @@ def needs(
     return Needs(
         settings=_settings(addresses, {route.interface for route in routes} - {LOOPBACK}),
         addresses=addresses,
-        tunnels=frozenset(route.device or route.interface for route in arrivals),
+        decap_interfaces=frozenset(route.device or route.interface for route in arrivals),
         exits=(host.exits | interfaces) if tunnelled else frozenset(),
         load_balancers=senders,
         own=frozenset(own),
@@ -188,12 +188,12 @@ def _obstacles(
     for config in configs:
         if config.direct and not any(peer in host.routes_to for peer in config.addresses):
             reasons.append(f"no route to {' and '.join(config.addresses) or 'a load balancer that sent no address'}")
-    if not host.loopback and any(config.direct for config in configs):
+    if not host.loopback_up and any(config.direct for config in configs):
         reasons.append(f"{LOOPBACK} is down: ip link set {LOOPBACK} up")
     if len(peers) > LOAD_BALANCERS_MAX:
         reasons.append(f"the load balancers have {len(peers)} addresses: at most {LOAD_BALANCERS_MAX} are supported")
-    if len({address for offer in offers for address in offer.addresses}) > SEGMENTS_MAX:
-        reasons.append(f"more than {SEGMENTS_MAX} addresses of services")
+    if len({address for offer in offers for address in offer.addresses}) > SERVICE_ADDRESSES_MAX:
+        reasons.append(f"more than {SERVICE_ADDRESSES_MAX} addresses of services")
     return tuple(dict.fromkeys(reason for reason in reasons if reason))
 
 

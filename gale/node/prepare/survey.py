@@ -36,7 +36,7 @@ def survey(load_balancers: Collection[str], programs: bool) -> Host:
     exits = frozenset(_exits()) & {link.name for link in links.values() if not link.flags & _IFF_LOOPBACK}
     interfaces = exits | {route.interface for route in routes_to.values()}
     host = Host(
-        loopback=any(link.name == LOOPBACK and link.flags & _IFF_UP for link in links.values()),
+        loopback_up=any(link.name == LOOPBACK and link.flags & _IFF_UP for link in links.values()),
         addresses={entry.address: names[entry.interface] for entry in addresses},
         without_arp=frozenset(link.name for link in links.values() if link.flags & (_IFF_LOOPBACK | _IFF_NOARP)),
         routes_to=routes_to,

@@ -23,7 +23,7 @@ from gale.reload import needs_restart, reload_lb
 from gale.rpc.audit import author_of_call, catch_up
 from gale.rpc.client import TABLES_MAX, TOO_LONG
 from gale.rpc.management.pages import truncate_lines
-from gale.rpc.management.review import AskHosts, answer, review_of
+from gale.rpc.management.review import AskHosts, change_response, review_of
 from gale.rpc.management.status import rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -87,7 +87,7 @@ class ConfigurationMethods:
         if isinstance(outcome, Rejected):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, outcome.reason)
             raise AssertionError  # not reached: abort raises
-        return answer(outcome, request.dry_run, review)
+        return change_response(outcome, request.dry_run, review)
 
     async def PreviewReload(
         self, pieces: AsyncIterator[pb.PreviewReloadRequest], context: grpc.aio.ServicerContext

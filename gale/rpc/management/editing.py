@@ -22,7 +22,7 @@ from gale.core.state import ClusterState, Phase
 from gale.core.versions import CONFIGURATION_SINCE, REMOVE_NODE_SINCE
 from gale.errors import ConsensusError
 from gale.rpc.audit import author_of_call, catch_up, commit
-from gale.rpc.management.review import AskHosts, answer, review_of
+from gale.rpc.management.review import AskHosts, change_response, review_of
 from gale.rpc.v1 import api_pb2 as pb
 
 ATTEMPTS = 100  # Each lost attempt means that another operator's change was committed.
@@ -108,7 +108,7 @@ class EditingMethods:
                     change = await asyncio.to_thread(make, state)
                     if change is None:
                         review.passes((), ())
-                        return answer(Changed(state.revision, ()), request.dry_run, review)
+                        return change_response(Changed(state.revision, ()), request.dry_run, review)
                     outcome = await self._changes.change(change, author, request.dry_run, review)
                     owner = change.owner
                 except InvalidKeyError as error:
@@ -116,7 +116,7 @@ class EditingMethods:
                 except ConsensusError as error:
                     await context.abort(grpc.StatusCode.ABORTED, str(error))
                 if not isinstance(outcome, Rejected):
-                    changed = answer(outcome, request.dry_run, review)
+                    changed = change_response(outcome, request.dry_run, review)
                     changed.owner = owner
                     return changed
                 if self._operator.state.revision == state.revision:

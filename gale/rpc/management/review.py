@@ -34,7 +34,7 @@ class Review:
     accept: str | None
     ask_hosts: AskHosts
     replaces: bool = False  # This is true if the request replaces single services. It is passed to `losses`.
-    known: Sequence[str] = ()  # The caller adds these warnings, which do not follow from the configuration.
+    extra_warnings: Sequence[str] = ()  # The caller adds these warnings, which do not follow from the configuration.
     warnings: list[str] = field(default_factory=list)
     token: str = ""  # This is set if the change is held back.
 
@@ -52,7 +52,7 @@ class Review:
         """Record the warnings, and return whether the caller has accepted exactly these."""
         if self.accept is None:
             return True
-        warnings = [*self.known, *warnings]
+        warnings = [*self.extra_warnings, *warnings]
         self.warnings = warnings[:WARNINGS_MAX]
         if len(warnings) > WARNINGS_MAX:
             self.warnings.append(f"and {len(warnings) - WARNINGS_MAX} more warnings")
@@ -64,14 +64,14 @@ class Review:
 def review_of(
     request: pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest,
     ask_hosts: AskHosts,
-    known: Sequence[str] = (),
+    extra_warnings: Sequence[str] = (),
 ) -> Review:
     """Create the review for a request."""
     replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
-    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, known)
+    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, extra_warnings)
 
 
-def answer(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
+def change_response(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
     """Build the response to a change of the configuration, with the warnings and the token of its review."""
     return pb.ConfigChanged(
         revision=changed.revision,

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gale.dataplane import slot_moves
-from gale.dataplane.slot_moves import MOVED, MovedSlots, settled
+from gale.dataplane.slot_moves import MOVED, MovedSlots, without_flags
 
 NOW, LEARNING = 1_000_000, 15_000
 SLOTS = 8
@@ -69,14 +69,14 @@ def test_the_learning_time_is_right_when_the_clock_wraps() -> None:
     begin = (1 << 32) - 5
     once = moved(table(1), owners(2), begin)
     assert move(moved(once, owners(3), 5), 0) == (begin, begin, 1)
-    assert [slot for slot, _ in once.learned(5, LEARNING)] == []
-    assert list(once.learned(begin + LEARNING & 0xFFFFFFFF, LEARNING)) == [(0, begin)]
+    assert [slot for slot, _ in once.past_learning(5, LEARNING)] == []
+    assert list(once.past_learning(begin + LEARNING & 0xFFFFFFFF, LEARNING)) == [(0, begin)]
 
 
 def test_settled_slots_lose_their_flags() -> None:
     once = moved(table(1, 1), owners(2, 3), NOW)
-    assert settled(once, [0]).owners == owners(2, 3 | MOVED)
-    assert settled(once, once.moved) == table(2, 3)
+    assert without_flags(once, [0]).owners == owners(2, 3 | MOVED)
+    assert without_flags(once, once.moved) == table(2, 3)
 
 
 def test_the_age_of_a_loss_is_that_of_the_last_slot_that_the_node_lost() -> None:

@@ -98,7 +98,7 @@ def test_the_smallest_mtu_counts() -> None:
     host = replace(HOST, routes_to={LB: SourceRoute("eth0", "10.0.0.11"), LB6: SourceRoute("eth1", "fd00::12")})
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (LB, LB6))
     assert needs([config], host).segments == {VIP: 1440}
-    assert needs([config], host).tunnels == {"eth0", "eth1"}
+    assert needs([config], host).decap_interfaces == {"eth0", "eth1"}
 
 
 def test_for_ipv6_alone_no_setting_is_touched() -> None:
@@ -228,14 +228,14 @@ def test_a_load_balancer_without_a_route_is_an_obstacle() -> None:
 
 
 def test_loopback_must_be_up() -> None:
-    assert needs([L2], replace(HOST, loopback=False)).obstacles == ("lo is down: ip link set lo up",)
+    assert needs([L2], replace(HOST, loopback_up=False)).obstacles == ("lo is down: ip link set lo up",)
 
 
 def test_a_load_balancer_on_the_same_machine_sends_no_tunnels() -> None:
     here = replace(HOST, routes_to={LB: SourceRoute("lo", LB), OTHER_LB: HOST.routes_to[OTHER_LB]})
     both = [L3, LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (OTHER_LB,))]
     needed = needs(both, here)
-    assert needed.tunnels == {"eth0"}
+    assert needed.decap_interfaces == {"eth0"}
     assert set(needed.settings) == {ARP_IGNORE, ARP_ANNOUNCE, ETH0_RP}
     assert needed.own == {"10.0.0.11"}
 
@@ -245,7 +245,7 @@ def test_tunnels_on_a_vlan_arrive_at_the_device_below_it() -> None:
         HOST, routes_to={LB: SourceRoute("eth0.7", "10.0.0.11", "eth0")}, mtus={"eth0": 1500, "eth0.7": 1400}
     )
     needed = needs([L3], host)
-    assert needed.tunnels == {"eth0"}
+    assert needed.decap_interfaces == {"eth0"}
     assert "eth0.7" in needed.exits
     assert needed.segments == {VIP: 1340}
 
