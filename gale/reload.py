@@ -30,6 +30,7 @@ _LB_NEEDS_RESTART = {
     "api_port": "private_interface.api_port",
     "raft_port": "private_interface.load_balancer_port",
     "quorum": "load_balancer_quorum.addresses",
+    "managed": "load_balancer_quorum.managed",
     "serves_nodes": "[private_interface]",
     "takes_over_without_quorum": "load_balancer_quorum.without_quorum",
     "state_directory": "state.directory",

@@ -14,6 +14,9 @@ CLUSTER = {
     "transfer": LazyCommand("node:transfer", "Make another load balancer the Raft leader."),
     "drain": LazyCommand("address:drain", "Move a load balancer's floating addresses to the others."),
     "undrain": LazyCommand("address:undrain", "Let a drained load balancer hold floating addresses again."),
+    "remove": LazyCommand(
+        "cluster_remove:remove", "Take a load balancer out of the cluster, and revoke its certificate."
+    ),
 }
 NODE = {
     "list": LazyCommand("status:node_list", "List the nodes and their health."),

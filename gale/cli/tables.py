@@ -16,6 +16,8 @@ ROLE_STYLES = {
     "leader": "bold green",
     "follower": "green",
     "learner": "cyan",
+    "joining": "cyan",
+    "leaving": "yellow",
     "unreachable": "red",
     "ignored": "yellow",
 }

@@ -39,6 +39,8 @@ def encode_hello(hello: Hello) -> bytes:
         alone=hello.alone,
         renews=hello.renews,
         version=hello.version,
+        managed=hello.managed,
+        roster_version=hello.roster_version,
     )
     return pb.RaftFrame(hello=message).SerializeToString()
 
@@ -69,6 +71,8 @@ def decode_hello(frame: bytes) -> Hello:
         hello.key,
         hello.renews,
         version=hello.version,
+        managed=hello.managed,
+        roster_version=hello.roster_version,
     )
 
 

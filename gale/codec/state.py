@@ -10,6 +10,7 @@ from gale.codec.fields import from_message, to_message
 from gale.core import state as s
 from gale.core.access.ban_table import Bans, BanTable, ClientBan, Shard, with_ban
 from gale.core.legacy import can_downgrade
+from gale.core.roster import Roster
 from gale.core.services.change import Change, Revision, joined
 from gale.core.services.owners import merged
 from gale.core.shared_config import SharedConfig
@@ -101,6 +102,8 @@ class StateAssembler:
             staged={proposer: tuple(changes) for proposer, changes in self._staged.items()},
             failed=self._failed,
             restoring=tuple(self._restoring),
+            roster=from_message(Roster, head.roster),
+            revoked=frozenset(head.revoked),
         )
         if state.owners:
             state = replace(state, reference=s.Reference(merged(state.owners, SharedConfig()), state.enforced))
@@ -159,6 +162,8 @@ def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Sn
         mesh=[to_message(member, pb.MeshNode, node=name) for name, member in state.mesh.items()],
         birth=state.birth,
         files=state.files,
+        roster=to_message(state.roster, pb.Roster) if state.roster.version else None,
+        revoked=sorted(state.revoked),
     )
 
 

@@ -84,6 +84,7 @@ class LoadBalancerQuorum(Table, frozen=True):
     addresses: Annotated[tuple[QuorumEntry, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     enforce_single_configuration: bool = False
     without_quorum: str = "take"
+    managed: bool = False
 
 
 LEARNING_MAX_MS = 600_000
@@ -201,6 +202,8 @@ class LbConfig:
     # See FileVersion for these two.
     exported: int = 0
     pinned: frozenset[str] = frozenset()
+    # If this is true, the log holds the list of load balancers, and `quorum` has only this one and its first contacts.
+    managed: bool = False
 
     @property
     def version(self) -> FileVersion:
@@ -275,6 +278,14 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         without_quorum,
         'must be "take" or "release"',
     )
+    managed = listed is not None and listed.managed
+    refuse_unless(
+        not managed or (file.tls is not None and not file.tls.optional and not private.wireguard),
+        path,
+        "load_balancer_quorum.managed",
+        managed,
+        "needs [tls] without tls.optional, and cannot be combined with private_interface.wireguard",
+    )
     reserved = Reserved(
         frozenset(_reserved_endpoints(file, quorum)),
         tuple(str(entry.ip) for entry in entries),
@@ -333,6 +344,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         own_tables=own_tables(tables),
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
+        managed=managed,
         wireguard=read_wireguard(
             path,
             private.wireguard,
@@ -385,7 +397,7 @@ def _warnings(file: LbFile) -> list[str]:
             f" and load_balancer_port is {expected}: peers connect to the entry's port,"
             " so this load balancer listens there"
         )
-    if len(file.load_balancer_quorum.addresses) % 2 == 0:
+    if len(file.load_balancer_quorum.addresses) % 2 == 0 and not file.load_balancer_quorum.managed:
         warnings.append("an even number of load balancers survives no more failures than one fewer: list an odd number")
     sources = sum(bool(floating.get("source")) for floating in file.floating_address)
     load_balancers = len(file.load_balancer_quorum.addresses)

@@ -26,10 +26,12 @@ from gale.core.commands import (
     Rekey,
     RemoveNode,
     Restore,
+    SetRoster,
     SetWeight,
     Unban,
 )
 from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.roster_changes import set_roster
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.versions import (
@@ -41,6 +43,7 @@ from gale.core.versions import (
     FLOATING_SINCE,
     LEAVING_SINCE,
     REMOVE_NODE_SINCE,
+    ROSTER_SINCE,
     WIREGUARD_SINCE,
     Version,
 )
@@ -57,6 +60,7 @@ SINCE: Mapping[type[AdminCommand], Version] = {
     **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
     BanClients: CLIENT_BANS_SINCE,
     RemoveNode: REMOVE_NODE_SINCE,
+    SetRoster: ROSTER_SINCE,
 }
 
 
@@ -119,6 +123,8 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
             error = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
         case Admit() | Rekey() | Expel():
             error = apply_wireguard_command(draft, command)
+        case SetRoster():
+            error = set_roster(draft, command)
         case RemoveNode():
             error = _remove_node(draft, command)
         case _:

@@ -50,6 +50,7 @@ from gale.core.commands import (
     ReportMembers,
     Restore,
     SetAlive,
+    SetRoster,
     SetWeight,
     ShareSecret,
     SlowStart,
@@ -104,12 +105,15 @@ def apply_in_steps(
     state: ClusterState, proposal: Proposal, index: int, term: int, unpack: Unpack = _no_backups
 ) -> Steps[tuple[ClusterState, Outcome]]:
     """Do the same as `apply`, in steps, because changing a node of a thousand services takes longer than a lease."""
-    if reason := stale(state, proposal.origin):
-        return state, reason
     command = proposal.command
+    # Replicas count on a roster from the moment that it is in their log, so its session must not decide about it.
+    reason = stale(state, proposal.origin)
+    if reason and not (isinstance(command, SetRoster) and command.roster.follows(state.roster)):
+        return state, reason
     outcome: Outcome
     draft = StateBuilder(state, command.time_ms, operator_name(command) or proposal.origin.proposer, index)
-    draft.record_proposal(proposal.origin)
+    if not reason:
+        draft.record_proposal(proposal.origin)
     match command:
         case Report():
             outcome = _apply_report(draft, command)
@@ -131,6 +135,8 @@ def apply_in_steps(
             outcome = apply_admin_command(draft, command)
         case Admit() | Rekey() | Expel() | BanClients() | RemoveNode():
             outcome = apply_admin_command(draft, command)
+        case SetRoster():
+            outcome = _apply_roster(draft, command)
         case Configure():
             outcome = yield from apply_configure(draft, command, proposal.origin.proposer)
             rename_listed_nodes(draft)
@@ -317,6 +323,8 @@ def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None
 def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     """Record a load balancer's version, configuration and list of peers, and whether it leads."""
     address = command.load_balancer
+    if draft.roster.version and address not in draft.members:
+        return Rejected(f"load balancer {address} was removed")
     before = draft.voters, draft.policy
     downgrade_if_needed(draft, command)
     if command.leads:
@@ -326,7 +334,8 @@ def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     announced = LoadBalancer(address, command.api, command.version, command.shared, members=command.members)
     if (known := draft.load_balancers.get(address)) != announced:
         draft.put_load_balancer(announced, "announced itself" if known is None else "announced itself anew")
-    _commit_membership(draft, command.members)
+    if not draft.roster.version:
+        _commit_membership(draft, command.members)
     if parse_version(command.version) < ON_FAILURE_SINCE:  # That version resets the flows of every failed node.
         for _, node in sorted(item for item in draft.nodes.items() if item[1].refusing or item[1].keeps_flows):
             draft.put(replace(node, refusing=(), keeps_flows=False))
@@ -342,6 +351,21 @@ def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
     if members == draft.members or not unanimous or check_members(draft.members, members):
         return
     draft.put_members(members)
+    _forget_votes_of_others(draft, members)
+
+
+def _apply_roster(draft: StateBuilder, command: SetRoster) -> Outcome:
+    """Change the roster, and let the list of members and the health votes follow it."""
+    outcome = apply_admin_command(draft, command)
+    if draft.roster.version and draft.members != draft.roster.addresses:
+        draft.put_members(draft.roster.addresses, "the cluster manages this list")
+        _forget_votes_of_others(draft, draft.members)
+        _evaluate_all_nodes(draft)
+    return outcome
+
+
+def _forget_votes_of_others(draft: StateBuilder, members: tuple[str, ...]) -> None:
+    """Drop the checks that nodes have passed at load balancers which are no longer members."""
     for _, node in sorted(draft.nodes.items()):
         if not node.checks.keys() <= set(members):
             node = draft.put(

@@ -30,6 +30,7 @@ LEFT_OUT = frozenset(
     {
         # These fields describe the log and its load balancers, which are different ones after a cluster was lost.
         *("birth", "clock_ms", "proposers", "forgotten_epoch", "leader", "members", "load_balancers", "transitions"),
+        "roster",
         # The running cluster derives these from the configuration and from its checks.
         *("generation", "reference", "addresses", "tables", "failed", "floating"),
         # Open flows depend on the secret of the running cluster.
@@ -158,6 +159,8 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
         setattr(draft, name, value)
     draft.history = _history(draft, backup.state, why)
     draft.generation += 1
+    # A restore neither brings back a removed load balancer, nor locks out a present one.
+    draft.revoked = (draft.revoked | draft.state.revoked) - {seat.key for seat in draft.roster.seats}
     draft.drained &= set(draft.members or draft.load_balancers)
     draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
     rename_listed_nodes(draft)

@@ -11,6 +11,7 @@ of the stored format.
 from dataclasses import dataclass, field
 
 from gale.core.access.ban_table import BanGroup
+from gale.core.roster import Roster
 from gale.core.services.change import Change
 from gale.core.shared_config import SharedConfig
 from gale.core.state import NodeInfo
@@ -155,6 +156,15 @@ class RemoveNode:
 
     time_ms: int
     node: str
+    audit: AuditInfo = AuditInfo()
+
+
+@dataclass(frozen=True, slots=True)
+class SetRoster:
+    """Replace the list of load balancers, unless another change of it has come first (roster.py)."""
+
+    time_ms: int
+    roster: Roster
     audit: AuditInfo = AuditInfo()
 
 
@@ -366,7 +376,7 @@ class ReportMembers:
 NodeCommand = Drain | Ban | Unban | SetWeight
 AddressCommand = MoveAddress | DrainLoadBalancer
 WireGuardCommand = Admit | Rekey | Expel
-AdminCommand = NodeCommand | AddressCommand | WireGuardCommand | HandOver | Noted | BanClients | RemoveNode
+AdminCommand = NodeCommand | AddressCommand | WireGuardCommand | HandOver | Noted | BanClients | RemoveNode | SetRoster
 Command = (
     Report
     | Announce

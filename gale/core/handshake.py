@@ -34,6 +34,9 @@ class Hello:
     key: bytes = field(default=b"", repr=False)
     renews: bool = False  # It accepts a further hello on the same connection, as versions after 0.3.0 do.
     version: str = ""  # its version of gale, or empty before 0.5
+    # It takes the list of load balancers from the log. `members` is then the newest committed list that it knows of.
+    managed: bool = False
+    roster_version: int = 0  # the version of that list, or 0 for the first contacts in its lb.toml
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +49,9 @@ class HandshakeResult:
 
 def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
     """Decide whether this load balancer may exchange Raft messages with a peer."""
-    if reason := check_members(mine.members, theirs.members):
+    if mine.managed != theirs.managed:
+        return HandshakeResult(ignored="only one of the two has load_balancer_quorum.managed = true")
+    if not mine.managed and (reason := check_members(mine.members, theirs.members)):
         return HandshakeResult(ignored=f"its list of load balancers: {reason}")
     other_log = bool(mine.birth and theirs.birth) and mine.birth != theirs.birth
     if other_log or (mine.alone and theirs.begins) or (theirs.alone and mine.begins):
@@ -56,7 +61,7 @@ def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
     if enforced and (difference := differences(theirs.shared, mine.shared, locations)):
         who = "this load balancer enforces" if mine.enforces else "it enforces"
         return HandshakeResult(ignored=f"its configuration differs, and {who} a single one: {difference}")
-    return HandshakeResult(differs=_describe_list_difference(mine.members, theirs.members))
+    return HandshakeResult(differs="" if mine.managed else _describe_list_difference(mine.members, theirs.members))
 
 
 def _describe_list_difference(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:

@@ -28,7 +28,8 @@ def next_proposal(
     `connected` has the load balancers that reply to the leader, itself included. `time_ms` is this machine's wall
     clock. `secret` has new random bytes, in case the load balancers still need a shared secret.
     """
-    me = replace(me, members=next_list(state.members, me.members, state.load_balancers))
+    if not state.roster.version:
+        me = replace(me, members=next_list(state.members, me.members, state.load_balancers))
     oldest = min(
         parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
     )

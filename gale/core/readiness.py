@@ -14,6 +14,7 @@ CATCHING_UP = Condition("catching up", severity=Severity.STATE, blocks_readiness
 NOT_ATTACHED = Condition("not attached", severity=Severity.STATE, blocks_readiness=True)
 CUT_OFF = Condition("cut off", severity=Severity.STATE, blocks_readiness=True)
 IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
+REMOVED = Condition("removed", blocks_readiness=True, blocks_addresses=True)
 
 
 def startup_conditions(caught_up: bool, attached: bool) -> Iterator[Condition]:

@@ -14,6 +14,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from gale.core.access.ban_table import BanTable
+from gale.core.roster import Roster
 from gale.core.services.change import FILE, Change, Revision
 from gale.core.services.check import TCP, Check
 from gale.core.services.on_failure import after_failures
@@ -296,6 +297,9 @@ class ClusterState:
     # For each service, this has the numbers of the members whose own check is down.
     failed: Mapping[str, frozenset[int]] = field(default_factory=dict)
     restoring: tuple[bytes, ...] = field(default=(), repr=False)  # the first pieces of a backup file (backup.py)
+    # If the cluster manages its list of load balancers, this is that list, and `members` has its addresses.
+    roster: Roster = field(default_factory=Roster)
+    revoked: frozenset[str] = frozenset()  # the keys of load balancers that were dropped from the roster
 
     @property
     def revision(self) -> int:

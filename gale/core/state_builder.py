@@ -70,6 +70,8 @@ class StateBuilder:
         self.staged = state.staged
         self.failed = state.failed
         self.restoring = state.restoring
+        self.roster = state.roster
+        self.revoked = state.revoked
 
         self.voters = state.voters()
         """These are the load balancers whose health reports count. The set follows the changes made so far."""
@@ -240,9 +242,9 @@ class StateBuilder:
         self.record(f"load balancer {load_balancer.address}", _liveness(before), _liveness(load_balancer), cause)
         self.voters = self._snapshot().voters()
 
-    def put_members(self, members: tuple[str, ...]) -> None:
+    def put_members(self, members: tuple[str, ...], cause: str = "all of them announced this list") -> None:
         """Put this list of load balancers in force, and forget those that are not on it."""
-        self.record("members", ", ".join(self.members) or "none", ", ".join(members), "all of them announced this list")
+        self.record("members", ", ".join(self.members) or "none", ", ".join(members), cause)
         self.members = members
         for address in sorted(self.load_balancers.keys() - set(members)):
             self.record(

@@ -25,6 +25,7 @@ CONFIGURATION_SINCE = (0, 4)  # The log holds the configuration, with owners and
 BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a list
 MERGING_SINCE = (0, 5)  # A reload applies only what was edited, and names the revision that it was merged with.
 RESTORE_SINCE = (0, 5)
+ROSTER_SINCE = (0, 5)  # The log can hold the list of load balancers.
 REDACTION_SINCE = (0, 5)  # Events and the history leave out the queries and arguments of checks.
 
 

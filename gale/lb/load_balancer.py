@@ -61,6 +61,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
+from gale.lb.founding import end_founding, may_found
 from gale.lb.identity import own_credentials
 from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
@@ -69,7 +70,9 @@ from gale.lb.machine.monitor import MachineMonitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.lb.machine.unassigned_addresses import UnassignedAddressMonitor, describe_host
 from gale.lb.operations import Operations
+from gale.lb.removal import watch_for_removal
 from gale.lb.replica_monitor import ReplicaMonitor
+from gale.lb.roster_keeper import RosterKeeper
 from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
@@ -214,18 +217,23 @@ class LoadBalancerDaemon:
         """Open the replicated log on the disk, and the port for the other load balancers."""
         config, refusals = self._config, self._refusals["raft"]
         self._clock = SystemClock()
-        self._hello = Hello(self._address, tuple(sorted(self._quorum)), config.shared, config.enforces)
+        self._hello = Hello(
+            self._address, tuple(sorted(self._quorum)), config.shared, config.enforces, managed=config.managed
+        )
         streams: Streams = Alone()
         if config.quorum:
             streams = TcpStreams(self._address, config.quorum, refusals, self._credentials)
         self._cleanup.callback(streams.close)
         disk = Disk(config.state_directory)
-        self._consensus = RaftConsensus(self._hello, disk, LogCodec(), streams, self._clock, refusals)
+        founds = config.managed and len(config.quorum) == 1 and may_found(config.state_directory)
+        self._consensus = RaftConsensus(self._hello, disk, LogCodec(), streams, self._clock, refusals, founds)
+        if self._credentials:
+            self._credentials.revoked = lambda: self._consensus.state.revoked
         self._cleanup.push_async_callback(self._consensus.stop)
 
     def build_controller(self) -> None:
         """Create the controller and the features that do not depend on the API. Features are stepped in this order."""
-        self._announcement = Announce(
+        announcement = Announce(
             time_ms=0,  # The controller fills in the time and `leads`.
             load_balancer=self._address,
             api=f"{self._ip}:{self._config.api_port}",
@@ -236,7 +244,7 @@ class LoadBalancerDaemon:
             members=self._hello.members,
         )
         self._controller = controller = Controller(
-            self._announcement,
+            announcement,
             self._consensus,
             self._dataplane,
             self._clock,
@@ -249,6 +257,9 @@ class LoadBalancerDaemon:
         )
         config, loaded = self._config, LoadedFiles(self._config.state_directory)
         self._configurator = Configurator(controller, config.reserved, self._require_possible, loaded, config.version)
+        if config.managed and self._credentials:
+            founded = partial(end_founding, config.state_directory)
+            controller.features.append(RosterKeeper(controller, self._credentials.who.key, founded))
         controller.features.append(self._configurator)
         controller.features.append(ReplicaMonitor(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
@@ -361,6 +372,11 @@ class LoadBalancerDaemon:
         tasks.append(asyncio.create_task(self._reload_at(hangup)))
         if self._wireguard:
             tasks.append(asyncio.create_task(self._wireguard.run(self._operations)))
+        if self._config.managed and self._credentials:
+            directory, api_port = self._config.state_directory, self._config.api_port
+            tasks.append(
+                asyncio.create_task(watch_for_removal(self._controller, self._credentials, directory, api_port))
+            )
         if not self._config.quorum and not self._config.tls:
             tasks.append(asyncio.create_task(watch_address(self._config, self._ip, self._read_config)))
         try:
@@ -393,7 +409,7 @@ class LoadBalancerDaemon:
             if not self._consensus.status().quorum:
                 log.warning("there is no quorum: the edit of lb.toml is merged and applied when there is one again")
             shared, enforces = self._config.shared, self._config.enforces
-            self._controller.announce(replace(self._announcement, shared=shared, enforces=enforces))
+            self._controller.announce(replace(self._controller.me, shared=shared, enforces=enforces))
             self._consensus.introduce(replace(self._hello, shared=shared, enforces=enforces))
 
     def _effective_config(self) -> EffectiveConfig:

@@ -4,14 +4,15 @@ A certificate names its holder in one URI: gale:lb:192.168.1.2, gale:node:web-1,
 Only certificates issued by the configured `ca` are accepted. Replaced files are picked up without a restart.
 """
 
+import hashlib
 import ipaddress
 import re
 import ssl
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from pathlib import Path
@@ -19,6 +20,7 @@ from pathlib import Path
 import structlog
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from gale.config.reading import TlsFiles
@@ -30,6 +32,8 @@ from gale.files import read_bounded
 log = structlog.get_logger()
 
 SCHEME = "gale"
+REVOKED = "its certificate is revoked"
+"""A load balancer recognises by these words in a refusal that it was removed, so they must not change."""
 RELOAD_INTERVAL_S = 1.0
 EXPIRES_SOON = timedelta(days=30)
 REMIND_S = 86_400.0
@@ -64,6 +68,7 @@ class Identity:
 
     role: Role
     name: str  # for a load balancer, its IP address in the quorum
+    key: str = field(default="", compare=False, repr=False)  # the `key_id` of the certificate, if it comes from one
 
     def __post_init__(self) -> None:
         if self.role is Role.LOAD_BALANCER:
@@ -97,7 +102,12 @@ def _identity(certificate: x509.Certificate) -> Identity:
     _, role, name = uris[0].split(":", 2) if uris[0].count(":") >= 2 else ("", "", "")
     if role not in tuple(Role):
         raise ValueError(f"{uris[0][:80]!r} names no role: the roles are {', '.join(Role)}")
-    return Identity(Role(role), name)
+    return Identity(Role(role), name, key_id(certificate.public_key()))
+
+
+def key_id(key: PublicKeyTypes) -> str:
+    """Return the identifier of a public key. It stays the same when a certificate is renewed with the same key."""
+    return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
 def _is_ipv4(text: str) -> bool:
@@ -135,6 +145,8 @@ class Credentials:
         # These are the addresses of the load balancers that have no TLS yet. The Raft transport adds them while TLS is
         # optional.
         self.peers_without_tls: set[str] = set()
+        # This returns the identifiers of the keys that are no longer accepted.
+        self.revoked: Callable[[], Collection[str]] = frozenset
         self._paths = (ca, cert, key)
         self._reload_interval_s = reload_interval_s
         self._lock = threading.Lock()
@@ -151,6 +163,10 @@ class Credentials:
     @property
     def valid_until(self) -> datetime:
         return self._current().valid_until
+
+    def why_revoked(self, who: Identity | None) -> str:
+        """Return why a peer with a valid certificate must be refused all the same, or an empty string."""
+        return f"{who} was removed from the cluster, and {REVOKED}" if who and who.key in self.revoked() else ""
 
     def server_context(self) -> ssl.SSLContext:
         """Return a server context that refuses clients without a valid certificate during the handshake."""

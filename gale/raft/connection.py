@@ -1,6 +1,6 @@
 """Defines the network interface of the Raft transport. tcp.py implements it, and so does the simulator."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
 
@@ -56,6 +56,10 @@ class Streams(Protocol):
         """Send a datagram to a load balancer. It may get lost or arrive twice."""
         ...
 
+    def set_peers(self, addresses: Collection[str]) -> None:
+        """Accept connections and datagrams from these load balancers from now on, and from no others."""
+        ...
+
     def close(self) -> None:
         """Stop listening, and end all connections."""
         ...
@@ -71,6 +75,9 @@ class Alone:
         raise ConnectionRefusedError("this load balancer has no peers")
 
     def send(self, address: str, datagram: bytes) -> None:
+        pass
+
+    def set_peers(self, addresses: Collection[str]) -> None:
         pass
 
     def close(self) -> None:

@@ -99,13 +99,21 @@ class RaftConsensus:
     """RaftConsensus is one load balancer's access to the replicated log.
 
     `hello` is how this load balancer introduces itself to its peers. Create, start and stop the object inside a running
-    event loop.
+    event loop. With `founds`, it may start the log of a cluster that manages its list of load balancers.
     """
 
     def __init__(
-        self, hello: Hello, disk: Disk, codec: ReplicaCodec, streams: Streams, clock: Clock, refusals: Refusals
+        self,
+        hello: Hello,
+        disk: Disk,
+        codec: ReplicaCodec,
+        streams: Streams,
+        clock: Clock,
+        refusals: Refusals,
+        founds: bool = False,
     ) -> None:
         self._hello = hello
+        self._founds = founds
         self._me = hello.address
         self._alone = isinstance(streams, Alone)
         self._clock = clock
@@ -118,7 +126,7 @@ class RaftConsensus:
         self._epoch = 0  # Together with the sequence number, it identifies a proposal.
         self._sequence = 0
         self._last_failure = ""  # why the last attempt to commit a proposal failed
-        self._replica = Replica(hello, disk, codec, streams, refusals, woken=self._tick_soon)
+        self._replica = Replica(hello, disk, codec, streams, refusals, self._tick_soon, founds)
         self._last_state: ClusterState = self._replica.state
         self._recovery = Recovery(self._replica, disk, codec, clock)
         self._deadlines: dict[asyncio.Timeout, float] = {}  # those of waiting proposals, each with its latest time
@@ -143,12 +151,27 @@ class RaftConsensus:
         self._tick()  # This applies the committed entries that are on the disk.
         while self._replica.behind and not self._failing:
             self._tick()
-        # A load balancer without peers may start even though its address has changed.
-        members = self.state.members
-        if not (self._alone and len(members) == 1) and (reason := check_start(members, self._hello.members)):
-            raise ConfigError(f"load_balancer_quorum.addresses: {reason}")
+        self._require_matching_list()
         await self._replica.transport.start()
         self._ticking = asyncio.get_running_loop().create_task(self._tick_forever())
+
+    def _require_matching_list(self) -> None:
+        """Raise ConfigError if lb.toml and the stored log disagree about the list of load balancers."""
+        members, has_roster = self.state.members, self._replica.rosters()[-1].version > 0
+        if self._hello.managed:
+            starts_cluster = self._founds and members in ((), (self._me,))
+            if not (has_roster or starts_cluster or self._replica.learner):
+                raise ConfigError(
+                    "load_balancer_quorum.managed: the stored log is not that of a cluster made by gale-ctl cluster"
+                    " init: remove this key, or start with an empty state directory"
+                )
+        elif has_roster:
+            raise ConfigError(
+                "load_balancer_quorum.managed: must be true, because the stored log holds the list of load balancers"
+            )
+        # A load balancer without peers may start even though its address has changed.
+        elif not (self._alone and len(members) == 1) and (reason := check_start(members, self._hello.members)):
+            raise ConfigError(f"load_balancer_quorum.addresses: {reason}")
 
     def introduce(self, hello: Hello) -> None:
         """Send the peers a new configuration, which they check again. The address and the members must not change."""

@@ -23,6 +23,7 @@ from gale.core.divergence import history_conflict, last_event
 from gale.core.handshake import Hello
 from gale.core.log_limits import check_entry, too_long
 from gale.core.outcome import Outcome, Rejected
+from gale.core.roster import Roster
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import HostError
@@ -34,13 +35,13 @@ from gale.raft.connection import Streams
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal import Journal
 from gale.raft.lease_messages import LeaseMessage
+from gale.raft.peers import COMMAND, Contacts, LoggedRosters
 from gale.raft.voting import ELECTION_MAX_S, ELECTION_MIN_S, Voter, library_s
 from gale.runner import run_slice
 
 log = structlog.get_logger()
 
 APPLY_S = 0.01  # the time for applying entries in one tick, so that the event loop runs in between
-COMMAND = 0  # the library's first byte of an entry that carries a command
 FIRST_ENTRY = (b"\1", 1, 0)  # Every log begins with this empty entry.
 
 
@@ -64,7 +65,7 @@ class Replica(Voter):
     """A Replica holds one copy of the log, and applies its committed entries to `state`.
 
     `woken` is called when a message has arrived and a tick should follow. The constructor raises HostError if the
-    journal is damaged.
+    journal is damaged. With `founds`, it may start the log of a cluster that manages its list of load balancers.
 
     A replica without its log is a learner: it receives the log but does not vote. It may have acknowledged entries that
     it no longer knows, so its vote could elect a leader that lacks them. It votes again once it has everything that was
@@ -79,6 +80,7 @@ class Replica(Voter):
         streams: Streams,
         refusals: Refusals,
         woken: Callable[[], None],
+        founds: bool = False,
     ) -> None:
         self.state = ClusterState()
         self.journal = Journal(disk)
@@ -87,12 +89,15 @@ class Replica(Voter):
         self.on_lease_message: Callable[[str, LeaseMessage], None] = lambda peer, message: None
         self._applying: tuple[int, Steps[tuple[ClusterState, Outcome | None]]] | None = None  # an index, and its work
         self._next: tuple[ClusterState, Outcome | None] = (self.state, None)
-        self._stored_members: tuple[str, ...] = ()
+        self._stored_members: tuple[tuple[str, ...], int] = ((), 0)  # the list in force, and the roster's version
+        self._logged_rosters = LoggedRosters(codec.decode_command)
+        self._contacts = Contacts(hello.address, hello.members)
+        self._followed: object = None  # the peers and rosters that the library and the transport were last given
         self._committed_at_start = 0  # the commit index of the first leader that contacted this replica
         self._snapshots = snapshots.Snapshots(disk, codec, self)
         self.comparison = Comparison(self, hello.address)
         self.disk_error: tuple[str, float] | None = None  # the last error of the log's disk, and when
-        Voter.__init__(self, hello.members)
+        Voter.__init__(self, hello.members, hello.managed, founds)
         pysyncobj.syncobj.createJournal = lambda _: self.journal
         try:
             self._recover(disk)
@@ -130,7 +135,7 @@ class Replica(Voter):
 
     def _recover(self, disk: Disk) -> None:
         """Load the snapshot. If the beginning of the log is lost, start as a learner and get it from the others."""
-        if len(self._members) == 1 and self.journal.learner:
+        if len(self._members) == 1 and self.journal.learner and (self._founds or not self._managed):
             self.journal.set_learner(False)
         lost = ""
         try:
@@ -155,12 +160,31 @@ class Replica(Voter):
         snapshot. An uncommitted one is deleted, because it would block the log.
         """
         oversized = [entry[1] for entry in self.journal[:] if too_long(len(entry[0]))]
-        if not oversized or len(self._members) == 1:
+        if not oversized or not self._has_peers:
             return
         self.forceLogCompaction()
         if uncommitted := [index for index in oversized if index > self.raftCommitIndex]:
             log.warning("removed uncommitted entries that are too long from the log", index=uncommitted[0])
             self.journal.deleteEntriesFrom(uncommitted[0] - self.journal[0][1])
+
+    @property
+    def _has_peers(self) -> bool:
+        return len(self._contacts.addresses) > 1
+
+    def rosters(self) -> list[Roster]:
+        return self._logged_rosters.since(self.state.roster, self.applied_index, self.journal)
+
+    def _follow_rosters(self) -> None:
+        """Update the peers of the library and of the transport from the log."""
+        rosters = self.rosters()
+        peers = self._contacts.peers(rosters, self.learner)
+        if (peers, rosters, self._contacts.version) == self._followed:
+            return
+        self._followed = peers, rosters, self._contacts.version
+        self.transport.set_peers(peers)
+        self._set_peers(peers)
+        if peers and any(too_long(len(entry[0])) for entry in self.journal[:]):
+            self.forceLogCompaction()  # A new peer would refuse these entries, so it has to get a snapshot.
 
     # For RaftConsensus.
 
@@ -168,16 +192,20 @@ class Replica(Voter):
         """Let the library work. Raises DiskError; after a failed sync nothing more is applied."""
         self.journal.barrier()
         self._bootstrap_if_allowed()
-        self._classify_peers()
+        if self._managed:
+            self._follow_rosters()
+        else:
+            self._classify_peers()
         with self._campaigning_only_after_prevote(), self._committing_by_both_lists():
             self.doTick(0)
-        if self.state.members != self._stored_members:  # The next start must know the list in force.
+        members = self.state.members, self.state.roster.version
+        if members != self._stored_members:  # The next start must know the list in force.
             self.journal.store_commit_index()
-            self._stored_members = self.state.members
+            self._stored_members = members
         self._step_down_without_majority()
         if self.leads:
             self.transport.send_heartbeats()
-        if len(self._members) > 1:
+        if self._has_peers:
             self.comparison.tick()
 
     def start_over(self) -> None:
@@ -228,7 +256,7 @@ class Replica(Voter):
         Raises ValueError for a command that other load balancers would refuse.
         """
         command = self._codec.encode_command(proposal)
-        if len(self._members) > 1:
+        if self._has_peers:
             check_entry(bytes([COMMAND]) + command, f"the command {type(proposal.command).__name__}")
         self._applyCommand(command, _guarded(ended), COMMAND)
 
@@ -268,6 +296,9 @@ class Replica(Voter):
 
     def complete_hello(self, hello: Hello) -> Hello:
         state = self.state
+        if self._managed:
+            contacts = self._contacts
+            return replace(hello, birth=state.birth, members=contacts.addresses, roster_version=contacts.version)
         return replace(
             hello,
             fresh=self.fresh,
@@ -275,6 +306,10 @@ class Replica(Voter):
             begins=not self.learner and state.reference is None,
             alone=state.members == (hello.address,),
         )
+
+    def on_hello(self, hello: Hello) -> None:
+        if self._managed:
+            self._contacts.take_hello(hello)
 
     @property
     def now_s(self) -> float:
@@ -367,7 +402,7 @@ class Replica(Voter):
         return outcome
 
     def _SyncObj__parseChangeClusterRequest(self, entry: bytes) -> None:
-        """Do nothing. The members come from the configuration, never from the library's entries."""
+        """Do nothing. The members come from the configuration or the roster, never from the library's entries."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         """Continue from a snapshot, either at the start or when the leader has sent one.

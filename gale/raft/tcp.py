@@ -4,17 +4,21 @@ import asyncio
 import socket
 import ssl
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any
+
+import structlog
 
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import Bounds, LimitedListener
-from gale.net.tls import Credentials, Role, identity
+from gale.net.tls import Credentials, Identity, Role, identity
 from gale.raft.connection import Stream
 from gale.raft.transport import FRAME_MAX
 from gale.raft.udp import Datagrams
+
+log = structlog.get_logger()
 
 CONNECT_S = 0.4
 BOUNDS = Bounds(connections=64, per_source=4, read_ahead=FRAME_MAX)
@@ -28,7 +32,8 @@ class TcpStream:
         self._reader = reader
         self._writer = writer
         self.source = str((writer.get_extra_info("peername") or ("gone", 0))[0])
-        self.identity = _load_balancer(writer)
+        self.holder = _load_balancer(writer)
+        self.identity = self.holder.name if self.holder else None
         with suppress(OSError):
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -85,6 +90,7 @@ class TcpStreams:
         async def admitted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
             stream = TcpStream(reader, writer)
             stream.require_identity(source)
+            self._require_valid(stream)
             self._track(stream)
             await accepted(stream)
 
@@ -117,12 +123,30 @@ class TcpStreams:
         try:
             stream = TcpStream(reader, writer)
             stream.require_identity(ip)
+            self._require_valid(stream)
         except ValueError as violation:
             writer.transport.abort()
             self._refusals.note(source=ip, reason=str(violation))
             raise ConnectionRefusedError(str(violation)) from violation
         self._track(stream)
         return stream
+
+    def _require_valid(self, stream: TcpStream) -> None:
+        if reason := self._why_revoked(stream):
+            raise ValueError(reason)
+
+    def _why_revoked(self, stream: TcpStream) -> str:
+        return self._credentials.why_revoked(stream.holder) if self._credentials else ""
+
+    def set_peers(self, addresses: Collection[str]) -> None:
+        self._listed = {address.rpartition(":")[0] for address in addresses}
+        for stream in self._open:
+            if self._why_revoked(stream):
+                stream.abort()
+        try:
+            self._datagrams.set_peers(addresses)
+        except HostError as error:
+            log.warning("heartbeats and leases of a new load balancer use only TCP", reason=str(error))
 
     def _track(self, stream: TcpStream) -> None:
         """Remember a connection, and whether the peer has TLS, so that calls to its API do the same."""
@@ -145,7 +169,7 @@ class TcpStreams:
         return "" if source in self._listed else "its address is not in load_balancer_quorum.addresses"
 
 
-def _load_balancer(writer: asyncio.StreamWriter) -> str | None:
+def _load_balancer(writer: asyncio.StreamWriter) -> Identity | None:
     """Return the load balancer that the peer's certificate names, or None without TLS."""
     tls = writer.get_extra_info("ssl_object")
     if tls is None:
@@ -153,4 +177,4 @@ def _load_balancer(writer: asyncio.StreamWriter) -> str | None:
     named = identity(tls.getpeercert(binary_form=True))
     if named.role is not Role.LOAD_BALANCER:
         raise ValueError(f"its certificate is that of a {named.role}, {named.name}")
-    return named.name
+    return named

@@ -8,7 +8,7 @@ Pre-votes, leases and reports on the state go to the replica instead.
 import asyncio
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -19,7 +19,7 @@ from pysyncobj.transport import Transport
 import gale
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
-from gale.core.handshake import Hello, compare_hellos
+from gale.core.handshake import HandshakeResult, Hello, compare_hellos
 from gale.log import Refusals
 from gale.raft import lease_messages
 from gale.raft.append_entries import Message, PeerProgress, accepts_reply, contradiction, incoming_append, outgoing
@@ -115,6 +115,7 @@ class PeerTransport(Transport):
         self._streams = streams
         self._peers = {peer.id: Peer(peer) for peer in sorted(peers, key=lambda peer: str(peer.id))}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._started = False
         self._outbox: list[tuple[Stream, bytes]] = []
         self._heartbeats_sent_s = 0.0
         self._bootstrap = Bootstrap(streams, lambda address: bool(self._peers[address].stream), lambda: owner.now_s)
@@ -125,10 +126,29 @@ class PeerTransport(Transport):
 
     async def start(self) -> None:
         await self._streams.serve(self._serve_connection, self._on_datagram)
+        self._started = True
         for address in self._peers:
+            self._contact(address)
+
+    def _contact(self, address: str) -> None:
+        if not self._hello.managed:
             self._spawn(self._bootstrap.watch_peer(address, lambda: self._owner.fresh))
-            if self._me > address:
-                self._spawn(self._dial(address))
+        if self._me > address:
+            self._spawn(self._dial(self._peers[address]))
+
+    def set_peers(self, addresses: Set[str]) -> None:
+        """Connect to new peers, close the connections to former ones, and tell the rest about the present list."""
+        for address in sorted(self._peers.keys() - addresses):
+            self._disconnect(self._peers.pop(address))
+            self._report(address, HandshakeResult())
+        for peer in self._peers.values():
+            with suppress(_IgnoredError):
+                self._resend_hello(peer)
+        self._streams.set_peers(addresses)
+        for address in sorted(addresses - self._peers.keys()):
+            self._peers[address] = Peer(Node(address))
+            if self._started:
+                self._contact(address)
 
     def destroy(self) -> None:
         """Stop the transport. The library calls this method."""
@@ -157,8 +177,8 @@ class PeerTransport(Transport):
         """Return whether a peer runs this version of gale. States are compared only then, since their fields may
         differ.
         """
-        hello = self._peers[address].hello
-        return hello is not None and hello.version == self._hello.version
+        peer = self._peers.get(address)
+        return peer is not None and peer.hello is not None and peer.hello.version == self._hello.version
 
     def reconnect(self) -> None:
         """Close all connections, so that no message that was sent on them counts any longer."""
@@ -212,8 +232,8 @@ class PeerTransport(Transport):
 
     def send_lease(self, address: str, message: LeaseMessage) -> None:
         """Send a lease message over both UDP and TCP, because either may be blocked. The first to arrive counts."""
-        peer = self._peers[address]
-        if peer.hello and peer.hello.key:
+        peer = self._peers.get(address)
+        if peer and peer.hello and peer.hello.key:
             datagram = lease_messages.encode_datagram(peer.hello.key + self._hello.key, message)
             self._streams.send(address, datagram)
             self.send(peer.node, {"type": "lease", "datagram": datagram})
@@ -248,10 +268,10 @@ class PeerTransport(Transport):
             for stream, frame in outbox:
                 _write(stream, frame)
 
-    async def _dial(self, address: str) -> None:
-        """Keep a connection to a peer for as long as the transport runs."""
-        peer = self._peers[address]
-        while True:
+    async def _dial(self, peer: Peer) -> None:
+        """Keep a connection to a load balancer for as long as it is a peer."""
+        address = str(peer.node.id)
+        while self._peers.get(address) is peer:
             if peer.stream is None or _is_stalled(peer, self._owner.now_s):
                 with suppress(OSError, TimeoutError):
                     serving = self._spawn(self._serve_connection(await self._streams.dial(address), expected=address))
@@ -271,7 +291,8 @@ class PeerTransport(Transport):
             peer = self._identify(stream, hello, expected)
             self._compare_hello(own, hello)
             self._adopt_connection(peer, hello, stream)
-            if self._hello is not configured:  # The configuration was reloaded during the handshake.
+            # The configuration may have been reloaded during the handshake, or the list of load balancers changed.
+            if self._hello is not configured or self._owner.complete_hello(configured).members != own.members:
                 self._resend_hello(peer)
             pings = asyncio.get_running_loop().create_task(self._ping(peer, stream))
             while peer.stream is stream:
@@ -309,13 +330,17 @@ class PeerTransport(Transport):
 
         Raises _IgnoredError if no Raft messages may be exchanged with the peer.
         """
-        peer, result = hello.address, compare_hellos(own, hello)
+        result = compare_hellos(own, hello)
+        self._report(hello.address, result)
+        if result.ignored:
+            raise _IgnoredError
+        self._owner.on_hello(hello)
+
+    def _report(self, peer: str, result: HandshakeResult) -> None:
         self._conditions.report(PEER_IGNORED.because(result.ignored, subject=peer, load_balancer=peer))
         self._conditions.report(PEER_DIFFERS.because(result.differs, subject=peer, load_balancer=peer))
         _set_or_remove(self.ignored, peer, result.ignored)
         _set_or_remove(self.differs, peer, result.differs)
-        if result.ignored:
-            raise _IgnoredError
 
     def _adopt_connection(self, peer: Peer, hello: Hello, stream: Stream) -> None:
         """Use this connection from now on, and close the peer's previous one."""

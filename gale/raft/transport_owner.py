@@ -31,6 +31,10 @@ class TransportOwner(Log, Protocol):
         """Return the hello with the current facts about the log filled in."""
         ...
 
+    def on_hello(self, hello: Hello) -> None:
+        """Note what an accepted peer says about the list of load balancers."""
+        ...
+
     @property
     def now_s(self) -> float:
         """Return the time on the library's clock."""

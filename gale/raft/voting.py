@@ -7,6 +7,8 @@ The library counts majorities of the configured list of load balancers only. Whi
 of that list is needed too (gale/core/membership.py). The winner of the library's election therefore waits for further
 votes, the library is shown no higher match indexes than may be committed, and a leader steps down when a majority of
 either list does not reply.
+
+If the log holds the list, the same means enforce a majority of each roster that counts (gale/core/roster.py).
 """
 
 import math
@@ -20,6 +22,7 @@ from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
 from gale.core.membership import agreed, decides, majority_index
+from gale.core.roster import Roster
 from gale.core.state import ClusterState
 from gale.raft import transport
 from gale.raft.append_entries import Message
@@ -60,9 +63,11 @@ class Voter(SyncObj):
     journal: Journal
     _SyncObj__raftElectionDeadline: float
 
-    def __init__(self, members: tuple[str, ...]) -> None:
+    def __init__(self, members: tuple[str, ...], managed: bool, founds: bool) -> None:
         """Set up the voter. This must run before the library's own `__init__`, which already calls this object."""
         self._members = members
+        self._managed = managed  # The log holds the list of load balancers, and `members` has only first contacts.
+        self._founds = founds  # It may start such a log.
         self._prevotes: set[str] = set()  # the replicas that would vote for this one in the next term
         self._may_campaign = False
         self._votes: tuple[int, set[str]] = (0, set())  # the last term in which it got votes, and their senders
@@ -89,10 +94,21 @@ class Voter(SyncObj):
     def fresh(self) -> bool:
         return self.term == 0 and self.journal[-1][1] == 1
 
+    def rosters(self) -> list[Roster]:
+        """Return the applied roster, and the later ones in the log."""
+        raise NotImplementedError
+
+    def _voter_lists(self) -> list[tuple[str, ...]]:
+        """Return the voters of each roster that counts. Before the first roster, only the founder has a vote."""
+        lists = [roster.voters for roster in self.rosters() if roster.version]
+        return lists or [(str(self.selfNode.id),) if self._founds else ()]
+
     @property
     def alone(self) -> bool:
-        """Return whether this replica is the only one on its configured list, or on the list in force."""
+        """Return whether it is the only voter of its configured list, the list in force, or the rosters."""
         me = (str(self.selfNode.id),)
+        if self._managed:
+            return not self.learner and all(voters == me for voters in self._voter_lists())
         return self._members == me or (self.state.members == me and not self.learner)
 
     def leader(self) -> str | None:
@@ -120,10 +136,14 @@ class Voter(SyncObj):
 
     def has_majority(self, yes: Set[str]) -> bool:
         """Return whether these peers and this replica are enough to decide."""
+        if self._managed:
+            return self.decide_without_me(yes | {str(self.selfNode.id)})
         return self.alone or decides(yes | {str(self.selfNode.id)}, self.state.members, self._members)
 
     def decide_without_me(self, peers: Set[str]) -> bool:
         """Return whether these peers are a majority by themselves."""
+        if self._managed:
+            return all(2 * len(peers & set(voters)) > len(voters) for voters in self._voter_lists())
         return agreed(peers, self.state.members, self._members)
 
     def _step_down_without_majority(self) -> None:
@@ -132,14 +152,16 @@ class Voter(SyncObj):
 
     @contextmanager
     def _committing_by_both_lists(self) -> Iterator[None]:
-        """Keep the leader, for one tick, from committing what a majority of the list in force does not have."""
+        """Keep the leader, for one tick, from committing what a majority of another list that counts does not have."""
         in_force = self.state.members
-        if not self.leads or self.alone or not in_force or in_force == self._members:
+        if not self.leads or self.alone or (not self._managed and in_force in ((), self._members)):
             yield
             return
         matches: dict[Node, int] = self._SyncObj__raftMatchIndex  # type: ignore[has-type]
         held = {str(peer.id): index for peer, index in matches.items()}
-        committable = majority_index({**held, str(self.selfNode.id): self.journal[-1][1]}, in_force)
+        held[str(self.selfNode.id)] = self.journal[-1][1]
+        lists = self._voter_lists() if self._managed else [in_force]
+        committable = min(majority_index(held, voters) for voters in lists)
         self._SyncObj__raftMatchIndex = {peer: min(index, committable) for peer, index in matches.items()}
         try:
             yield
@@ -161,9 +183,21 @@ class Voter(SyncObj):
             return
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, observers
 
+    def _set_peers(self, addresses: Set[str]) -> None:
+        """Give the library these peers. Those that vote in no roster that counts are its read-only nodes."""
+        peers = {Node(address) for address in addresses}
+        before = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes
+        for peer in peers - before:
+            self._SyncObj__raftNextIndex[peer] = self.journal[-1][1] + 1  # type: ignore[attr-defined]
+            self._SyncObj__raftMatchIndex[peer] = 0
+            self._SyncObj__lastResponseTime[peer] = -math.inf  # type: ignore[attr-defined]
+        voting = {address for voters in self._voter_lists() for address in voters}
+        voters = {peer for peer in peers if peer.id in voting}
+        self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, peers - voters
+
     def _bootstrap_if_allowed(self) -> None:
         """End the learner state if a majority of the load balancers have no log and never had one."""
-        if self.learner and self.fresh and self.transport.may_start():
+        if self.learner and self.fresh and (self._founds if self._managed else self.transport.may_start()):
             self.journal.set_learner(False)
             log.info("this load balancer starts a new log", members=len(self._members))
 
@@ -190,7 +224,7 @@ class Voter(SyncObj):
             return False
         if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
             return True
-        if self.journal.learner or not self.journal.healthy:
+        if self.journal.learner or not self.journal.healthy or self._is_joining:
             self._postpone_election()
         elif self._may_campaign or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
             self._may_campaign = False
@@ -203,6 +237,15 @@ class Voter(SyncObj):
             for peer in sorted(self.otherNodes, key=lambda peer: str(peer.id)):
                 self.transport.send(peer, request)
         return True
+
+    @property
+    def _is_joining(self) -> bool:
+        """Return whether the log holds the list, and this replica is neither a voter nor leaving.
+
+        One that is leaving still campaigns, because it may have entries that the remaining voters need.
+        """
+        me = str(self.selfNode.id)
+        return self._managed and not any(me in (*roster.voters, *roster.leaving) for roster in self.rosters())
 
     def _postpone_election(self) -> None:
         timeout_s = self._SyncObj__generateRaftTimeout()  # type: ignore[attr-defined]

@@ -134,7 +134,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         handshakes: HandshakeFailures | None,
         refusals: Refusals,
         plain: WithoutCertificate | None = None,
+        why_revoked: Callable[[Identity | None], str] | None = None,
     ) -> None:
+        self._why_revoked = why_revoked
         self._plain = plain
         self._sources = Sources(limits)
         self._handshakes = handshakes
@@ -177,6 +179,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             who = caller(context)
+            if self._why_revoked and (reason := self._why_revoked(who)):
+                await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             called_by_node.set(who is not None and who.role is Role.NODE)
         elif self._plain:
             if reason := await self._plain.refusal(method, context.peer()):

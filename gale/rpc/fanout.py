@@ -21,13 +21,17 @@ class Fanout:
     def __init__(
         self, operator: Operator, quorum: tuple[str, ...], api_port: int, credentials: Credentials | None = None
     ) -> None:
-        # This has the "IP:PORT" of every load balancer, including this one.
-        self.quorum = quorum
+        self._configured = quorum
         # This is the client certificate for calls to the other load balancers.
         self.credentials = credentials
         self._operator = operator
         # This port is used for a load balancer that has not announced its API address yet.
         self._api_port = api_port
+
+    @property
+    def quorum(self) -> tuple[str, ...]:
+        """Return the "IP:PORT" of every load balancer: from the log if that holds the list, or else from lb.toml."""
+        return self._operator.state.roster.addresses or self._configured
 
     async def ask_all(
         self,

@@ -56,6 +56,8 @@ class Site:
         }
 
     async def answer(self, request: Request) -> Response:
+        if self._credentials and (reason := self._credentials.why_revoked(request.who)):
+            return Response(f"{reason}\n", 403)
         if request.path == COMMAND_PATH:
             if request.method != "POST":
                 return Response("this path accepts only POST\n", 405, headers={"allow": "POST"})

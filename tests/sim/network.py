@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import Any
 
 from gale.raft.connection import Stream
@@ -171,6 +171,9 @@ class Host:
         answer.ends.append(there)
         answer.loop.call_soon(_accept, answer, there)
         return here
+
+    def set_peers(self, addresses: Collection[str]) -> None:
+        self.listed = tuple(addresses)
 
     def close(self) -> None:
         self.accepted = None

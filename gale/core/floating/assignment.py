@@ -131,6 +131,8 @@ def _planned_move(
         return None
     others = _eligible_holders(state, address, readiness.eligible_ms) - {floating.holder}
     cause = "it is drained" if floating.holder in state.drained else readiness.ineligible.get(floating.holder, "")
+    if not state.roster.may_hold_addresses(floating.holder):
+        cause = "it is not a voting member of the cluster"
     if cause:
         return (_choose_holder(state, address, floating, others), cause) if others else None
     for load_balancer in sorted(others):
@@ -154,6 +156,7 @@ def _eligible_holders(state: ClusterState, address: FloatingAddress, candidates:
         candidate
         for candidate in candidates
         if candidate not in state.drained
+        and state.roster.may_hold_addresses(candidate)
         and (known := state.load_balancers.get(candidate))
         and any(address.same(configured) for configured in state.in_force(known.shared).floating)
     }

@@ -17,6 +17,7 @@ from gale.core.conditions import Condition, Severity, ineligible_reason
 from gale.core.floating.assignment import assignment
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS, UnheldAddresses
 from gale.core.outcome import Outcome, Rejected
+from gale.core.readiness import REMOVED
 from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState
 from gale.errors import DataplaneError
@@ -57,6 +58,7 @@ class FloatingAddresses(Feature):
         self._addresses = me.shared.floating
         self._is_routed = bool(me.shared.routed)
         self._takes_over = takes_over_without_quorum
+        self._members = me.members
         self._unheld = UnheldAddresses(len(self._addresses), sum(other < self._me for other in me.members))
         self._consensus = consensus
         self._dataplane = dataplane
@@ -78,6 +80,9 @@ class FloatingAddresses(Feature):
         reconciler = self._controller.reconciler
         if reconciler.floating is not None and reconciler.floating != self._addresses:
             self._renumber(reconciler.floating)
+        if self._members != self._controller.me.members and not self._unheld.held:
+            self._members = self._controller.me.members  # The position in the list decides who takes over first.
+            self._unheld = UnheldAddresses(len(self._addresses), sum(other < self._me for other in self._members))
         self._was_served = not self._awaits_first_holder
         if not self._addresses:
             return
@@ -154,7 +159,7 @@ class FloatingAddresses(Feature):
     def _take_over_without_quorum(self, quorum: bool) -> None:
         """Without a quorum, answer for addresses that nobody else answers for."""
         before, now_ms = self._unheld.held, self._clock.monotonic_ms()
-        if quorum or not self._takes_over:
+        if quorum or not self._takes_over or not self._is_member:
             self._unheld.reset()
         elif self._unheld.is_probe_due(now_ms):
             self._unheld.record_responses(self._dataplane.find_holders(), now_ms)
@@ -244,6 +249,12 @@ class FloatingAddresses(Feature):
         return "; ".join(parts)
 
     @property
+    def _is_member(self) -> bool:
+        """Return False for a load balancer that is still joining the cluster, is leaving it, or was removed."""
+        removed = any(condition.code == REMOVED.code for condition in self._controller.conditions)
+        return not removed and self._consensus.state.roster.may_hold_addresses(self._me)
+
+    @property
     def _is_alone(self) -> bool:
         """Return whether this is the only load balancer, both in its file and in the log."""
         return {*self._controller.me.members, *self._consensus.state.members} <= {self._me}
@@ -252,7 +263,8 @@ class FloatingAddresses(Feature):
     def _to_take_again(self) -> bool:
         """Return whether the log assigns it an address that it is about to retake without a quorum."""
         state = self._consensus.state
-        if not self._takes_over or not self._controller.reconciler.attached or self._consensus.status().quorum:
+        takes_over = self._takes_over and self._is_member
+        if not takes_over or not self._controller.reconciler.attached or self._consensus.status().quorum:
             return False
         return any(
             assignment(state, address, self._me) and not address.routed and number not in self._unheld.held

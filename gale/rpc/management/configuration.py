@@ -193,7 +193,7 @@ def preview_reload(text: str, operator: Operator, changes: ConfigChanges, runnin
     new = parse_lb(Path("lb.toml"), text)
     loaded = running.loaded
     preview = pb.ReloadPreview(address=operator.address, needs_restart=needs_restart(loaded, new) if loaded else ())
-    if new.quorum and (reason := check_start(operator.state.members, new.quorum)):
+    if new.quorum and not new.managed and (reason := check_start(operator.state.members, new.quorum)):
         preview.refusal = f"load_balancer_quorum.addresses: {reason}"
         return preview
     try:

@@ -26,9 +26,9 @@ class FlowSharingMethods:
         if request.form != FORM:
             reason = f"flows of form {request.form}: this version sends form {FORM}"
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, reason)
-        tls = self._fanout.credentials
+        tls, who = self._fanout.credentials, caller(context)
         # While TLS is optional, a load balancer that has no certificate yet must receive the flows too.
-        needs_certificate = tls and (not tls.optional or caller(context))
+        needs_certificate = tls and (not tls.optional or who)
         if needs_certificate and (refusal := _certificate_mismatch(request.load_balancer, context)):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
         others = {*self._fanout.quorum, *self._operator.state.load_balancers} - {self._operator.address}
@@ -39,6 +39,8 @@ class FlowSharingMethods:
         try:
             async with aclosing(self._operator.stream_flows(request.load_balancer)) as messages:
                 async for message in messages:
+                    if tls and (refusal := tls.why_revoked(who)):
+                        await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
                     await context.write(flow_batch(message))
         except grpc.aio.InternalError:
             pass  # The receiver disconnected during a write.

@@ -19,6 +19,7 @@ from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.hosts import HostMethods
 from gale.rpc.management.pages import Pages
 from gale.rpc.management.queries import QueryMethods
+from gale.rpc.management.roster import RosterMethods
 from gale.rpc.management.wireguard import WireGuardControl, WireGuardMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import api_pb2_grpc as services
@@ -56,6 +57,7 @@ class ManagementApi(services.ManagementServiceServicer):
             self.draining,
             QueryMethods(operator, fanout, effective_config, small_only, unheld),
             CommandMethods(operator, fanout),
+            RosterMethods(operator, fanout),
             ClientMethods(operator),
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),

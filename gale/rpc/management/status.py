@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from gale.core.listed_nodes import nodes_to_show
+from gale.core.roster import VOTER
 from gale.core.services.edits import join_some
 from gale.core.services.failed_members import Reasons, failed_on
 from gale.core.state import ClusterState, Node
@@ -72,8 +73,12 @@ async def cluster_status(
         load_balancers=sorted(load_balancers, key=lambda load_balancer: load_balancer.address),
         applied_index=asked.applied_index,
         degraded=asked.degraded,
+        voters=state.roster.voters,
     )
     for load_balancer in status.load_balancers:
+        seat = state.roster.seat(load_balancer.address)
+        if seat and seat.role != VOTER and load_balancer.role in ("follower", "learner"):
+            load_balancer.role = seat.role
         load_balancer.drained = load_balancer.address in state.drained
         load_balancer.addresses.extend(held_by(state, load_balancer.address))
     also_probed = frozenset(asked.doubted)

@@ -171,6 +171,7 @@ class ClusterStatus(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     DEGRADED_FIELD_NUMBER: _builtins.int
     UNHELD_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     leader: _builtins.str
     """This is the leader's quorum address. It is absent while there is no leader."""
@@ -194,6 +195,10 @@ class ClusterStatus(_message.Message):
     def unheld(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This has an explanation for each service address that no load balancer has and that no client has reached."""
 
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the cluster manages its list of load balancers, these count for the quorum. Otherwise it is empty."""
+
     def __init__(
         self,
         *,
@@ -206,17 +211,75 @@ class ClusterStatus(_message.Message):
         applied_index: _builtins.int = ...,
         degraded: _abc.Iterable[_builtins.str] | None = ...,
         unheld: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
         next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "next_page_token", b"next_page_token", "nodes", b"nodes", "quorum", b"quorum", "term", b"term", "unheld", b"unheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "next_page_token", b"next_page_token", "nodes", b"nodes", "quorum", b"quorum", "term", b"term", "unheld", b"unheld", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leader) -> _WhichOneofReturnType__leader | None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class RemoveLoadBalancerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    """This is its "IP" or "IP:PORT"."""
+    why: _builtins.str
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveLoadBalancerRequest: _TypeAlias = RemoveLoadBalancerRequest  # noqa: Y015
+
+@_typing.final
+class RemoveLoadBalancerResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    """This is its quorum address."""
+    removed: _builtins.bool
+    """If this is false, it no longer votes, but still has to hand over a floating address or the leadership."""
+    warning: _builtins.str
+    """This is set if the remaining load balancers do not survive a failure although there are several."""
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These load balancers count for the quorum from now on."""
+
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        removed: _builtins.bool = ...,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "removed", b"removed", "voters", b"voters", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveLoadBalancerResponse: _TypeAlias = RemoveLoadBalancerResponse  # noqa: Y015
 
 @_typing.final
 class LoadBalancerStatus(_message.Message):
@@ -299,7 +362,7 @@ class LoadBalancerStatus(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
-    """This is leader, follower, learner, unreachable or ignored."""
+    """This is leader, follower, learner, joining, leaving, unreachable or ignored."""
     applied_index: _builtins.int
     generation: _builtins.int
     """This is the generation of the forwarding state that is in its BPF maps."""

@@ -67,6 +67,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_orders__pb2.SetDrainRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_orders__pb2.SetDrainResponse.FromString,
                 _registered_method=True)
+        self.RemoveLoadBalancer = channel.unary_unary(
+                '/gale.v1.ManagementService/RemoveLoadBalancer',
+                request_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
+                _registered_method=True)
         self.GetCounters = channel.unary_unary(
                 '/gale.v1.ManagementService/GetCounters',
                 request_serializer=gale_dot_v1_dot_api__pb2.GetCountersRequest.SerializeToString,
@@ -276,6 +281,14 @@ class ManagementServiceServicer:
     def SetDrain(self, request, context):
         """Drains or undrains a node. A drained node gets no new flows. Fails with FAILED_PRECONDITION if there is no such
         node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveLoadBalancer(self, request, context):
+        """Takes a load balancer out of a cluster that manages its list, and revokes its certificate. Fails with
+        FAILED_PRECONDITION if the others would have no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -548,6 +561,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     request_deserializer=gale_dot_v1_dot_orders__pb2.SetDrainRequest.FromString,
                     response_serializer=gale_dot_v1_dot_orders__pb2.SetDrainResponse.SerializeToString,
             ),
+            'RemoveLoadBalancer': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveLoadBalancer,
+                    request_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.SerializeToString,
+            ),
             'GetCounters': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCounters,
                     request_deserializer=gale_dot_v1_dot_api__pb2.GetCountersRequest.FromString,
@@ -817,6 +835,33 @@ class ManagementService:
             '/gale.v1.ManagementService/SetDrain',
             gale_dot_v1_dot_orders__pb2.SetDrainRequest.SerializeToString,
             gale_dot_v1_dot_orders__pb2.SetDrainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveLoadBalancer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/RemoveLoadBalancer',
+            gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
+            gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,9 @@ class GetConfigResponse(_message.Message):
     CHECKS_BEFORE_ROUTING_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    ROSTER_VERSION_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     load_balancer: _builtins.str
     """This is the load balancer's quorum address, "IP:PORT"."""
@@ -81,6 +84,10 @@ class GetConfigResponse(_message.Message):
     checks_timeout_ms: _builtins.int
     """A check counts as missed after this much silence."""
     checks_before_routing: _builtins.int
+    roster_version: _builtins.int
+    """This increases with every change of that list."""
+    cluster: _builtins.str
+    """This identifies the cluster. Only versions of the same cluster can be compared."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedService]:
         """The load balancer serves these services. Nodes use them to configure themselves."""
@@ -88,6 +95,10 @@ class GetConfigResponse(_message.Message):
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These are its private IPv4 and IPv6 addresses. Tunnelled packets come only from these."""
+
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the cluster manages its list of load balancers, these are their IPv4 addresses. Otherwise it is empty."""
 
     def __init__(
         self,
@@ -99,10 +110,13 @@ class GetConfigResponse(_message.Message):
         checks_before_routing: _builtins.int = ...,
         services: _abc.Iterable[Global___ResolvedService] | None = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        load_balancers: _abc.Iterable[_builtins.str] | None = ...,
+        roster_version: _builtins.int = ...,
+        cluster: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "services", b"services", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "roster_version", b"roster_version", "services", b"services", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,6 +106,8 @@ class Hello(_message.Message):
     ALONE_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    MANAGED_FIELD_NUMBER: _builtins.int
+    ROSTER_VERSION_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """This is the version of this protocol."""
     address: _builtins.str
@@ -125,6 +127,11 @@ class Hello(_message.Message):
     """The sender accepts another Hello on the same connection, which announces a reloaded configuration."""
     version: _builtins.str
     """This is the sender's version of gale, and is empty before 0.5. Peers of the same version exchange StateReports."""
+    managed: _builtins.bool
+    """The sender takes the list of load balancers from the log. `members` is then the newest committed list that it knows
+    of, and `roster_version` is the version of that list, or 0 for the first contacts in its lb.toml.
+    """
+    roster_version: _builtins.int
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The sender is configured with this list of load balancers."""
@@ -148,10 +155,12 @@ class Hello(_message.Message):
         alone: _builtins.bool = ...,
         renews: _builtins.bool = ...,
         version: _builtins.str = ...,
+        managed: _builtins.bool = ...,
+        roster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shared", b"shared"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "members", b"members", "protocol", b"protocol", "renews", b"renews", "shared", b"shared", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "managed", b"managed", "members", b"members", "protocol", b"protocol", "renews", b"renews", "roster_version", b"roster_version", "shared", b"shared", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

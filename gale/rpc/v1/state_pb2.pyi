@@ -81,6 +81,7 @@ class Command(_message.Message):
     BAN_CLIENTS_FIELD_NUMBER: _builtins.int
     REMOVE_NODE_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    SET_ROSTER_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -134,6 +135,8 @@ class Command(_message.Message):
     @_builtins.property
     def restore(self) -> Global___Restore: ...
     @_builtins.property
+    def set_roster(self) -> Global___SetRoster: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """For an admin command, this says who gave it and why."""
 
@@ -166,13 +169,14 @@ class Command(_message.Message):
         ban_clients: Global___BanClients | None = ...,
         remove_node: Global___RemoveNode | None = ...,
         restore: Global___Restore | None = ...,
+        set_roster: Global___SetRoster | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "set_roster"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -212,6 +216,81 @@ class Restore(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Restore: _TypeAlias = Restore  # noqa: Y015
+
+@_typing.final
+class SetRoster(_message.Message):
+    """SetRoster replaces the list of load balancers, if its version follows that of the present one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROSTER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def roster(self) -> Global___Roster: ...
+    def __init__(
+        self,
+        *,
+        roster: Global___Roster | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetRoster: _TypeAlias = SetRoster  # noqa: Y015
+
+@_typing.final
+class Roster(_message.Message):
+    """A Roster is the list of load balancers of a cluster that manages the list itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    SEATS_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    @_builtins.property
+    def seats(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seat]: ...
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        seats: _abc.Iterable[Global___Seat] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seats", b"seats", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Roster: _TypeAlias = Roster  # noqa: Y015
+
+@_typing.final
+class Seat(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    """This is the load balancer's quorum address, "IP:PORT"."""
+    key: _builtins.str
+    """This is the SHA-256 hash of the public key in its certificate."""
+    role: _builtins.str
+    """This is joining, voter or leaving."""
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        key: _builtins.str = ...,
+        role: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "key", b"key", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Seat: _TypeAlias = Seat  # noqa: Y015
 
 @_typing.final
 class BanClients(_message.Message):
@@ -2122,6 +2201,8 @@ class SnapshotHead(_message.Message):
     MESH_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
+    ROSTER_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     generation: _builtins.int
     forgotten_epoch: _builtins.int
@@ -2155,6 +2236,14 @@ class SnapshotHead(_message.Message):
     def files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This has the digest of each load balancer's file."""
 
+    @_builtins.property
+    def roster(self) -> Global___Roster:
+        """This is absent while each lb.toml has the list of load balancers."""
+
+    @_builtins.property
+    def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the hashes of the keys of load balancers that were removed."""
+
     def __init__(
         self,
         *,
@@ -2173,10 +2262,12 @@ class SnapshotHead(_message.Message):
         mesh: _abc.Iterable[Global___MeshNode] | None = ...,
         birth: _builtins.str = ...,
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        roster: Global___Roster | None = ...,
+        revoked: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference", "roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reference: _TypeAlias = _typing.Literal["reference"]  # noqa: Y015
     _WhichOneofArgType__reference: _TypeAlias = _typing.Literal["_reference", b"_reference"]  # noqa: Y015

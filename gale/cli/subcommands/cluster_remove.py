@@ -1,0 +1,49 @@
+"""Implements `gale-ctl cluster remove`."""
+
+from collections.abc import Iterable
+
+import click
+
+from gale.cli.command import Session, action, complete_load_balancer
+from gale.cli.output import CommandResult
+from gale.cli.subcommands.node import why_option
+from gale.rpc.to_dict import to_dict
+from gale.rpc.v1 import api_pb2 as pb
+
+REMOVE_S = 40.0
+
+
+@click.command()
+@click.argument("load_balancer", shell_complete=complete_load_balancer)
+@why_option
+@action(timeout_s=REMOVE_S)
+async def remove(session: Session, load_balancer: str, why: str) -> CommandResult:
+    """Take a load balancer out of the cluster, and revoke its certificate.
+
+    It may be running or dead. It stops voting, hands over the leadership and its floating addresses, and is then
+    removed. The command is refused if the others would have no quorum. It works only in a cluster that was made by
+    `gale-ctl cluster init`.
+
+    Exit code 1 means that it no longer votes, but has not finished handing over. The cluster completes the removal by
+    itself as soon as another load balancer can take over.
+
+    \b
+    Example:
+      gale-ctl cluster remove 192.168.1.4 --why "replaced by new hardware"
+    """
+    request = pb.RemoveLoadBalancerRequest(load_balancer=load_balancer, why=why)
+    answer = to_dict(await session.ask("RemoveLoadBalancer", request))
+
+    def lines() -> Iterable[str]:
+        if answer["removed"]:
+            yield f"load balancer {answer['load_balancer']}: removed, and its certificate is revoked"
+        else:
+            yield (
+                f"load balancer {answer['load_balancer']}: no longer votes, but is not removed until another one has"
+                " taken over from it: see gale-ctl address list"
+            )
+        yield f"these load balancers vote: {', '.join(answer['voters'])}"
+        if answer["warning"]:
+            yield f"warning: {answer['warning']}"
+
+    return CommandResult(answer, lines, failed=not answer["removed"])

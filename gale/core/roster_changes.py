@@ -1,0 +1,56 @@
+"""Applies a new roster to the state, and chooses the changes of the roster that need no operator (roster.py)."""
+
+from gale.core.commands import SetRoster
+from gale.core.roster import VOTER, Roster, Seat
+from gale.core.state import ClusterState
+from gale.core.state_builder import StateBuilder
+
+CHANGED_MEANWHILE = "the list of load balancers has changed in the meantime: try again"
+
+
+def set_roster(draft: StateBuilder, command: SetRoster) -> str:
+    """Put a roster in force, and revoke the keys that it no longer has. Returns an error, or an empty string.
+
+    Whether the roster takes effect must depend on `Roster.follows` alone, because replicas predict it from their logs.
+    """
+    before, after = draft.roster, command.roster
+    if not after.follows(before):
+        return "" if after == before else CHANGED_MEANWHILE
+    for address in sorted({*before.addresses, *after.addresses}):
+        old, new = before.seat(address), after.seat(address)
+        if old != new:
+            cause = f"{_cause(old, new)}: {command.audit.why}" if command.audit.why else _cause(old, new)
+            draft.record(f"load balancer {address}", old.role if old else "none", new.role if new else "removed", cause)
+    draft.roster = after
+    draft.revoked |= {seat.key for seat in before.seats} - {seat.key for seat in after.seats}
+    return ""
+
+
+def _cause(old: Seat | None, new: Seat | None) -> str:
+    if new is None:
+        return "its certificate is revoked"
+    if new.role == VOTER:
+        return "it has caught up with the log" if old else "it starts the cluster"
+    return "an operator removes it" if old and old.role != new.role else "it asks to join"
+
+
+def next_roster(state: ClusterState, me: Seat, *, leads: bool, forwards: bool) -> Roster | None:
+    """Return the roster that a load balancer should propose, or None. It must have caught up with the log.
+
+    A new load balancer proposes its own promotion, which proves that it works and reaches the leader. The leader drops
+    one that is leaving once that has no floating address left, or is dead. It never drops itself: the others might not
+    learn that this was committed, and would wait for its vote.
+    """
+    roster = state.roster
+    if not roster.version:
+        return roster.with_seat(Seat(me.address, me.key, VOTER)) if leads else None
+    if roster.seat(me.address) == me and forwards and me.address in state.load_balancers:
+        return roster.with_role(me.address, VOTER)
+    if not leads:
+        return None
+    holders = {address for floating in state.floating.values() for address in (floating.holder, floating.to)}
+    for address in roster.leaving:
+        known = state.load_balancers.get(address)
+        if address != me.address and not (address in holders and known and known.alive):
+            return roster.without(address)
+    return None

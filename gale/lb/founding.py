@@ -1,0 +1,33 @@
+"""Keeps the permission to start a new cluster, which `gale-ctl cluster init` gives to one load balancer, once.
+
+The lb.toml of that load balancer lists only itself, also after others have joined. If the file alone allowed it to
+start a log, it would start a second cluster after losing its disk, and would claim the floating addresses of the first.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+from gale.errors import HostError
+from gale.files import make_directory, write_durably
+
+FOUNDER = "founder"
+"""This file in the state directory is the permission. Only its existence matters."""
+
+
+def allow_founding(directory: Path) -> None:
+    """Let the load balancer with this state directory start a new cluster. Raises HostError."""
+    try:
+        make_directory(directory, 0o700)
+        write_durably(directory / FOUNDER, b"")
+    except OSError as error:
+        raise HostError(f"{directory}: cannot hold the log: {error.strerror}") from error
+
+
+def may_found(directory: Path) -> bool:
+    return (directory / FOUNDER).exists()
+
+
+def end_founding(directory: Path) -> None:
+    """Withdraw the permission, because the cluster exists. After a failure, the next start tries again."""
+    with suppress(OSError):
+        (directory / FOUNDER).unlink()

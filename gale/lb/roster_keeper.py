@@ -1,0 +1,82 @@
+"""Does one load balancer's part in changing a list of load balancers that the log holds (gale/core/roster.py)."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from gale.core.commands import SetRoster
+from gale.core.conditions import Condition, Severity
+from gale.core.roster import Seat, failure_tolerance_warning
+from gale.core.roster_changes import next_roster
+from gale.core.state import ClusterState
+from gale.errors import ConsensusError
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.lb.proposer import Proposer
+
+TWO_VOTERS = Condition("two load balancers", severity=Severity.WARNING)
+UNFINISHED = Condition("unfinished change of load balancers", severity=Severity.WARNING)
+NO_CONTACTS = Condition("no log", blocks_readiness=True)
+
+
+class RosterKeeper(Feature):
+    """The RosterKeeper proposes the first roster, promotes this load balancer, and lets leaving ones go.
+
+    `key` identifies the key in this load balancer's certificate. `founded` is called once the log has a roster.
+    """
+
+    name = "list of load balancers"
+
+    def __init__(self, controller: Controller, key: str, founded: Callable[[], None] = lambda: None) -> None:
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._me = Seat(controller.address, key)
+        self._founded: Callable[[], None] | None = founded
+        self._proposer = Proposer(controller.consensus, lambda command, outcome: controller.wake())
+        self._handing_over: asyncio.Task[None] | None = None
+
+    def step(self, state: ClusterState) -> None:
+        controller, status = self._controller, self._consensus.status()
+        if state.roster.version and self._founded:
+            self._founded()
+            self._founded = None
+        if self._me.address in state.roster.addresses and controller.me.members != state.roster.addresses:
+            controller.announce(replace(controller.me, members=state.roster.addresses))
+        if not status.quorum or status.learner or not self._proposer.idle:
+            return
+        leads = status.leader == self._me.address
+        if leads and self._me.address in state.roster.leaving:
+            if self._handing_over is None or self._handing_over.done():
+                self._handing_over = asyncio.get_running_loop().create_task(self._hand_over())
+        elif roster := next_roster(state, self._me, leads=leads, forwards=controller.reconciler.attached):
+            self._proposer.propose(SetRoster(controller.clock.wall_ms(), roster))
+
+    async def _hand_over(self) -> None:
+        with suppress(ConsensusError):  # The next step tries again, and the status shows that it is still leaving.
+            await self._consensus.hand_over()
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield warnings about the roster. Only the leader has them, so that the cluster's status shows them once."""
+        roster, status = self._controller.state.roster, self._consensus.status()
+        if status.learner and not roster.version and len(self._controller.me.members) == 1:
+            yield NO_CONTACTS.because(
+                "it has no log, and knows no other load balancer to copy it from",
+                "add the others to load_balancer_quorum.addresses and restart it",
+            )
+        if status.leader not in (None, self._me.address):
+            return
+        yield TWO_VOTERS.because(failure_tolerance_warning(roster))
+        for address in roster.joining:
+            yield UNFINISHED.because(
+                f"{address} is joining, and does not vote until it has caught up",
+                "if that does not happen, repeat gale-ctl cluster join there, or use gale-ctl cluster remove",
+            )
+        for address in roster.leaving:
+            yield UNFINISHED.because(
+                f"{address} is leaving", "it is removed when other load balancers have taken its floating addresses"
+            )
+
+    def close(self) -> None:
+        if self._handing_over:
+            self._handing_over.cancel()

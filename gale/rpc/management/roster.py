@@ -1,0 +1,100 @@
+"""Adds and removes load balancers in a cluster whose log holds their list (gale/core/roster.py)."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import grpc
+
+from gale.contracts import Operator
+from gale.core.commands import AuditInfo, SetRoster
+from gale.core.readiness import REMOVED
+from gale.core.roster import Roster, adding, failure_tolerance_warning, removing
+from gale.core.roster_changes import CHANGED_MEANWHILE
+from gale.errors import ConsensusError
+from gale.rpc.audit import author_of_call, catch_up
+from gale.rpc.client import fetch_local_status
+from gale.rpc.fanout import ASK_DATAPLANE_S, Fanout
+from gale.rpc.management.commands import POLL_S, named_load_balancer
+from gale.rpc.v1 import api_pb2 as pb
+
+ATTEMPTS = 10  # A change is repeated if another one gets into the log first.
+LEAVING_S = 20.0  # A call waits this long for a load balancer to hand over its addresses and the leadership.
+
+
+async def add_load_balancer(operator: Operator, address: str, key: str, audit: AuditInfo) -> tuple[str, ...]:
+    """Let the load balancer at "IP:PORT" join, and return the addresses of all. The call may be repeated.
+
+    `key` identifies the key of its certificate. It votes only after it has caught up. Raises ValueError if it cannot
+    join, and ConsensusError if the change cannot be committed.
+    """
+    await operator.barrier()
+    ip = address.rpartition(":")[0]
+    if any(ip in (*floating.public, *floating.source) for floating in operator.state.shared.floating):
+        raise ValueError(f"{ip} is a floating address of this cluster: a load balancer needs an address of its own")
+    await _change(operator, lambda roster: adding(roster, operator.state.revoked, address, key), audit)
+    return operator.state.roster.addresses
+
+
+async def _change(operator: Operator, change: Callable[[Roster], Roster | None], audit: AuditInfo) -> None:
+    """Commit what `change` makes of the roster, until it has nothing left to change.
+
+    Raises ConsensusError, or the ValueError of `change`.
+    """
+    for _ in range(ATTEMPTS):
+        if not (roster := change(operator.state.roster)):
+            return
+        await operator.order(SetRoster(0, roster, audit))
+    raise ConsensusError(CHANGED_MEANWHILE)
+
+
+@dataclass(frozen=True)
+class RosterMethods:
+    """RosterMethods serves the call that removes a load balancer."""
+
+    _operator: Operator
+    _fanout: Fanout
+
+    async def RemoveLoadBalancer(
+        self, request: pb.RemoveLoadBalancerRequest, context: grpc.aio.ServicerContext
+    ) -> pb.RemoveLoadBalancerResponse:
+        operator = self._operator
+        if not request.load_balancer:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "name the load balancer by its address")
+        await catch_up(operator, context)
+        address = await named_load_balancer(self._fanout, request.load_balancer, context)
+        author = author_of_call(context, request.why, operator.address)
+        working = await self._working()
+        try:
+            await _change(operator, lambda roster: removing(roster, address, working), author)
+        except ValueError as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
+        except ConsensusError as error:
+            await context.abort(grpc.StatusCode.ABORTED, str(error))
+        end_s = asyncio.get_running_loop().time() + LEAVING_S
+        while not self._is_gone(address):
+            if asyncio.get_running_loop().time() > end_s:
+                break
+            await asyncio.sleep(POLL_S)
+        return pb.RemoveLoadBalancerResponse(
+            load_balancer=address,
+            removed=self._is_gone(address),
+            voters=operator.state.roster.voters,
+            warning=failure_tolerance_warning(operator.state.roster),
+        )
+
+    async def _working(self) -> set[str]:
+        """Return the load balancers that answer now, follow a leader, and have the log."""
+        answers = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_DATAPLANE_S))
+        working = {
+            address
+            for address, status in answers.items()
+            if not isinstance(status, str) and status.quorum and not status.learner
+        }
+        return working | {self._operator.address}
+
+    def _is_gone(self, address: str) -> bool:
+        """Return whether a load balancer has left. The log does not tell that to the load balancer itself."""
+        if address == self._operator.address and REMOVED.code in self._operator.local_status().problems:
+            return True
+        return address not in self._operator.state.roster.leaving
