@@ -28,7 +28,7 @@ from bench.packet_rig import (
     settings,
 )
 from gale.dataplane.links import Hop
-from gale.dataplane.listeners import changed_services
+from gale.dataplane.listeners import with_changed_services
 from gale.dataplane.settings import Listener
 from gale.linux.bpf.test_run import run_program
 
@@ -54,7 +54,7 @@ def prepared(mode: str, services: int, used: int) -> packet.Timing:
         )
     listeners = tuple(Listener(f"s{each}", *destination(each), "tcp", 443, mode) for each in range(services))
     wanted = replace(settings(mode, 1), listeners=listeners)
-    rig.maps.write_directory(changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))
+    rig.maps.write_directory(with_changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))
     for flow in range(FLOWS):
         ends = client(4, flow), destination(flow % used)
         rig.store_flows(TO_NODE + flow, [frame(FAMILY, *ends)])

@@ -292,7 +292,7 @@ class Inspection(Protocol):
         """
 
 
-class Reconciled(Protocol):
+class DataplaneControl(Protocol):
     """Reconciled is the part of the data plane that the reconciler keeps equal to the committed state."""
 
     @property
@@ -382,7 +382,7 @@ class Answering(Protocol):
         """Return the MAC address of another machine for each public or source address that both claim."""
 
 
-class Dataplane(Reconciled, Answering, Protocol):
+class Dataplane(DataplaneControl, Answering, Protocol):
     """The Dataplane is the kernel side of one load balancer."""
 
 

@@ -23,7 +23,7 @@ from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.sharing import flow_sharing
-from gale.dataplane.listeners import Directory, changed_services
+from gale.dataplane.listeners import Directory, with_changed_services
 from gale.dataplane.maintenance import Maintenance
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.programs.program import Program
@@ -220,7 +220,7 @@ class BpfDataplane:
             return False
         old = self._maps.directory
         if changed:
-            directory = changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
+            directory = with_changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
             self._started.serve(settings, directory)

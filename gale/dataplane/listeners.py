@@ -235,7 +235,7 @@ def number_services(services: Mapping[str, Sequence[Listener]], old: Directory) 
     return tuple(names.get(number, "") for number in range(max(names, default=-1) + 1))
 
 
-def changed_services(
+def with_changed_services(
     old: Directory, settings: DataplaneSettings, changed: Collection[str], now: int, learning: int
 ) -> Directory:
     """Return the directory after the services in `changed` were added, removed or changed.

@@ -22,7 +22,7 @@ from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray, describe_value
 from gale.dataplane.programs.program import Program
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_tables import SlotTables
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -69,7 +69,7 @@ class NodeIncarnation:
 
 
 _NO_NODES: Mapping[int, NodeIncarnation] = MappingProxyType({})
-_NO_TABLES: Mapping[str, MovedSlots] = MappingProxyType({})
+_NO_TABLES: Mapping[str, FlaggedSlotTable] = MappingProxyType({})
 
 
 class Maps:
@@ -81,7 +81,7 @@ class Maps:
         settings: DataplaneSettings,
         directory: Directory | None = None,
         previous_nodes: Mapping[int, NodeIncarnation] = _NO_NODES,
-        tables: Mapping[str, MovedSlots] = _NO_TABLES,
+        tables: Mapping[str, FlaggedSlotTable] = _NO_TABLES,
     ) -> None:
         """Write the directory and the access lists. `previous_nodes` and `tables` come from the maps of the previous
         programs.

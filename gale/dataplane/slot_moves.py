@@ -32,7 +32,7 @@ _zeroes = cache(bytes)
 
 
 @dataclass(frozen=True)
-class MovedSlots:
+class FlaggedSlotTable:
     """A FlaggedSlotTable holds all slots of one service with their flags, in the layout that the packet path reads."""
 
     owners: bytes
@@ -41,15 +41,15 @@ class MovedSlots:
     """Each slot has a `struct move` here, which is all zeroes unless the slot is flagged."""
 
     @staticmethod
-    def of_bytes(table: bytes) -> "MovedSlots":
+    def of_bytes(table: bytes) -> "FlaggedSlotTable":
         """Read a value of the map `slot_tables`, which versions up to 0.3 have."""
         owners = len(table) * _OWNER_BYTES // (_OWNER_BYTES + _MOVE.size)
-        return MovedSlots(table[:owners], table[owners:])
+        return FlaggedSlotTable(table[:owners], table[owners:])
 
     @staticmethod
-    def of(owners: bytes) -> "MovedSlots":
+    def of(owners: bytes) -> "FlaggedSlotTable":
         """Return a table in which no slot has moved."""
-        return MovedSlots(owners, _zeroes(len(owners) // _OWNER_BYTES * _MOVE.size))
+        return FlaggedSlotTable(owners, _zeroes(len(owners) // _OWNER_BYTES * _MOVE.size))
 
     @property
     def slots(self) -> int:
@@ -103,7 +103,7 @@ class MovedSlots:
         return lost
 
 
-def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlots:
+def moved(table: FlaggedSlotTable, owners: bytes, now: int, learning: int) -> FlaggedSlotTable:
     """Return the table after its slots were given to these owners. A slot that gets another owner is flagged.
 
     If the two tables differ in size, the smaller one is repeated to the size of the larger, which sends every hash to
@@ -129,19 +129,19 @@ def moved(table: MovedSlots, owners: bytes, now: int, learning: int) -> MovedSlo
             if previous != NO_NODE and age(began, now) >= learning:
                 _MOVE.pack_into(moves, slot * _MOVE.size, since, now, previous)
         new_owners[slot] |= MOVED
-    return MovedSlots(new_owners.tobytes(), bytes(moves))
+    return FlaggedSlotTable(new_owners.tobytes(), bytes(moves))
 
 
-def without_flags(table: MovedSlots, slots: Iterable[int]) -> MovedSlots:
+def without_flags(table: FlaggedSlotTable, slots: Iterable[int]) -> FlaggedSlotTable:
     """Return the table without the flags of these slots."""
     owners, moves = array("H", table.owners), bytearray(table.moves)
     for slot in slots:
         owners[slot] &= ~MOVED
         _MOVE.pack_into(moves, slot * _MOVE.size, 0, 0, 0)
-    return MovedSlots(owners.tobytes(), bytes(moves))
+    return FlaggedSlotTable(owners.tobytes(), bytes(moves))
 
 
-def with_flags(table: MovedSlots, slots: Mapping[int, int], began: int) -> MovedSlots:
+def with_flags(table: FlaggedSlotTable, slots: Mapping[int, int], began: int) -> FlaggedSlotTable:
     """Return the table with these slots flagged, each since the given time.
 
     `began` is recorded as the start of their learning time. It must be so long ago that this time is over.
@@ -152,10 +152,10 @@ def with_flags(table: MovedSlots, slots: Mapping[int, int], began: int) -> Moved
             moves, slot * _MOVE.size, since % JIFFIES_MODULUS, began % JIFFIES_MODULUS, owners[slot] & ~MOVED
         )
         owners[slot] |= MOVED
-    return MovedSlots(owners.tobytes(), bytes(moves))
+    return FlaggedSlotTable(owners.tobytes(), bytes(moves))
 
 
-def with_flag_time(table: MovedSlots, slots: Iterable[int], since: int) -> MovedSlots:
+def with_flag_time(table: FlaggedSlotTable, slots: Iterable[int], since: int) -> FlaggedSlotTable:
     """Return the table as if these slots had been flagged at that time. Connections last seen before then no longer
     count.
     """
@@ -163,7 +163,7 @@ def with_flag_time(table: MovedSlots, slots: Iterable[int], since: int) -> Moved
     for slot in slots:
         _, began, previous = _move(moves, slot)
         _MOVE.pack_into(moves, slot * _MOVE.size, since % JIFFIES_MODULUS, began, previous)
-    return MovedSlots(table.owners, bytes(moves))
+    return FlaggedSlotTable(table.owners, bytes(moves))
 
 
 def age(moment: int, now: int) -> int:

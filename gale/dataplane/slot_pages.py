@@ -7,7 +7,7 @@ table is written to free pages, and one word in `active` then switches to it, so
 from collections import deque
 from collections.abc import Mapping
 
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap
 
@@ -32,7 +32,7 @@ class SlotPages:
         self._quarantined = deque[int]()
         self._pages_with_moves = set[int]()  # pages in `slot_moves`
 
-    def add(self, table: MovedSlots) -> int:
+    def add(self, table: FlaggedSlotTable) -> int:
         """Write a table to free pages, and return its location. Raises DataplaneError."""
         count = -(-table.slots // PAGE)
         first = self._taken.find(bytes(count))
@@ -56,7 +56,7 @@ class SlotPages:
                 self._pages_with_moves.remove(page)
                 self._moves.delete(page)
 
-    def write(self, location: int, table: MovedSlots) -> None:
+    def write(self, location: int, table: FlaggedSlotTable) -> None:
         """Write a table to its location. The records of moves come first, because a flag makes packets read them."""
         if table.has_moved:
             moves = {
@@ -68,13 +68,13 @@ class SlotPages:
             self._moves.update_many(moves)
         self._owners.update_many(_cut(location, table.owners, _OWNERS))
 
-    def read(self, location: int) -> MovedSlots:
+    def read(self, location: int) -> FlaggedSlotTable:
         pages, slots = _pages(location), (location & 0xFFFF) + 1
-        table = MovedSlots.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
+        table = FlaggedSlotTable.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
         if not table.has_moved:
             return table
         moves = b"".join(self._moves.lookup(page) or _NO_MOVES for page in pages)
-        return MovedSlots(table.owners, moves[: len(table.moves)])
+        return FlaggedSlotTable(table.owners, moves[: len(table.moves)])
 
 
 def _pages(location: int) -> range:

@@ -12,7 +12,7 @@ from gale.dataplane import slot_moves
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -32,7 +32,7 @@ class SlotTables:
         active: MirroredArray,
         settings: DataplaneSettings,
         directory: Directory,
-        inherited: Mapping[str, MovedSlots],
+        inherited: Mapping[str, FlaggedSlotTable],
     ) -> None:
         self._pages = SlotPages(maps)
         self._active = active
@@ -40,7 +40,7 @@ class SlotTables:
         self._locations: dict[str, int] = {}  # service -> where its table is, as a value of `active`
         self._cleared = set[str]()  # services whose tables are freed as soon as their listeners are gone
         self._inherited = {service: table for service, table in inherited.items() if table.slots <= settings.slots}
-        self.tables: dict[str, MovedSlots] = {}
+        self.tables: dict[str, FlaggedSlotTable] = {}
         self.size_max = settings.slots
         self.learning = jiffies.ticks(settings.learning_s)
         """For this many jiffies after a slot has moved, unknown TCP connections go to its previous owner."""
@@ -114,12 +114,12 @@ class SlotTables:
                 lines += [f"service {service}: {difference}" for difference in differences]
         return lines
 
-    def _successor(self, previous: MovedSlots | None, owners: bytes) -> MovedSlots:
+    def _successor(self, previous: FlaggedSlotTable | None, owners: bytes) -> FlaggedSlotTable:
         if previous and self.learning:
             return slot_moves.moved(previous, owners, jiffies.now(), self.learning)
-        return MovedSlots.of(owners)
+        return FlaggedSlotTable.of(owners)
 
-    def _write(self, service: str, table: MovedSlots) -> None:
+    def _write(self, service: str, table: FlaggedSlotTable) -> None:
         location = self._pages.add(table)
         if service in self._directory.numbers:
             self._active.write(self._directory.numbers[service], ctypes.c_uint32(location))
@@ -129,7 +129,7 @@ class SlotTables:
         self._locations[service] = location
 
 
-def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, MovedSlots]:
+def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, FlaggedSlotTable]:
     """Read the slot tables from the maps of the previous programs. `numbers` has the services' numbers there."""
     if "slot_owners" in maps:
         pages = SlotPages(maps)
@@ -139,10 +139,10 @@ def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> 
         return {}
     active, tables = maps["active"], maps["slot_tables"]
     values = {service: tables.lookup(active.lookup(number)) for service, number in numbers.items()}
-    return {service: MovedSlots.of_bytes(value) for service, value in values.items() if value}
+    return {service: FlaggedSlotTable.of_bytes(value) for service, value in values.items() if value}
 
 
-def _differences(actual: MovedSlots, expected: MovedSlots) -> list[str]:
+def _differences(actual: FlaggedSlotTable, expected: FlaggedSlotTable) -> list[str]:
     differences = []
     if actual.owners != expected.owners:
         pairs = zip(memoryview(actual.owners).cast("H"), memoryview(expected.owners).cast("H"), strict=True)

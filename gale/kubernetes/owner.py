@@ -22,7 +22,7 @@ from gale.rpc.v1 import api_pb2 as pb
 TIMEOUT_S = 60.0
 FAILURE_KEYS_SINCE = (0, 5)
 """This release added the keys `on_failure` and `rise`. It is also the first whose controller renews the Lease."""
-TablesByStem = Mapping[str, list[Json]]
+TablesByService = Mapping[str, list[Json]]
 """These are the [[service]] tables of each Kubernetes Service. The key is their common name up to the last dot."""
 T = TypeVar("T")
 
@@ -109,7 +109,7 @@ class ConfigOwner:
         written = [change for change in await self._history() if change.owner == self._name and PROGRAM in change.who]
         return (lease_exists or not written or written[-1].why.startswith(MARK)) and await self._is_upgraded()
 
-    async def commit(self, wanted: TablesByStem, addresses6: Mapping[str, str]) -> dict[str, str]:
+    async def commit(self, wanted: TablesByService, addresses6: Mapping[str, str]) -> dict[str, str]:
         """Apply these tables, or find out what gale-lb refuses in them, so that the next translation avoids it.
 
         Return the newly refused Services with the reasons. An empty result does not mean that the tables were applied:
@@ -144,7 +144,7 @@ class ConfigOwner:
         return {}
 
     def _entries(
-        self, wanted: TablesByStem, addresses6: Mapping[str, str], only: Container[tuple[str, str]] | None = None
+        self, wanted: TablesByService, addresses6: Mapping[str, str], only: Container[tuple[str, str]] | None = None
     ) -> dict[str, Json]:
         """Return the entries by label. `only` restricts the members to these pairs of a mode and an address."""
         entries = {f"service {table['name']}": table for tables in wanted.values() for table in tables}
@@ -163,7 +163,7 @@ class ConfigOwner:
             entries[f"node {node}"] = {"address": node, "address6": addresses6[node]}
         return entries
 
-    async def _apply(self, wanted: TablesByStem, addresses6: Mapping[str, str]) -> str:
+    async def _apply(self, wanted: TablesByService, addresses6: Mapping[str, str]) -> str:
         """Send the entries that differ from the last change. Return why that was refused, or an empty string."""
         entries = self._entries(wanted, addresses6)
         if entries != self._sent:
@@ -203,7 +203,7 @@ class ConfigOwner:
         return ""
 
 
-def _members_by_mode(tables: TablesByStem) -> list[tuple[str, str]]:
+def _members_by_mode(tables: TablesByService) -> list[tuple[str, str]]:
     """Return the mode and the address of all members."""
     return sorted(
         {

@@ -12,7 +12,7 @@ from dataclasses import replace
 import structlog
 
 from gale.conditions import ConditionTracker
-from gale.contracts import Clock, Reconciled
+from gale.contracts import Clock, DataplaneControl
 from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
@@ -55,7 +55,7 @@ class Reconciler:
 
     def __init__(
         self,
-        dataplane: Reconciled,
+        dataplane: DataplaneControl,
         health: HealthTracker,
         clock: Clock,
         conditions: ConditionTracker,
@@ -90,7 +90,7 @@ class Reconciler:
         """Do the work of one step of the controller. `own` is the configuration in this load balancer's own file."""
         self._next_hop_lines.settle(now_ms)
         self._draining.forget_ended_drains(state)
-        self._degrade(state, quorum, now_ms)
+        self._update_local_removals(state, quorum, now_ms)
         self._reconcile(state, state.in_force(own), now_ms)
         self._verify_when_due(now_ms)
 
@@ -123,7 +123,7 @@ class Reconciler:
             log.warning("data plane repaired: the kernel differed from what was written", difference=difference)
         return differences
 
-    def _degrade(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
+    def _update_local_removals(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
         """Tell the health tracker whether there is a quorum, and log the nodes that it removes or restores locally.
 
         Without a quorum, silent nodes are removed from this load balancer's maps only. With a quorum, the log decides.

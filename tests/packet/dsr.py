@@ -24,7 +24,7 @@ from gale.dataplane.explain import explainers
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
@@ -196,7 +196,7 @@ class DsrBalancer:
         self.set_owners([node.number if node else 0] * SLOTS)
 
     def set_owners(self, numbers: list[int]) -> None:
-        index = SlotPages(self.maps).add(MovedSlots.of(struct.pack(f"={SLOTS}H", *numbers)))
+        index = SlotPages(self.maps).add(FlaggedSlotTable.of(struct.pack(f"={SLOTS}H", *numbers)))
         for service in range(len(self.settings.services)):
             self.maps["active"].update(service, index)
 

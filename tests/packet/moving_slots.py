@@ -14,7 +14,7 @@ from gale.dataplane import listeners
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.maps import Maps, read_nodes
-from gale.dataplane.slot_moves import MovedSlots, without_flags
+from gale.dataplane.slot_moves import FlaggedSlotTable, without_flags
 from gale.dataplane.slot_tables import read_slot_tables
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -78,7 +78,7 @@ class MovingSlots:
         self.directory = listeners.assign_numbers(self.settings.listeners, self.settings.services, floating=indexes)
         self.begin({})
 
-    def begin(self, tables: Mapping[str, MovedSlots], nodes: Sequence[Node] = NODES) -> None:
+    def begin(self, tables: Mapping[str, FlaggedSlotTable], nodes: Sequence[Node] = NODES) -> None:
         """Write the maps as a start of gale-lb does, except that the existing maps are reused."""
         self.program.maps["handovers"].clear()
         self.maps = Maps(self.program, self.settings, self.directory, read_nodes(self.program.maps["nodes"]), tables)
@@ -133,7 +133,7 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
         for slot in table.moved:
             since, began, previous = MOVE.unpack_from(moves, MOVE.size * slot)
             MOVE.pack_into(moves, MOVE.size * slot, since - ticks & STAMP, began - ticks & STAMP, previous)
-        write_table(maps, service, MovedSlots(table.owners, bytes(moves)))
+        write_table(maps, service, FlaggedSlotTable(table.owners, bytes(moves)))
     for key, value in pinned.items():
         leaf = pinned.Leaf.from_buffer_copy(value)
         leaf.seen = leaf.seen - ticks & STAMP
@@ -154,5 +154,5 @@ def forget_moves(maps: Maps) -> None:
             write_table(maps, service, without_flags(table, table.moved))
 
 
-def write_table(maps: Maps, service: str, table: MovedSlots) -> None:
+def write_table(maps: Maps, service: str, table: FlaggedSlotTable) -> None:
     maps.slots._write(service, table)

@@ -14,7 +14,7 @@ from gale.core.access.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessLi
 from gale.core.steps import at_once
 from gale.dataplane import access
 from gale.dataplane.address import packed
-from gale.dataplane.listeners import changed_services
+from gale.dataplane.listeners import with_changed_services
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.services import without_reload
 from tests.packet.balancer import IN, SETTINGS, Balancer
@@ -53,7 +53,7 @@ def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
     settings = replace(SETTINGS, listeners=listeners)
     if loads:
         lb.maps.load_lists(settings)
-    lb.maps.write_directory(changed_services(lb.maps.directory, settings, ["web"], lb.jiffies(0), 0))
+    lb.maps.write_directory(with_changed_services(lb.maps.directory, settings, ["web"], lb.jiffies(0), 0))
 
 
 def fate(lb: Balancer, builder: FrameBuilder = BUILDER, flags: str = "S", **more: Any) -> str:

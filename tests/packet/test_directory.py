@@ -13,7 +13,7 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.l2 import Ether
 
 from gale.dataplane.directory_map import CHAIN_MAX, chain_of, read
-from gale.dataplane.listeners import changed_services
+from gale.dataplane.listeners import with_changed_services
 from gale.dataplane.maps import Maps
 from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
@@ -32,7 +32,7 @@ def serve(maps: Maps, listeners: list[Listener]) -> None:
     for name in settings.by_service.keys() - maps.slots.tables.keys():
         maps.slots.assign(name, struct.pack("=H", NODE.number))
     maps.write_directory(
-        changed_services(maps.directory, settings, sorted({*settings.services, *maps.directory.numbers}), 0, 0)
+        with_changed_services(maps.directory, settings, sorted({*settings.services, *maps.directory.numbers}), 0, 0)
     )
 
 

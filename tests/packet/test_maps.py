@@ -12,7 +12,7 @@ from gale.core.view import Addresses, View
 from gale.dataplane.address import unpacked
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, read_nodes
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from tests.fakes import after
@@ -215,7 +215,7 @@ def test_foreign_writes_are_found_and_repaired(maps: Maps, held: Held) -> None:
     held.maps["links"].delete(PUBLIC_LINK)
     held.maps["links"].update(9, LO)
     in_use = held.in_use(1)
-    SlotPages(held.maps).write(in_use, MovedSlots.of(ALL_OF[1][:-4] + b"\7\0\7\0"))
+    SlotPages(held.maps).write(in_use, FlaggedSlotTable.of(ALL_OF[1][:-4] + b"\7\0\7\0"))
 
     differences = maps.verify()
     assert [line.split(":")[0] for line in differences] == [

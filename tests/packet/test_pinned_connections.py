@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, SETTLED_S, Row
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
@@ -286,12 +286,12 @@ def test_foreign_writes_are_found_and_repaired(moving: MovingSlots) -> None:
     moving.assign_slots([OTHER])
     maps, table = moving.program.maps, moving.maps.slots.tables[L2.name]
     pages, index = SlotPages(maps), maps["active"][moving.directory.numbers[L2.name]].value
-    pages.write(index, MovedSlots.of(struct.pack("=H", OTHER.number) * SLOTS))
+    pages.write(index, FlaggedSlotTable.of(struct.pack("=H", OTHER.number) * SLOTS))
     assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} slots have a wrong flag for having moved",)
     maps["slot_moves"].delete(index >> 16)
     assert moving.maps.verify() == (f"service {L2.name}: the records of moved slots differ from those written",)
     assert moving.maps.verify() == ()
-    pages.write(index, MovedSlots(struct.pack("=H", NODE.number) * SLOTS, table.moves))
+    pages.write(index, FlaggedSlotTable(struct.pack("=H", NODE.number) * SLOTS, table.moves))
     assert moving.maps.verify() == (f"service {L2.name}: {SLOTS} of {SLOTS} slots name another node than they should",)
 
 

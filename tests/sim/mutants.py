@@ -313,7 +313,7 @@ def lease_while_taken_away() -> Patches:
 
 def hasty_assignment() -> Patches:
     """Take an address away before its lease ends."""
-    yield mock.patch.object(gale.core.floating.lease, "ENDED_MS", 240)
+    yield mock.patch.object(gale.core.floating.lease, "EXPIRY_WAIT_MS", 240)
 
 
 def hasty_leader() -> Patches:
@@ -324,7 +324,7 @@ def hasty_leader() -> Patches:
         new = not lender._renewed_ms
         original(lender, state, now_ms)
         if new:
-            long_ago = now_ms - gale.core.floating.lease.ENDED_MS
+            long_ago = now_ms - gale.core.floating.lease.EXPIRY_WAIT_MS
             lender._renewed_ms = {name: (index, long_ago) for name, (index, _) in lender._renewed_ms.items()}
 
     yield mock.patch.object(LeaseGranter, "update", update)

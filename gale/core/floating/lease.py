@@ -14,7 +14,7 @@ LEASE_MS = 400
 
 It never counts from the arrival of the grant, because a process that was paused reads old grants when it resumes.
 """
-ENDED_MS = 480
+EXPIRY_WAIT_MS = 480
 """The leader waits this long after its last grant for an address. By then, every lease on the address has ended.
 
 A new leader does not know the grants of the previous one, so it waits this long after its election. That is safe:
@@ -120,7 +120,7 @@ class LeaseGranter:
         eligible_since_ms = None
         if not request.ineligible and self._receives_grants(request, now_ms):
             eligible_since_ms = now_ms
-            if known and known.eligible_since_ms is not None and now_ms - known.received_ms <= ENDED_MS:
+            if known and known.eligible_since_ms is not None and now_ms - known.received_ms <= EXPIRY_WAIT_MS:
                 eligible_since_ms = known.eligible_since_ms
         self._peers[peer] = _Peer(request, now_ms, eligible_since_ms)
 
@@ -165,7 +165,9 @@ class LeaseGranter:
             },
             ineligible={peer: known.request.ineligible for peer, known in alive.items() if known.request.ineligible},
             ended_ms={
-                name: now_ms - at_ms for name, (_, at_ms) in self._renewed_ms.items() if now_ms - at_ms >= ENDED_MS
+                name: now_ms - at_ms
+                for name, (_, at_ms) in self._renewed_ms.items()
+                if now_ms - at_ms >= EXPIRY_WAIT_MS
             },
             withheld=frozenset(self._withheld),
         )

@@ -17,7 +17,7 @@ from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnectio
 from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, table_slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
-from gale.dataplane.slot_moves import MovedSlots
+from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice
@@ -32,7 +32,7 @@ class _Sweep:
     """A _Sweep holds the situation at the start of one sweep over the pinned connections, and what it has found."""
 
     now: int
-    tables: Mapping[str, MovedSlots]
+    tables: Mapping[str, FlaggedSlotTable]
     has_previous_listeners: bool = False
     past_learning: dict[str, dict[int, int]] = field(default_factory=dict)
     """For each service, these are the flagged slots whose learning time is over, with the time when it began."""

@@ -15,7 +15,7 @@ from gale.core.view import NO_NODE
 from gale.dataplane.flows.live_tables import receives_traffic
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.maps import Maps
-from gale.dataplane.slot_moves import JIFFIES_MODULUS, MovedSlots, age
+from gale.dataplane.slot_moves import JIFFIES_MODULUS, FlaggedSlotTable, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -159,7 +159,7 @@ class PinnedConnectionTransfer:
         service, floating = self._maps.directory.dsr_tcp_listeners.get(_listener_key(key), ("", 0))
         return service if floating else "", floating
 
-    def _existing_entry(self, key: bytes, table: MovedSlots, now: int) -> Any:
+    def _existing_entry(self, key: bytes, table: FlaggedSlotTable, now: int) -> Any:
         """Return this load balancer's own entry for a connection, or None if it has none that is in effect."""
         value = self._table.lookup(key)
         if not value:
@@ -194,7 +194,7 @@ def _idle_jiffies(seen: int, now: int) -> int:
     return ticks if ticks < JIFFIES_MODULUS // 2 else 0
 
 
-def _is_in_effect(table: MovedSlots, slot: int, idle: int, now: int) -> bool:
+def _is_in_effect(table: FlaggedSlotTable, slot: int, idle: int, now: int) -> bool:
     """Tell whether the packet path uses an entry in this slot that has been idle for so many jiffies."""
     slot %= table.slots
     return slot in table.moved and idle <= table.flagged_for(slot, now)

@@ -17,7 +17,7 @@ IGNORES = frozenset({1, 2, 3, 8})
 """With these values of arp_ignore, Linux does not answer ARP requests for addresses on the loopback interface. By
 default it does, and would take the service address away from the load balancers. IPv6 needs no such setting.
 """
-NOT_FOR_OTHERS, BEST_SOURCE = 1, 2
+ARP_IGNORE_OTHER_INTERFACES, ARP_ANNOUNCE_BEST_SOURCE = 1, 2
 """gale-node sets arp_ignore and arp_announce to these values. The second keeps the service address out of ARP requests,
 from which neighbours would learn it.
 """
@@ -58,8 +58,8 @@ class LoadBalancerConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class SourceRoute:
-    """A SourceRoute is this machine's route to a load balancer."""
+class RouteToLoadBalancer:
+    """A RouteToLoadBalancer is this machine's route to a load balancer."""
 
     interface: str
     source: str
@@ -78,7 +78,7 @@ class Host:
     """This maps each local address to its interface."""
     without_arp: frozenset[str] = frozenset({"lo"})
     """These interfaces do not use ARP. The loopback interface is one of them."""
-    routes_to: Mapping[str, SourceRoute] = field(default_factory=dict)
+    routes_to: Mapping[str, RouteToLoadBalancer] = field(default_factory=dict)
     """This maps each address of a load balancer to the route there."""
     addresses6: Mapping[str, str] = field(default_factory=dict)
     """This maps each interface to its first stable, global IPv6 address."""
@@ -202,7 +202,7 @@ def _settings(addresses: Iterable[str], interfaces: Iterable[str]) -> dict[str, 
     if not any(ip_address(address).version == 4 for address in addresses):
         return {}
     loose = {f"net/ipv4/conf/{interface}/rp_filter": LOOSE for interface in sorted(interfaces)}
-    return {ARP_IGNORE: NOT_FOR_OTHERS, ARP_ANNOUNCE: BEST_SOURCE, **loose}
+    return {ARP_IGNORE: ARP_IGNORE_OTHER_INTERFACES, ARP_ANNOUNCE: ARP_ANNOUNCE_BEST_SOURCE, **loose}
 
 
 def _segments(offers: Iterable[OfferedService], addresses: Collection[str], mtu: int) -> dict[str, int]:

@@ -11,7 +11,7 @@ from gale.linux.host.sysctls import read_sysctl
 from gale.linux.netlink import dumps
 from gale.linux.netlink.pyroute import ask
 from gale.node.prepare.programs import attached
-from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, SourceRoute
+from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, RouteToLoadBalancer
 
 _NET = Path("/proc/thread-self/net")
 """This folder shows the network namespace of the calling thread, which may differ from that of the process."""
@@ -50,7 +50,7 @@ def survey(load_balancers: Collection[str], programs: bool) -> Host:
     return replace(host, programs=frozenset(attached(interfaces))) if programs else host
 
 
-def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> SourceRoute | None:
+def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> RouteToLoadBalancer | None:
     try:
         (route,) = ipr.route("get", dst=peer)
     except NetlinkError:  # There is no route.
@@ -59,7 +59,7 @@ def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> Sour
     if link is None:  # The interface was created after `links` was read.
         return None
     below = links.get(link.below) if link.kind == "vlan" else None
-    return SourceRoute(link.name, route.get_attr("RTA_PREFSRC") or "", below.name if below else "")
+    return RouteToLoadBalancer(link.name, route.get_attr("RTA_PREFSRC") or "", below.name if below else "")
 
 
 def _is_global6(entry: dumps.Address) -> bool:

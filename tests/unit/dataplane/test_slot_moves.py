@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gale.dataplane import slot_moves
-from gale.dataplane.slot_moves import MOVED, MovedSlots, without_flags
+from gale.dataplane.slot_moves import MOVED, FlaggedSlotTable, without_flags
 
 NOW, LEARNING = 1_000_000, 15_000
 SLOTS = 8
@@ -15,19 +15,19 @@ OWNERS = st.lists(st.integers(0, 5), min_size=SLOTS, max_size=SLOTS).map(lambda 
 STEPS = st.lists(st.tuples(OWNERS, st.integers(0, 2 * LEARNING)), max_size=8)
 
 
-def table(*owners: int) -> MovedSlots:
-    return MovedSlots.of(array("H", owners).tobytes())
+def table(*owners: int) -> FlaggedSlotTable:
+    return FlaggedSlotTable.of(array("H", owners).tobytes())
 
 
 def owners(*numbers: int) -> bytes:
     return array("H", numbers).tobytes()
 
 
-def moved(held: MovedSlots, wanted: bytes, now: int) -> MovedSlots:
+def moved(held: FlaggedSlotTable, wanted: bytes, now: int) -> FlaggedSlotTable:
     return slot_moves.moved(held, wanted, now, LEARNING)
 
 
-def move(held: MovedSlots, slot: int) -> tuple[int, ...]:
+def move(held: FlaggedSlotTable, slot: int) -> tuple[int, ...]:
     """Return when the slot was flagged, when its learning time began, and its previous owner."""
     return struct.unpack_from("=IIH", held.moves, 12 * slot)
 

@@ -17,7 +17,7 @@ from gale.node.prepare.requirements import (
     LoadBalancerConfig,
     Needs,
     OfferedService,
-    SourceRoute,
+    RouteToLoadBalancer,
     needs,
 )
 
@@ -27,9 +27,9 @@ ETH0_RP = "net/ipv4/conf/eth0/rp_filter"
 HOST = Host(
     addresses={"127.0.0.1": "lo", "10.0.0.11": "eth0", "fd00::11": "eth0"},
     routes_to={
-        LB: SourceRoute("eth0", "10.0.0.11"),
-        OTHER_LB: SourceRoute("eth0", "10.0.0.11"),
-        LB6: SourceRoute("eth0", "fd00::11"),
+        LB: RouteToLoadBalancer("eth0", "10.0.0.11"),
+        OTHER_LB: RouteToLoadBalancer("eth0", "10.0.0.11"),
+        LB6: RouteToLoadBalancer("eth0", "fd00::11"),
     },
     addresses6={"eth0": "fd00::11"},
     exits=frozenset({"eth0", "eth1"}),
@@ -95,7 +95,9 @@ def test_with_two_tunnels_for_one_address_the_larger_header_counts() -> None:
 
 
 def test_the_smallest_mtu_counts() -> None:
-    host = replace(HOST, routes_to={LB: SourceRoute("eth0", "10.0.0.11"), LB6: SourceRoute("eth1", "fd00::12")})
+    host = replace(
+        HOST, routes_to={LB: RouteToLoadBalancer("eth0", "10.0.0.11"), LB6: RouteToLoadBalancer("eth1", "fd00::12")}
+    )
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (LB, LB6))
     assert needs([config], host).segments == {VIP: 1440}
     assert needs([config], host).decap_interfaces == {"eth0", "eth1"}
@@ -232,7 +234,7 @@ def test_loopback_must_be_up() -> None:
 
 
 def test_a_load_balancer_on_the_same_machine_sends_no_tunnels() -> None:
-    here = replace(HOST, routes_to={LB: SourceRoute("lo", LB), OTHER_LB: HOST.routes_to[OTHER_LB]})
+    here = replace(HOST, routes_to={LB: RouteToLoadBalancer("lo", LB), OTHER_LB: HOST.routes_to[OTHER_LB]})
     both = [L3, LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (OTHER_LB,))]
     needed = needs(both, here)
     assert needed.decap_interfaces == {"eth0"}
@@ -242,7 +244,7 @@ def test_a_load_balancer_on_the_same_machine_sends_no_tunnels() -> None:
 
 def test_tunnels_on_a_vlan_arrive_at_the_device_below_it() -> None:
     host = replace(
-        HOST, routes_to={LB: SourceRoute("eth0.7", "10.0.0.11", "eth0")}, mtus={"eth0": 1500, "eth0.7": 1400}
+        HOST, routes_to={LB: RouteToLoadBalancer("eth0.7", "10.0.0.11", "eth0")}, mtus={"eth0": 1500, "eth0.7": 1400}
     )
     needed = needs([L3], host)
     assert needed.decap_interfaces == {"eth0"}
@@ -259,4 +261,4 @@ def test_tunnels_come_to_the_addresses_that_load_balancers_know() -> None:
 
 def test_the_ipv6_address_is_that_of_the_interface_towards_the_load_balancers() -> None:
     assert HOST.address6() == "fd00::11"
-    assert replace(HOST, routes_to={LB: SourceRoute("eth1", "10.0.0.11")}).address6() == ""
+    assert replace(HOST, routes_to={LB: RouteToLoadBalancer("eth1", "10.0.0.11")}).address6() == ""

@@ -3,7 +3,7 @@
 import pytest
 
 from gale.core.floating.assignment import LoadBalancerReadiness
-from gale.core.floating.lease import ENDED_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
+from gale.core.floating.lease import EXPIRY_WAIT_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
 from gale.core.state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import decode_datagram as heartbeat
@@ -72,25 +72,25 @@ def test_no_lease_is_granted_without_a_majority_or_while_the_address_moves() -> 
 def test_leases_have_ended_some_time_after_the_last_one() -> None:
     leader = lender()
     ask(leader, B, 10_100)
-    for now_ms in range(10_110, 10_100 + ENDED_MS, 10):
+    for now_ms in range(10_110, 10_100 + EXPIRY_WAIT_MS, 10):
         leader.update(STATE, now_ms)
         ask(leader, C, now_ms)
         assert leader.readiness(now_ms).ended_ms == {}
-    now_ms = 10_100 + ENDED_MS
+    now_ms = 10_100 + EXPIRY_WAIT_MS
     ask(leader, C, now_ms)
     assert leader.readiness(now_ms) == LoadBalancerReadiness(
-        eligible_ms={C: now_ms - 10_110}, ended_ms={ONE: ENDED_MS}, withheld=frozenset()
+        eligible_ms={C: now_ms - 10_110}, ended_ms={ONE: EXPIRY_WAIT_MS}, withheld=frozenset()
     )
 
 
 def test_the_slowest_clock_ends_a_lease_before_the_fastest_counts_it_as_ended() -> None:
     twelfth = 1 / 12
-    assert LEASE_MS / (1 - twelfth) < ENDED_MS / (1 + twelfth)
+    assert LEASE_MS / (1 - twelfth) < EXPIRY_WAIT_MS / (1 + twelfth)
 
 
 def test_a_new_or_stalled_leader_restarts_its_timers() -> None:
     leader = lender()
-    assert leader.readiness(10_000 + ENDED_MS - 1).ended_ms == {}
+    assert leader.readiness(10_000 + EXPIRY_WAIT_MS - 1).ended_ms == {}
     leader.update(STATE, 13_000)
     assert leader.readiness(13_000).ended_ms == {}
 
