@@ -205,7 +205,8 @@ def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_aga
         for node in sorted(NODES):
             cluster.ctl("lb-1", "node", "expel", node)
         until(partial(missing_peer_count, cluster, "lb-0", peers=2), within_s=10)
-        assert download.is_stalled(for_s=2)
+        # Data that had passed the tunnel already may still be on its way to the client.
+        assert any(download.is_stalled(for_s=2) for _ in range(2))
     for node in sorted(NODES):
         assert cluster.phases()[node] == "left"
         cluster.kill(node)
