@@ -1,7 +1,7 @@
 """Defines the commands of the replicated log.
 
 Commands state facts, such as "passed 2 checks", and never increments, such as "one more check". Load balancers are
-identified by their quorum address "IP:PORT", and nodes by their name. `time_ms` is the proposer's clock, in
+identified by their Raft address "IP:PORT", and nodes by their name. `time_ms` is the proposer's clock, in
 milliseconds since 1970-01-01 UTC.
 
 The codec matches each class and its fields with a message of proto/gale/v1/state.proto by name, so these names are part

@@ -38,7 +38,7 @@ class Compared(Protocol):
 
 
 class Comparison:
-    """A Comparison finds out which peers have a different state than the replica with the quorum address `me`."""
+    """A Comparison finds out which peers have a different state than the replica with the Raft address `me`."""
 
     def __init__(self, owner: Compared, me: str) -> None:
         self._owner = owner

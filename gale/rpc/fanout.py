@@ -76,7 +76,7 @@ class Fanout:
         return [parts[address] for address in sorted(parts)]
 
     async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | str]:
-        """Run `fetch` for every other load balancer. Return each one's response or error text, by quorum address."""
+        """Run `fetch` for every other load balancer. Return each one's response or error text, by Raft address."""
 
         async def ask_one(address: str) -> T | str:
             load_balancer = self._operator.state.load_balancers.get(address)

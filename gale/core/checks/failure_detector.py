@@ -42,7 +42,7 @@ class _Seen:
 
 
 class FailureDetector:
-    """A FailureDetector times the heartbeats that the load balancer with the quorum address `me` receives.
+    """A FailureDetector times the heartbeats that the load balancer with the Raft address `me` receives.
 
     All times are monotonic, and the caller passes them in. A pause of more than `stall_ms` between two ticks means that
     this process was suspended.

@@ -82,7 +82,7 @@ class FollowUp(NamedTuple):
 
 
 class HealthTracker:
-    """A HealthTracker holds all that the load balancer with the quorum address `me` knows about health."""
+    """A HealthTracker holds all that the load balancer with the Raft address `me` knows about health."""
 
     def __init__(self, me: str, policy: HealthPolicy) -> None:
         self._me = me

@@ -125,7 +125,7 @@ class CommandMethods:
 
 
 async def named_load_balancer(fanout: Fanout, text: str, context: grpc.aio.ServicerContext) -> str:
-    """Return the quorum address for an "IP" or "IP:PORT", or abort the call if it is unknown. Empty stays empty."""
+    """Return the Raft address for an "IP" or "IP:PORT", or abort the call if it is unknown. Empty stays empty."""
     matches = [address for address in fanout.quorum if text in (address, address.rpartition(":")[0])]
     if text and len(matches) != 1:
         reason = f"{text[:64]!r} is not a load balancer: there are {', '.join(fanout.quorum)}"

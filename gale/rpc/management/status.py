@@ -57,7 +57,7 @@ async def cluster_status(
 ) -> pb.ClusterStatus:
     """Combine the local status `asked` with those of the other load balancers.
 
-    `others` maps each quorum address to that load balancer's status, or to the reason why it did not answer.
+    `others` maps each Raft address to that load balancer's status, or to the reason why it did not answer.
     """
     not_serving = dict[str, str]()
     answers = [asked, *(answer for answer in others.values() if isinstance(answer, pb.LocalStatus))]
