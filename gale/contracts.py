@@ -211,7 +211,7 @@ class Operator(Protocol):
 
     def local_status(self) -> LocalStatus: ...
 
-    async def order(self, order: AdminCommand) -> Outcome:
+    async def commit_command(self, command: AdminCommand) -> Outcome:
         """Fill in the time of an operator's command and commit it. Raises ConsensusError if the outcome is unknown."""
 
     def flows_left(self, node: str) -> int | None:
@@ -293,7 +293,7 @@ class Inspection(Protocol):
 
 
 class DataplaneControl(Protocol):
-    """Reconciled is the part of the data plane that the reconciler keeps equal to the committed state."""
+    """DataplaneControl is the part of the data plane that the reconciler keeps equal to the committed state."""
 
     @property
     def inspection(self) -> Inspection: ...

@@ -103,7 +103,7 @@ class FlaggedSlotTable:
         return lost
 
 
-def moved(table: FlaggedSlotTable, owners: bytes, now: int, learning: int) -> FlaggedSlotTable:
+def with_new_owners(table: FlaggedSlotTable, owners: bytes, now: int, learning: int) -> FlaggedSlotTable:
     """Return the table after its slots were given to these owners. A slot that gets another owner is flagged.
 
     If the two tables differ in size, the smaller one is repeated to the size of the larger, which sends every hash to

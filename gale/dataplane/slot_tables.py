@@ -116,7 +116,7 @@ class SlotTables:
 
     def _successor(self, previous: FlaggedSlotTable | None, owners: bytes) -> FlaggedSlotTable:
         if previous and self.learning:
-            return slot_moves.moved(previous, owners, jiffies.now(), self.learning)
+            return slot_moves.with_new_owners(previous, owners, jiffies.now(), self.learning)
         return FlaggedSlotTable.of(owners)
 
     def _write(self, service: str, table: FlaggedSlotTable) -> None:

@@ -66,13 +66,13 @@ class Operations:
         committed = self.state.nodes.get(node)
         return self._dataplane.inspection.nodes.reached(committed.number) if committed else ()
 
-    async def order(self, order: AdminCommand) -> Outcome:
-        if reason := why_command_unsupported(self.state, order):
+    async def commit_command(self, command: AdminCommand) -> Outcome:
+        if reason := why_command_unsupported(self.state, command):
             return Rejected(reason)
-        outcome = await self._consensus.propose(replace(truncate_texts(order), time_ms=self._clock.wall_ms()))
+        outcome = await self._consensus.propose(replace(truncate_texts(command), time_ms=self._clock.wall_ms()))
         # The rejection of a first attempt may have been lost, and a retry is always reported as applied. So apply the
         # command to a copy of the state, to see whether it is rejected.
-        again = apply_admin_command(StateBuilder(self.state, 0), order)
+        again = apply_admin_command(StateBuilder(self.state, 0), command)
         return again if isinstance(again, Rejected) else outcome
 
     async def barrier(self) -> None:

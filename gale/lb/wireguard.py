@@ -187,7 +187,7 @@ class LoadBalancerWireGuard(Feature):
     async def _commit(self, command: Rekey) -> None:
         assert self._operator
         try:
-            outcome = await self._operator.order(command)
+            outcome = await self._operator.commit_command(command)
             reason = outcome.reason if isinstance(outcome, Rejected) else ""
         except ConsensusError as error:
             reason = str(error)

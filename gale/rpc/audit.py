@@ -43,7 +43,7 @@ def _unauthenticated_name(context: grpc.aio.ServicerContext, here: str) -> str:
 async def record_event(operator: Operator, event: Noted) -> None:
     """Add an event that changes no state. Without a quorum it is only logged."""
     try:
-        outcome = await operator.order(event)
+        outcome = await operator.commit_command(event)
         reason = outcome.reason if isinstance(outcome, Rejected) else ""
     except ConsensusError as error:
         reason = str(error)
@@ -54,7 +54,7 @@ async def record_event(operator: Operator, event: Noted) -> None:
 async def commit(operator: Operator, command: AdminCommand, context: grpc.aio.ServicerContext) -> None:
     """Commit a command for a gRPC call. Abort the call if the command is rejected or cannot be committed."""
     try:
-        outcome = await operator.order(command)
+        outcome = await operator.commit_command(command)
     except ConsensusError as error:
         await context.abort(grpc.StatusCode.ABORTED, str(error))
     if isinstance(outcome, Rejected):

@@ -48,7 +48,7 @@ async def handle_drain(request: Request, operator: Operator) -> Response:
     if not is_name(command.node):
         return Response(f"{command.node[:64]!r} is not a valid node name\n", 400)
     try:
-        outcome = await operator.order(Drain(0, command.node, command.drain, author(who, command.why)))
+        outcome = await operator.commit_command(Drain(0, command.node, command.drain, author(who, command.why)))
     except ConsensusError as error:
         return Response(f"{error}\n", 503)
     if isinstance(outcome, Rejected):

@@ -59,7 +59,7 @@ async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> N
             passed = float(metrics['gale_probes_total{result="passed"}'])
             assert passed >= 1
             assert 0 < float(metrics['gale_probe_seconds_total{result="passed"}']) < passed
-            await box.operator.order(Drain(0, "web", True))
+            await box.operator.commit_command(Drain(0, "web", True))
             await eventually(lambda: sessions[0].phase == Phase.DRAINING)
             assert (await node.get("/readyz"))[::2] == (503, f"{box.nodes}: this node is draining\n")
         finally:

@@ -91,7 +91,7 @@ async def test_a_load_balancer_whose_kernel_refuses_writes_is_not_ready(
     site: Shown, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(site.box.dataplane, "refuse", lambda write: True)
-    await site.box.operator.order(Drain(0, "web", True))
+    await site.box.operator.commit_command(Drain(0, "web", True))
     await eventually(lambda: bool(site.box.controller.local_status().problems))
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "the committed state cannot be written to the kernel: refused on request: SetSlots\n")

@@ -54,7 +54,7 @@ def peers(handshake_s: int) -> dict[str, PeerState]:
 async def test_tunnels_are_shown_with_the_names_of_their_peers() -> None:
     wireguard = FakeWireGuard(peers(int(time.time()) - 100))
     async with load_balancer(wireguard=wireguard) as box:
-        await box.operator.order(Admit(0, "web-1", NODE, "10.99.0.4"))
+        await box.operator.commit_command(Admit(0, "web-1", NODE, "10.99.0.4"))
         (part,) = json.loads(await ctl(box.api, "wireguard", "status", "-o", "json"))
         assert [
             (peer["name"], peer["addresses"], peer["endpoint"], peer["received_bytes"], peer["sent_bytes"], peer["key"])

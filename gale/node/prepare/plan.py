@@ -73,5 +73,5 @@ def _contents(needed: Needs, recorded: Iterable[HostChange], build: str, all_con
         build,
         tuple(sorted(needed.load_balancers.union(*(contents.load_balancers for contents in previous)))),
         tuple(sorted(needed.own.union(*(contents.own for contents in previous)))),
-        tuple(sorted((segments | dict(needed.segments)).items())),
+        tuple(sorted((segments | dict(needed.mss_by_address)).items())),
     )

@@ -123,7 +123,7 @@ class Needs:
     """Tunnelled packets may come from these addresses."""
     own: frozenset[str] = frozenset()
     """Tunnelled packets may be sent to these addresses of the node."""
-    segments: Mapping[str, int] = field(default_factory=dict)
+    mss_by_address: Mapping[str, int] = field(default_factory=dict)
     """This maps each service address in mode l3 to the largest TCP segment (MSS) that fits the tunnel."""
     obstacles: tuple[str, ...] = ()
     """There is one line for each reason why the node cannot serve."""
@@ -157,7 +157,7 @@ def needs(
         exits=(host.exits | interfaces) if tunnelled else frozenset(),
         load_balancers=senders,
         own=frozenset(own),
-        segments=_segments(tunnelled, addresses, min((host.mtus[name] for name in interfaces), default=0)),
+        mss_by_address=_mss_by_address(tunnelled, addresses, min((host.mtus[name] for name in interfaces), default=0)),
         obstacles=obstacles,
     )
 
@@ -205,12 +205,12 @@ def _settings(addresses: Iterable[str], interfaces: Iterable[str]) -> dict[str, 
     return {ARP_IGNORE: ARP_IGNORE_OTHER_INTERFACES, ARP_ANNOUNCE: ARP_ANNOUNCE_BEST_SOURCE, **loose}
 
 
-def _segments(offers: Iterable[OfferedService], addresses: Collection[str], mtu: int) -> dict[str, int]:
+def _mss_by_address(offers: Iterable[OfferedService], addresses: Collection[str], mtu: int) -> dict[str, int]:
     """Return the MSS for each address: the MTU towards the load balancers, less the tunnel, IP and TCP headers."""
-    segments: dict[str, int] = {}
+    mss_by_address: dict[str, int] = {}
     for offer in offers:
         for address in offer.addresses:
             if address in addresses:
                 size = max(0, mtu - IP[offer.tunnel] - IP[ip_address(address).version] - TCP)
-                segments[address] = min(size, segments.get(address, size))
-    return segments
+                mss_by_address[address] = min(size, mss_by_address.get(address, size))
+    return mss_by_address

@@ -44,7 +44,7 @@ async def _change(operator: Operator, change: Callable[[Roster], Roster | None],
     for _ in range(ATTEMPTS):
         if not (roster := change(operator.state.roster)):
             return
-        await operator.order(SetRoster(0, roster, audit))
+        await operator.commit_command(SetRoster(0, roster, audit))
     raise ConsensusError(CHANGED_MEANWHILE)
 
 

@@ -24,7 +24,7 @@ def owners(*numbers: int) -> bytes:
 
 
 def moved(held: FlaggedSlotTable, wanted: bytes, now: int) -> FlaggedSlotTable:
-    return slot_moves.moved(held, wanted, now, LEARNING)
+    return slot_moves.with_new_owners(held, wanted, now, LEARNING)
 
 
 def move(held: FlaggedSlotTable, slot: int) -> tuple[int, ...]:

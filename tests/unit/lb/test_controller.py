@@ -159,9 +159,9 @@ async def test_without_a_quorum_bans_and_drains_are_frozen() -> None:
     await box.steps(500, (WEB, DB))  # longer than the ban
     assert box.phase() is Phase.BANNED
     assert box.addresses() == {DB.address}
-    for order in (box.operator.order(Drain(0, "db", True)), box.operator.barrier()):
+    for call in (box.operator.commit_command(Drain(0, "db", True)), box.operator.barrier()):
         with pytest.raises(ConsensusError):
-            await order
+            await call
     box.consensus.quorum = True
     await box.steps(12, (WEB, DB))
     assert box.phase() is Phase.ROUTING
@@ -169,13 +169,13 @@ async def test_without_a_quorum_bans_and_drains_are_frozen() -> None:
 
 async def test_an_operator_drains_and_undrains() -> None:
     box = await Box().routing(WEB, DB)
-    assert isinstance(await box.operator.order(Drain(0, "web", True)), Applied)
+    assert isinstance(await box.operator.commit_command(Drain(0, "web", True)), Applied)
     await box.steps(2, (WEB, DB))
     assert (box.phase(), len(box.dataplane.view.nodes)) == (Phase.DRAINING, 2)
     assert len(box.dataplane.view.owners("default")) == 1
-    assert isinstance(await box.operator.order(Drain(0, "web", False)), Applied)
+    assert isinstance(await box.operator.commit_command(Drain(0, "web", False)), Applied)
     assert box.phase() is Phase.ROUTING
-    assert await box.operator.order(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
+    assert await box.operator.commit_command(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
 
 
 async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_consistent() -> None:
@@ -253,7 +253,7 @@ async def test_a_goodbye_from_an_unknown_peer_removes_no_node() -> None:
 async def test_flows_of_a_removed_node_end_after_the_map_writes_but_those_of_a_draining_node_stay() -> None:
     box = await Box().routing(WEB, DB)
     number = box.consensus.state.nodes["web"].number
-    await box.operator.order(Drain(0, "web", True))
+    await box.operator.commit_command(Drain(0, "web", True))
     await box.steps(4, (WEB, DB))
     assert (box.phase(), box.dataplane.flows.departures) == (Phase.DRAINING, [])
     assert number in box.dataplane.view.nodes

@@ -84,14 +84,14 @@ def test_l3_also_needs_the_programs() -> None:
 )
 def test_a_segment_fits_the_tunnel(address: str, tunnel: int, segment: int) -> None:
     config = LoadBalancerConfig((OfferedService("web", (address,), "l3", tunnel),), (LB,))
-    assert needs([config], HOST).segments == {address: segment}
+    assert needs([config], HOST).mss_by_address == {address: segment}
 
 
 def test_with_two_tunnels_for_one_address_the_larger_header_counts() -> None:
     config = LoadBalancerConfig(
         (OfferedService("web", (VIP,), "l3", 6), OfferedService("mail", (VIP,), "l3", 4)), (LB,)
     )
-    assert needs([config], HOST).segments == {VIP: 1420}
+    assert needs([config], HOST).mss_by_address == {VIP: 1420}
 
 
 def test_the_smallest_mtu_counts() -> None:
@@ -99,7 +99,7 @@ def test_the_smallest_mtu_counts() -> None:
         HOST, routes_to={LB: RouteToLoadBalancer("eth0", "10.0.0.11"), LB6: RouteToLoadBalancer("eth1", "fd00::12")}
     )
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), (LB, LB6))
-    assert needs([config], host).segments == {VIP: 1440}
+    assert needs([config], host).mss_by_address == {VIP: 1440}
     assert needs([config], host).decap_interfaces == {"eth0", "eth1"}
 
 
@@ -249,7 +249,7 @@ def test_tunnels_on_a_vlan_arrive_at_the_device_below_it() -> None:
     needed = needs([L3], host)
     assert needed.decap_interfaces == {"eth0"}
     assert "eth0.7" in needed.exits
-    assert needed.segments == {VIP: 1340}
+    assert needed.mss_by_address == {VIP: 1340}
 
 
 def test_tunnels_come_to_the_addresses_that_load_balancers_know() -> None:
