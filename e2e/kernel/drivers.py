@@ -133,7 +133,7 @@ def compile_for(kernel: Path, work: Path) -> None:
 def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case) -> list[tuple[str, str, int]]:
     """Of each mode: how programs are attached, and how many requests were answered."""
     began = time.monotonic()
-    network.plug(case)
+    network.configure(case)
     guest.run(f"sh -x {work}/{number}-begin.sh")
     with node(network, work):
         routes = wait_for_node(network)
