@@ -1,4 +1,7 @@
-"""Fixtures for tests of real gale programs in network namespaces. Tests that ask for the same options share a lab."""
+"""Provides fixtures for tests that run real gale programs in network namespaces.
+
+Building a lab takes seconds, so tests that ask for the same options share one.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,7 +51,7 @@ def labs() -> Iterator[Labs]:
 
 @pytest.fixture
 def lab(labs: Labs, request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """The lab for a test's OPTIONS; one marked `discards` leaves it of no use to others."""
+    """Yield a healthy lab with the test's options. The lab is removed afterwards if the test is marked `discards`."""
     lab = labs.get_healthy(options_of(request.node))
     labs.is_healthy = False
     yield lab
@@ -66,17 +69,22 @@ def faults(lab: Lab) -> Iterator[HostFaults]:
 
 @pytest.fixture(scope="session")
 def results(pytestconfig: pytest.Config, long: bool) -> Results:
+    """Return the collector of the fault tests' measurements, which are printed at the end of the session."""
     return pytestconfig.stash.setdefault(RESULTS, Results(timed=long))
 
 
 @pytest.fixture(scope="session")
 def long(pytestconfig: pytest.Config) -> bool:
+    """Return whether the fault tests run in their long form."""
     return bool(pytestconfig.getoption("--faults") == "long")
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests that want the same lab follow each other, those that spoil it come last; else the order is by chance."""
+    """Group the tests by the lab that they need, and leave out the long-form tests in a short run.
+
+    Within a group, the tests that discard the lab come last. The order is otherwise unchanged.
+    """
     lab_items = [item for item in items if uses_lab(item)]
     labs = list(dict.fromkeys(options_of(item) for item in lab_items))
     lab_items.sort(key=lambda item: (labs.index(options_of(item)), item.get_closest_marker("discards") is not None))
@@ -98,7 +106,7 @@ def uses_lab(item: pytest.Item) -> bool:
 
 
 def options_of(item: pytest.Item) -> LabOptions:
-    """What a test's mark `lab` says, or its file's OPTIONS."""
+    """Return the options from a test's `lab` mark, or else the OPTIONS of its module, or else the defaults."""
     mark = item.get_closest_marker("lab")
     options: LabOptions = mark.args[0] if mark else getattr(getattr(item, "module", None), "OPTIONS", LabOptions())
     return options

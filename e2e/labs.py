@@ -1,4 +1,4 @@
-"""Labs for tests that come one after the other and often want the same one."""
+"""Lets consecutive tests share a lab when they need the same options."""
 
 import logging
 import zlib
@@ -17,19 +17,19 @@ log = logging.getLogger(__name__)
 UP_WITHIN_S = 60.0 * TIMEOUT_FACTOR
 REPAIRED_WITHIN_S = 15.0
 lenient_lab = partial(LabOptions, checks_timeout="3s", checks_before_routing=1)
-"""Options for tests that are not about checks: a node that waits for a processor does not fail."""
+"""These options suit tests that are not about health checks. A node that waits for the CPU does not fail."""
 SITE = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), udp=True, floating=True, site=True)
 
 
 def checkout_prefix(name: str) -> str:
-    """For a lab of this checkout's tests: those of another checkout may run on the same machine."""
+    """Return a lab prefix that is unique to this checkout, because another one may run tests on the same machine."""
     return f"{name}-{zlib.crc32(bytes(Path(__file__))):08x}"
 
 
 class Labs:
-    """At most one lab at a time, kept for as long as it is what the next test wants.
+    """Labs keeps at most one lab, for as long as the next test wants the same options.
 
-    `is_healthy`: whether the last test left it as it was; unless it says so, the next one mends it.
+    `is_healthy` says whether the last test has left the lab intact. If not, the lab is repaired for the next test.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -39,7 +39,7 @@ class Labs:
         self.is_healthy = False
 
     def get_healthy(self, options: LabOptions) -> Lab:
-        """A lab in which everything runs and every node routes, however the test before left it."""
+        """Return a lab in which all programs run and all nodes receive traffic, whatever the previous test did."""
         if self._options == options:
             try:
                 if self.is_healthy:

@@ -1,4 +1,4 @@
-"""Nodes that run nothing of gale's: every load balancer checks them, and [[node]] says which there are."""
+"""Tests nodes without gale-node. They are listed in [[node]] tables, and every load balancer checks them."""
 
 import json
 import os
@@ -38,7 +38,7 @@ def missing_phase(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str |
 
 
 def reload(lab: Lab, name: str, table: str) -> None:
-    """Write the [[node]] tables of a load balancer anew, and let it read them."""
+    """Replace the [[node]] tables in a load balancer's file, and wait until it has reloaded the file."""
     file = lab.store.config(name)
     text, tables = file.read_text(), r"(?s)\n\[\[node\]\]\n.*?(?=\n\[(?!\[node\]\]))"
     file.write_text(re.sub(tables, table, text, count=1))
@@ -103,8 +103,10 @@ def test_operators_drain_ban_and_weigh_them_as_all_others(lab: Lab) -> None:
     [("lb-0", "lb-1", "lb-2"), pytest.param(("lb-2", "lb-0", "lb-1"), marks=pytest.mark.thorough("another order"))],
 )
 def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) -> None:
-    """A node goes, another changes its weight, and then the first one comes back. The files differ for longer than a
-    node needs to fail."""
+    """One node is removed, another changes its weight, and then the first one returns.
+
+    The files differ for longer than it takes a node to fail.
+    """
 
     def reload_all(weights: dict[str, int]) -> None:
         for name in order:

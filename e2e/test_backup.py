@@ -1,4 +1,4 @@
-"""A backup brings a cluster back after its machines are lost."""
+"""Tests that a backup brings a cluster back after its machines are lost."""
 
 import json
 import shutil
@@ -88,7 +88,7 @@ def test_everything_comes_back_after_all_three_machines_are_lost_and_after_two_a
     before = settings(lab, "lb-0")
     ctl(lab, "backup", file, at="lb-1")
 
-    for name in NODES[:3]:  # they check in only after the restore
+    for name in NODES[:3]:  # These nodes report only after the restore.
         lab.kill(name)
     destroy(lab, *LBS)
     assert not answers(lab, "lb-0", 81, 1, BANNED_CLIENT)

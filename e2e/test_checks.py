@@ -1,4 +1,4 @@
-"""Checks by real load balancers: of every kind, and on the ways of clients' packets."""
+"""Tests every kind of active health check with real load balancers, and the probes of the data path."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ secure.socket = context.wrap_socket(secure.socket, server_side=True)
 threading.Thread(target=plain.serve_forever).start()
 secure.serve_forever()
 """
-KINDS = {  # check -> why it fails
+KINDS = {  # This maps each check to the reason for which it fails, or to "" if it passes.
     "tcp = 81": "",
     "tls = 443": "",
     'http = "/"': "",
@@ -45,7 +45,7 @@ KINDS = {  # check -> why it fails
 
 @pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, agentless=True))
 def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
-    """Each is that of a node, which is one more address of node-0."""
+    """Each check belongs to a listed node, which is just a further address of node-0."""
     certificate, key = str(tmp_path / "crt"), str(tmp_path / "key")
     request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=shop.example"
     subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
@@ -74,7 +74,7 @@ def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
 
 
 def block_floating_sources(lab: Lab, node: str) -> None:
-    """The node's firewall drops what comes from the floating sources."""
+    """Make a node's firewall drop HTTP packets from the floating source addresses."""
     rules = "".join(
         f"{'ip6' if ':' in each else 'ip'} saddr {each} tcp dport 80 drop; " for each in lab.topology.sources
     )
@@ -103,7 +103,7 @@ def test_the_holder_is_not_outvoted_about_its_source(lab: Lab) -> None:
 @pytest.mark.thorough("it waits for timeouts")
 @pytest.mark.lab(SITE)
 def test_closed_ways_of_every_mode_are_named(lab: Lab) -> None:
-    """A killed gale-node leaves its machine prepared for l2 and l3, and a stopped one does not."""
+    """A gale-node that is killed leaves its machine set up for l2 and l3, but one that is stopped does not."""
     for name, how in (("node-0", signal.SIGKILL), ("node-1", signal.SIGTERM)):
         os.kill(lab.running(name)["agent"].pid, how)
     until(lambda: mismatch(phases(lab)["node-1"], "left"), within_s=15)

@@ -1,4 +1,4 @@
-"""Machines that are each load balancer, server and client, under strict rp_filter."""
+"""Tests machines that are load balancer, server and client at the same time, with strict rp_filter."""
 
 import re
 import signal
@@ -60,7 +60,7 @@ def ask(connection: socket.socket, path: str = "/", body: bytes | None = None) -
 
 
 def echo(connection: socket.socket, datagram: bytes = b"?") -> bytes:
-    """Tries again: the first large datagram of each side only finds the path MTU."""
+    """Send a datagram until its echo returns. The first large datagram of each side only discovers the path MTU."""
     connection.settimeout(0.1)
     for _ in range(TRIES):
         with suppress(OSError):
@@ -73,6 +73,7 @@ def echo(connection: socket.socket, datagram: bytes = b"?") -> bytes:
 def connect_to_every_server(
     lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str], kind: int = socket.SOCK_STREAM
 ) -> Iterator[tuple[str, socket.socket]]:
+    """Open connections until each of these servers has been reached, and yield one connection for each."""
     left = set(servers)
     for _ in range(TRIES):
         with connect(lab, client, endpoint, kind) as connection:
@@ -98,7 +99,7 @@ def reaches_all(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[s
 
 
 def prepared(lab: Lab) -> tuple[list[str], list[Endpoint]]:
-    """The load balancers' names, and where the first one serves."""
+    """Turn on strict rp_filter. Return the load balancers' names, and the endpoints at which the first one serves."""
     names = [lb.name for lb in lab.topology.lbs]
     for name in names:
         run(lab, name, "sysctl net.ipv4.conf.all.rp_filter=1")
@@ -124,7 +125,7 @@ def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
 
 
 def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
-    """The connection and the client that the PROXY header names. Checks name none."""
+    """Accept a connection, and return it with the client from its PROXY header. Health checks are skipped."""
     while True:
         (key, _), *_ = selector.select(WAIT_S)
         connection, _ = key.data.accept()
@@ -142,7 +143,7 @@ def ctl(lab: Lab, words: str) -> str:
 
 @pytest.mark.lab(ONE_ARM)
 def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
-    """Two of the servers stop listening, while their checks at another port pass."""
+    """Two of the servers stop listening, while their checks on another port still pass."""
     names, service_endpoints = prepared(lab)
     keys = "".join(f" --address {address}" for address, _ in service_endpoints) + "".join(
         f" --node {name}" for name in names
@@ -230,7 +231,7 @@ def unanswered(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[st
 @pytest.mark.discards
 @pytest.mark.lab(lenient_lab(load_balancers=2, nodes=1, colocated=2, udp=True, one_arm=True, agentless=True))
 def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
-    """Checks and the other load balancer's flows must reach the server, and clients the service."""
+    """Checks and the other load balancer's flows must reach the server, while clients must reach the service."""
     names, _ = prepared(lab)
     for name in names:
         config = lab.store.config(name)
@@ -281,7 +282,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
             run(lab, "lb-0", damage)
             until(partial(unanswered, lab, "lb-0", second, servers), within_s=10)
 
-        # Another interface has the name of one end.
+        # Give another interface the name that one end of the veth pair needs.
         gale_lb = lab.running("lb-0")["lb"]
         processes.send(gale_lb, signal.SIGSTOP)
         run(lab, "lb-0", f"ip link del {pair.near}")

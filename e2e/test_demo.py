@@ -1,4 +1,4 @@
-"""The demo as a newcomer runs it: it keeps its promises, says so, and leaves nothing behind."""
+"""Runs the demo as a newcomer would, and tests that it passes and leaves nothing behind."""
 
 import signal
 import subprocess
@@ -17,7 +17,7 @@ DEMO = [sys.executable, "-m", "gale.cli.lab", "--prefix", PREFIX, "demo", "--onc
 
 
 def wait_until_half_started(demo: "subprocess.Popen[str]") -> None:
-    """Wait until then, where most is half done."""
+    """Wait until the demo is in the middle of building its lab."""
     assert demo.stdout is not None
     assert "Starting" in demo.stdout.readline()
     until(lambda: None if Lab(PREFIX).leftovers() else "anything of the lab", within_s=10)

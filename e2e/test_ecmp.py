@@ -1,5 +1,7 @@
-"""Routing daemons as in docs/HIGH-AVAILABILITY.md: every load balancer announces an address, and a router spreads
-connections."""
+"""Tests ECMP with the routing daemon configurations of docs/HIGH-AVAILABILITY.md.
+
+Every load balancer announces the same address, and a router spreads connections across them.
+"""
 
 import os
 import re
@@ -26,7 +28,7 @@ OPTIONS = lenient_lab(routed=True)
 PAGE = Path(__file__).parents[1] / "docs" / "HIGH-AVAILABILITY.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
-"""The lab's client is the router here."""
+"""The lab's client acts as the router here."""
 LAB_ADDRESSES = dict(
     zip(
         ("198.51.100.20", "203.0.113.1", "203.0.113.2", "203.0.113.3", "203.0.113.4"),
@@ -45,7 +47,7 @@ def with_lab_addresses(text: str) -> str:
 
 
 def configurations(page: str) -> tuple[str, str, str]:
-    """Of BIRD and of FRR on a load balancer, and of BIRD on the router."""
+    """Return the page's configurations: BIRD and FRR for a load balancer, and BIRD for the router."""
     lb_config, routers = re.findall(r"```text\n(router id .*?)```", page, re.DOTALL)
     (frr,) = re.findall(r"```text\n(ip prefix-list .*?)```", page, re.DOTALL)
     return lb_config, frr, routers
@@ -56,7 +58,7 @@ def bird_commands(name: str, file: Path) -> list[list[str]]:
 
 
 def frr_commands(name: str, file: Path) -> list[list[str]]:
-    """The daemons, and what gives them their configuration when all know each other."""
+    """Return the commands for FRR's daemons, and one that loads the configuration once they are connected."""
     own = f"gale-{name}"
     subprocess.run(["install", "-d", "-o", "frr", "-g", "frr", f"/run/frr/{own}"], check=True)
     known = f"vtysh -N {own} -c 'show zebra client summary'"
@@ -66,7 +68,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
 
 @pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
-    """A daemon on each load balancer, and BIRD on the router, as the page has them."""
+    """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
     bird, frr, routers = configurations(PAGE.read_text())
     lb_config, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
     started: list[subprocess.Popen[bytes]] = []
@@ -88,14 +90,14 @@ def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) ->
 
 
 def missing_next_hops(lab: Lab, *names: str) -> str | None:
-    """What the router has instead of ways through these load balancers."""
+    """Return None once the router's next hops are exactly these load balancers."""
     routes = lab.run("client", ["ip", "route", "show", SERVICE, "proto", "bird"]).stdout
     found = set(re.findall(r"via (\S+)", routes))
     return None if found == {LOAD_BALANCERS[name] for name in names} else f"{names}, not {routes}"
 
 
 def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
-    """What the router says until BFD watches every load balancer."""
+    """Return None once the router has a BFD session with every load balancer."""
     sessions = lab.run("client", ["birdc", "-s", f"{directory}/client.ctl", "show", "bfd", "sessions"]).stdout
     return None if sessions.count(" Up ") == len(LOAD_BALANCERS) else sessions
 
@@ -104,7 +106,7 @@ def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
 def test_connections_go_on_when_a_router_spreads_them_anew(
     lab: Lab, routing_daemons: None, faults: HostFaults, tmp_path: Path
 ) -> None:
-    lab.run("client", ["ip", "route", "delete", SERVICE])  # the lab's own
+    lab.run("client", ["ip", "route", "delete", SERVICE])  # Remove the static route that the lab has added.
     lab.run("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"])
     until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S)
     until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
@@ -112,7 +114,7 @@ def test_connections_go_on_when_a_router_spreads_them_anew(
         until(lambda: None if flows.last and flows.last.alive == FLOWS else "all flows to be open", STARTS_WITHIN_S)
         time.sleep(0.5)
 
-        faults.isolate("lb-1")  # its machine dies
+        faults.isolate("lb-1")  # This simulates the death of its machine.
         lab.kill("lb-1")
         until(lambda: missing_next_hops(lab, "lb-0", "lb-2"), STARTS_WITHIN_S)
         asked_s = time.monotonic()

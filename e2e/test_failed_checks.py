@@ -1,4 +1,4 @@
-"""What failed checks and replaced members do to real connections, on three load balancers."""
+"""Tests what failed checks and replaced members do to real connections, on three load balancers."""
 
 import os
 import signal
@@ -97,7 +97,7 @@ def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
 
 
 def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faults: HostFaults) -> None:
-    services = {  # name -> its machine, its member, and further keys
+    services = {  # Each service has a machine, a member, and further keys.
         "agent": ("node-0", "node-0", ""),
         "agent-reset": ("node-0", "node-0", 'on_failure = "reset"'),
         "member": ("node-1", "node-1", "check = { tcp = true }"),
@@ -123,7 +123,7 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
             listener.close()
         wait_for_members(lab, list(services), 0)
         assert all(is_reset(clients.pop(name)) for name in ("agent-reset", "member-reset"))
-        time.sleep(3)  # the listed node fails as a whole, too
+        time.sleep(3)  # Wait until the listed node has failed as a whole, too.
         for name, client in clients.items():
             servers[name].sendall(b"!")
             assert client.recv(1) == b"!", name

@@ -1,4 +1,4 @@
-"""A floating address among the site's routers and its switch."""
+"""Tests how a floating address gets along with the site's routers and its switch."""
 
 import json
 import socket

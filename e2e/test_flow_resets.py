@@ -1,6 +1,6 @@
-"""Flows that gale ends: both ends get a reset, no load balancer keeps the flow, and operators see the reason.
+"""Tests the flows that gale ends: both ends get a reset, no load balancer keeps them, and operators see why.
 
-The parity suite covers servers on machines of their own behind a floating address. These labs cover servers on the load
+The parity suite covers servers on their own machines behind a floating address. These labs cover servers on the load
 balancers, IPv6 and `announce = "route"`.
 """
 
@@ -31,6 +31,8 @@ SERVICE, PORT, SERVERS_PORT = "ending", 7000, 7001
 
 
 class Connection(NamedTuple):
+    """A Connection is both ends of one TCP connection through gale, and the node on which the server end is."""
+
     node: str
     client: socket.socket
     server: socket.socket
@@ -54,7 +56,7 @@ def addresses(lab: Lab) -> list[str]:
 
 
 def set_service(lab: Lab, nodes: Sequence[str], keys: str = "") -> None:
-    """Its check asks the lab's web servers, so the test's own servers see nothing but clients."""
+    """Create or change the service. Its check uses the lab's web servers, so the test's servers see only clients."""
     members = [f"--node {node}" for node in nodes] + [f"--address {address}" for address in addresses(lab)]
     ports = f"--port {PORT} --target-port {SERVERS_PORT} --set check={{tcp=80}}"
     ctl(lab, f"service set {SERVICE} {ports} {' '.join(members)} {keys}")
@@ -99,9 +101,9 @@ def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
 
 
 def assert_reset(end: socket.socket) -> None:
-    """The end only waits, and has sent nothing that could bring about the reset."""
+    """Wait for a reset on a socket, without sending anything that could provoke one."""
     with pytest.raises(ConnectionResetError):  # noqa: PT012
-        while end.recv(1_000):  # a server may not have read its PROXY header yet
+        while end.recv(1_000):  # A server may not have read its PROXY header yet.
             pass
 
 
@@ -162,7 +164,7 @@ def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) ->
         others = [each for each in connections if each.node != nodes[1]]
         assert established(lab) == {each.client.getsockname()[1] for each in others}, "no flow comes back"
 
-        set_service(lab, nodes[1:], header)  # connections of a member that is merely removed go on
+        set_service(lab, nodes[1:], header)  # The connections of a member that is merely removed continue.
         for connection in others:
             connection.server.sendall(b"still here")
             assert connection.client.recv(10) == b"still here"
@@ -214,7 +216,7 @@ def test_a_udp_flow_stays_in_a_drain_and_leaves_a_member_that_is_removed(lab: La
         reaches("node-0")
         set_service(lab, nodes, "--protocol udp")
         ctl(lab, f"member drain {SERVICE} node-0")
-        assert ctl(lab, "flows kill --service default")  # it returns after a whole scan of the table
+        assert ctl(lab, "flows kill --service default")  # The command returns after a full scan of the table.
         assert {reached() for _ in range(5)} - {""} == {"node-0"}
         set_service(lab, nodes[1:], "--protocol udp")
         reaches("lb-1")

@@ -1,4 +1,4 @@
-"""Traffic through every load balancer, while nodes come and go and the leader dies."""
+"""Tests traffic through every load balancer while nodes fail and return, and while the leader dies."""
 
 import time
 
@@ -9,7 +9,7 @@ from gale.lab.cluster import Lab
 from gale.lab.demo.demo import NOTICED_S
 from gale.lab.options import LabOptions
 
-OPTIONS = LabOptions(udp=True)  # as e2e/faults/test_takeover.py: they share a lab
+OPTIONS = LabOptions(udp=True)  # These match e2e/faults/test_takeover.py, so that both share a lab.
 CHECKS_TIMEOUT_S = 1.0
 REMOVED_WITHIN_S = 10.0
 NODES = ("node-0", "node-1", "node-2")
@@ -57,7 +57,8 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
         started_s = time.monotonic()
         lab.start("node-1")
         until(lambda: missing_routing(watch, lab), within_s=STARTS_WITHIN_S)
-        assert time.monotonic() - started_s >= 2 * CHECKS_TIMEOUT_S / 3  # three checks, a third of the timeout apart
+        # It needs three checks, a third of the timeout apart.
+        assert time.monotonic() - started_s >= 2 * CHECKS_TIMEOUT_S / 3
         until(lambda: None if "node-1" in traffic.between(gone_s).nodes else "a request to node-1", within_s=5)
 
 
@@ -73,10 +74,10 @@ def test_the_leader_dies_without_one_failed_request_and_is_level_when_it_returns
         until(lambda: view.missing_for_leader(watch.latest, others, private), within_s=10)
         until(lambda: None if traffic.between(began_s).ok >= 600 else "requests without the leader", within_s=10)
         while_dead = traffic.between(began_s)
-        assert not while_dead.failed, while_dead.failures  # through the dead one too: its kernel programs go on
+        assert not while_dead.failed, while_dead.failures  # The dead one's BPF programs keep forwarding too.
         assert min(traffic.between(began_s, endpoint=e).ok for e in lab.topology.endpoints) > 100
 
-        lab.kill("node-0")  # what the new leader decides takes effect
+        lab.kill("node-0")  # The new leader's decisions must take effect.
         until(lambda: view.missing_for_removal(watch.latest, others, "node-0"), within_s=REMOVED_WITHIN_S)
         lab.start("node-0")
         lab.start(first)

@@ -79,7 +79,7 @@ def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(l
     assert "2 of 2 nodes route" in as_nobody(lab, "cluster", "status").stdout
     assert warnings(lab) == []
 
-    (lab.store.state("lb-0") / INSTALLATION).unlink()  # as an earlier release leaves the directory
+    (lab.store.state("lb-0") / INSTALLATION).unlink()  # An earlier release does not write this file.
     restart(lab, "lb-0")
     assert as_nobody(lab, "config", "export").returncode == 0
     assert "warning: every local user" in as_nobody(lab, "cluster", "status").stdout
@@ -105,7 +105,7 @@ def turn_tls_on(lab: Lab) -> None:
     wait_for_holder(lab)
     failed = [lab.log(name).count("to=failed") for name in lbs]
     with under_flows(lab, 50) as load:
-        for name in (lbs[1], lbs[0], lbs[2]):  # the middle one both calls a peer without TLS and is called by one
+        for name in (lbs[1], lbs[0], lbs[2]):  # The second one both calls a peer without TLS and is called by one.
             edit(lab, name, lambda text, name=name: text + tables[name] + "optional = true\n")
             restart(lab, name)
         assert str(lab.topology.instance(nodes[0]).private) in warnings(lab)[0]
@@ -145,7 +145,7 @@ def stop_every_load_balancer(lab: Lab) -> None:
         for line in lab.run(instance.name, ["ip", "-4", "neighbour"]).stdout.splitlines():
             if "lladdr" in line:
                 lab.run(instance.name, ["ip", "neighbour", "change", *line.split()[:5], "nud", "probe"])
-    time.sleep(2 * SILENT_MS / 1_000)  # a lease, the grace after it, and unanswered probes would all have ended
+    time.sleep(2 * SILENT_MS / 1_000)  # By now a lease, its grace period and unanswered probes would all have ended.
     request_for(0.5)
 
     for name in ("lb-0", "lb-1"):

@@ -1,4 +1,4 @@
-"""Nodes of l2 that docs/NODES.md prepares by hand, and nodes with gale-node that load balancers check too."""
+"""Tests l2 nodes that are set up by hand as in docs/NODES.md, and gale-node together with active checks."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def test_of_a_node_with_gale_node_both_checks_must_be_good(lab: Lab) -> None:
         file.write('\n[[node]]\nname = "node-0"\ncheck = { tcp = 80 }\n')
     os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
     until(lambda: is_now("routing", "both"), within_s=STARTS_WITHIN_S)
-    os.kill(lab.running("node-0")["server"].pid, signal.SIGKILL)  # gale-node has no probe here, and goes on
+    os.kill(lab.running("node-0")["server"].pid, signal.SIGKILL)  # gale-node has no probe here, so it keeps reporting.
     until(lambda: is_now("failed", "both"), within_s=10)
     assert node()["reason"] == "does not serve: tcp 80: Connection refused; open connections go on"
     lab.start("node-0")

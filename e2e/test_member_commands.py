@@ -1,4 +1,4 @@
-"""The commands for members, keys and nodes on real load balancers, and the warnings that need a real machine."""
+"""Tests the commands for members, keys and nodes on real load balancers, and warnings that need a real machine."""
 
 import json
 import os
@@ -139,7 +139,7 @@ def test_three_load_balancers_are_edited_at_once_and_all_are_asked_before_a_chan
         until(lambda: reported(0), within_s=10)
         lab.run("lb-2", ["ip", "address", "del", f"{unheld}/32", "dev", "lo"]).check_returncode()
         until(lambda: reported(3), within_s=10)
-        # So is a route, once a client has used it.
+        # A route to the address is enough too, once a client has used it.
         lab.run(client.name, ["ip", "route", "add", unheld, "via", str(last.public)]).check_returncode()
         assert lab.run(client.name, ["curl", "--silent", f"http://{unheld}:81/"]).stdout.startswith("node-")
         until(lambda: reported(0), within_s=10)

@@ -1,4 +1,4 @@
-"""The first configuration of README.md, on a machine of its own: it serves clients, and opens nothing else."""
+"""Tests that the README's ten-line configuration serves clients on a new machine, and opens no other port."""
 
 import json
 import os
@@ -18,15 +18,15 @@ from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
-# lb-0 runs and is not used here; the other machines are as new.
+# lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
 OPTIONS = LabOptions(load_balancers=4, members=1, nodes=2, one_arm=True, agentless=True)
 README = Path(__file__).parents[1] / "README.md"
 OWN_FOLDERS = ("/var/lib", "/run")
-"""Each machine has its own, which a namespace of the network does not give it."""
+"""Each machine needs its own copy of these folders, which a network namespace alone does not provide."""
 
 
 def minimal_config(lab: Lab) -> str:
-    """With this network's interface and nodes."""
+    """Return the README's configuration, with the interface and the node addresses of this lab."""
     (text,) = re.findall(r"```toml\n(.*?)```", README.read_text(), re.DOTALL)
     nodes = iter([str(node.private) for node in lab.topology.node_instances])
     text = re.sub(r'(?m)^address = ".*"$', lambda _: f'address = "{next(nodes)}"', text)
@@ -36,7 +36,7 @@ def minimal_config(lab: Lab) -> str:
 
 @contextmanager
 def gale_lb(lab: Lab, name: str, folder: Path, text: str) -> Iterator[Path]:
-    """gale-lb on this machine, with what it writes in a file."""
+    """Run gale-lb on a machine with this configuration, and yield the file that collects its output."""
     config, log = folder / f"{name}.toml", folder / f"{name}.log"
     config.write_text(text)
     mounts = ""
@@ -62,13 +62,16 @@ def responding_node(lab: Lab, name: str) -> str:
 
 
 def missing_routing(log: Path) -> str | None:
-    """Until both nodes route by its own log. Programs of an earlier start may answer before."""
+    """Return None once the log shows that both nodes receive traffic.
+
+    A response would not prove that, because the programs of a previous start may still be forwarding.
+    """
     text = log.read_text()
     return None if text.count("to=routing") >= 2 and "event=forwarding" in text else f"both nodes: {text}"
 
 
 def listening(lab: Lab, name: str) -> Sequence[str]:
-    """Where programs on this machine take connections or datagrams."""
+    """Return the addresses on which a machine's programs listen for TCP or UDP."""
     told = lab.run(name, ["ss", "--listening", "--tcp", "--udp", "--numeric", "--no-header"]).stdout
     return [line.split()[4] for line in told.splitlines()]
 
@@ -85,7 +88,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: P
 
 
 def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
-    """As docs/HIGH-AVAILABILITY.md says: the first one restarts with the list, then the new ones start."""
+    """As in docs/HIGH-AVAILABILITY.md, the first load balancer restarts with the list, and then the new ones start."""
     names = ["lb-1", "lb-2", "lb-3"]
     entries = ", ".join(f'{{ ip = "{lab.topology.instance(name).private}" }}' for name in names)
     alone = minimal_config(lab)

@@ -1,5 +1,6 @@
-"""The files of monitoring/ with a real Prometheus: metrics, the dashboard's queries, and the alert rules.
-Needs prometheus and promtool: `make e2e-monitoring` installs them and runs this with `--monitoring`.
+"""Tests the metrics, the dashboard's queries and the alert rules of monitoring/ with a real Prometheus.
+
+It needs prometheus and promtool. `make e2e-monitoring` installs them and runs this file with `--monitoring`.
 """
 
 import json
@@ -38,7 +39,7 @@ def _installed() -> None:
 
 
 def configuration(lab: Lab) -> str:
-    """Every load balancer and every node, each second."""
+    """Return a Prometheus configuration that scrapes every load balancer and node once a second."""
     topology = lab.topology
     tls = {"ca_file": str(lab.store.tls / "ca.crt")}
     lbs, nodes = ([each.private for each in instances] for instances in (topology.lbs, topology.node_instances))
@@ -57,7 +58,7 @@ def at(addresses: list[str | None], port: int) -> list[str]:
 
 @pytest.fixture
 def ask(lab: Lab, tmp_path: Path) -> Iterator[Ask]:
-    """Asks the Prometheus that runs on lb-0's machine."""
+    """Start Prometheus on lb-0's machine, and yield a function that calls its API."""
     (tmp_path / "prometheus.yml").write_text(configuration(lab))
     command = lab.command(
         "lb-0",
@@ -119,7 +120,7 @@ def dashboard() -> dict[str, Any]:
 
 
 def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: Lab, ask: Ask) -> None:
-    """What is shown only while something is amiss is asked for without that condition; and one node is drained."""
+    """Queries that show only failures are run without that filter, and one node is drained to provide data."""
     chosen = {"__rate_interval": "10s"}
     for variable in dashboard()["templating"]["list"]:
         if variable["type"] == "query":
@@ -149,7 +150,7 @@ def node_command(lab: Lab, what: str) -> None:
 
 
 def expand_variables(expression: str, chosen: dict[str, str]) -> str:
-    """As Grafana asks, once the variables are chosen."""
+    """Replace the dashboard's variables in a query with their chosen values, as Grafana does."""
     return re.sub(r"\$(\w+)", lambda name: chosen[name[1]], expression)
 
 

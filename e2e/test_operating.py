@@ -1,4 +1,4 @@
-"""What operators see and do: gale-ctl against real load balancers, and the one line for everything that is missing."""
+"""Tests gale-ctl against real load balancers, and the one-line errors of a gale-lb that cannot start."""
 
 import json
 import os
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.thorough("many commands and restarts")
 
 
 def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
-    """With every key that a release has promised. Later ones may add keys."""
+    """The status must have every key that a release has promised. Later releases may add keys."""
 
     def answers() -> list[dict[str, Any]]:
         told = [gale(lab, lb.name, "ctl", "cluster", "status", "-o", "json") for lb in lab.topology.lbs]
@@ -59,7 +59,7 @@ def test_tables_for_people(lab: Lab) -> None:
 
 def test_orders_are_carried_out_everywhere_and_told_as_events(lab: Lab) -> None:
     def said(*arguments: str, server: str = "lb-0") -> Any:
-        """At the socket, which is no part of a namespace: from the client's machine."""
+        """Run gale-ctl on the client's machine through a Unix socket, which works across network namespaces."""
         told = gale(lab, "client", "ctl", *arguments, "-o", "json", "--server", f"unix:{lab.store.state(server)}.sock")
         assert told.returncode == 0, told.stderr
         return json.loads(told.stdout)
@@ -115,7 +115,7 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     assert all("10.77.2.101 directly" in line and "out of private" in line for line in reached)
     told = gale(lab, "lb-2", "ctl", "config", "diff")
     assert told.returncode == 0
-    assert "state.directory" in told.stdout  # of each its own, on one machine
+    assert "state.directory" in told.stdout  # They share one machine, so each has its own directory.
     assert "must agree" not in told.stdout
     shown = gale(lab, "lb-0", "ctl", "config", "show", "-o", "json").stdout
     assert {part["own"]["private_interface.net_interface_private"] for part in json.loads(shown)["load_balancers"]} == {
@@ -124,8 +124,8 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
 
 
 def test_flows_are_told_and_killed(lab: Lab) -> None:
-    """Traffic that both sides end at about the same time, whose FINs meet on two processors: no flow may be left."""
-    gale(lab, "lb-0", "ctl", "flows", "kill", "--all")  # those of nodes that are gone
+    """Both sides close at about the same time, so their FINs cross on two processors. No flow may stay open."""
+    gale(lab, "lb-0", "ctl", "flows", "kill", "--all")  # Remove the flows of nodes that earlier tests have killed.
     with lab.traffic(rate=600) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 2_000 else "more requests", within_s=20)
 
@@ -148,7 +148,7 @@ def test_flows_are_told_and_killed(lab: Lab) -> None:
 
 
 def test_metrics_health_and_the_page(lab: Lab) -> None:
-    """Of each load balancer, on its own loopback and on the private side, as the lab has it; for clients nowhere."""
+    """The lab's load balancers serve HTTP on loopback and on the private network, but never to clients."""
 
     def read(instance: str, url: str) -> CompletedProcess[str]:
         return lab.run(instance, ["curl", "--silent", "--max-time", "3", "--write-out", "%{http_code}", url])
@@ -255,7 +255,7 @@ def test_what_a_machine_lacks_is_one_line(
 
 @pytest.mark.parametrize("port", [7070, 5555, 9090])
 def test_a_port_in_use_is_one_line(lab: Lab, port: int) -> None:
-    """In another load balancer's namespace whose own gale-lb is stopped, so that only the port stands in the way."""
+    """The test stops lb-2 and uses its namespace, so that the occupied port is the only obstacle."""
     lab.stop("lb-2")
     occupy = (
         "import socket,subprocess,sys; s=socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1);"
@@ -268,7 +268,7 @@ def test_a_port_in_use_is_one_line(lab: Lab, port: int) -> None:
 
 
 def test_not_root_is_one_line(lab: Lab) -> None:
-    """The user is changed inside the interpreter: others may not be allowed to read the clone it is loaded from."""
+    """The user changes inside the interpreter, because other users may not be allowed to read the clone."""
     program = "import os, sys; from gale.cli.lb import main; os.setuid(65534); main(['--config', sys.argv[1]])"
     config = lab.store.config("lb-0")
     assert_one_line_error(lab.run("lb-0", [sys.executable, "-c", program, str(config)]), "gale-lb", "needs root")
@@ -280,7 +280,7 @@ def test_detach_takes_the_programs_off_and_forwarding_ends(lab: Lab) -> None:
     with lab.traffic([endpoint]) as traffic:
         until(lambda: None if traffic.totals and traffic.totals[endpoint].ok >= 50 else "more requests", within_s=10)
     assert traffic.final is not None
-    assert not traffic.final.total.failed  # a gale-lb that is stopped leaves its programs where they are
+    assert not traffic.final.total.failed  # A stopped gale-lb leaves its programs attached.
     result = gale(lab, "lb-1", "lb", "--config", str(lab.store.config("lb-1")), "--detach")
     assert (result.returncode, result.stderr) == (0, "")
     left = lab.run("lb-1", ["sh", "-c", "tc qdisc show; ip link show; ls /sys/fs/bpf/gale"]).stdout

@@ -1,6 +1,8 @@
-"""The example of docs/SERVICES.md, with real PostgreSQL and Patroni: one port follows the primary, one the replicas.
+"""Tests the Patroni example of docs/SERVICES.md with real PostgreSQL.
 
-A third port comes from an imported haproxy.cfg, as Patroni's users write it."""
+One port follows the primary, and one the replicas. A third port comes from an imported haproxy.cfg of the kind that
+Patroni's users write.
+"""
 
 import json
 import re
@@ -32,6 +34,7 @@ pytestmark = [
 
 
 def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
+    """Write Patroni's configuration for one node, and return the command that runs it."""
     address, file = nodes[name], folder / f"{name}.yml"
     others = [f"{each}:2222" for each in nodes.values() if each != address]
     config = {

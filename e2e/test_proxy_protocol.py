@@ -1,4 +1,4 @@
-"""Real nginx, HAProxy and Postfix learn their clients' addresses from the PROXY header."""
+"""Tests that real nginx, HAProxy and Postfix learn their clients' addresses from the PROXY header."""
 
 import shutil
 import socket
@@ -75,13 +75,13 @@ smtpd_reject_footer = client=[$client_address]:$client_port
 
 def connect(lab: Lab, version: int, port: int, client: str = "client") -> socket.socket:
     machine = lab.topology.instance(client)
-    source = machine.address("private", version) or ""  # a load balancer's programs are known by it
+    source = machine.address("private", version) or ""  # A client on a load balancer is known by this address.
     with namespace(machine.namespace):
         return socket.create_connection((dict(lab.topology.lbs[0].serves)[version], port), 90, (source, 0))
 
 
 def ask(connection: socket.socket, padding: int = 0) -> None:
-    """The server names this end of the connection."""
+    """Send a request, and check that the server names this end of the connection as its client."""
     with connection.makefile("rb") as lines:
         if connection.getpeername()[1] == POSTFIX:
             assert lines.readline().startswith(b"220 ")
@@ -107,7 +107,8 @@ def visit_all(lab: Lab, times: int = 1) -> None:
 
 def explained(lab: Lab, port: int) -> str:
     ends = f"{lab.topology.client.public}:40000", f"{dict(lab.topology.lbs[0].serves)[4]}:{port}"
-    done = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)  # the first one compiles
+    # The first call compiles a program.
+    done = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)
     return done.stdout + done.stderr
 
 
@@ -125,7 +126,7 @@ def unserved(lab: Lab) -> str | None:
 
 @contextmanager
 def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
-    """The node gets connections only when the checks of CHECKS pass."""
+    """Run the three servers on a node, and add their services. The node gets connections only once CHECKS pass."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)
@@ -161,7 +162,7 @@ def dropping(lab: Lab, name: str, rule: str) -> Iterator[None]:
 
 
 def under_loss(lab: Lab) -> None:
-    """Every tenth packet of clients is lost. Checks come from lower ports."""
+    """Visit all servers while every tenth client packet is dropped. Checks use lower ports and are not affected."""
     with dropping(lab, "node-0", f"tcp dport {set(PORTS)} tcp sport > 1023 numgen inc mod 10 == 0"):
         visit_all(lab, 6)
 

@@ -1,4 +1,4 @@
-"""Three load balancers whose files drift apart, because each edit is made on only one of them."""
+"""Tests three load balancers whose files drift apart, because each edit is made on only one of them."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Dead servers cost no connection, and least_connections fills a member that returns."""
+"""Tests that dead servers cost no connection, and that least_connections fills a member that returns."""
 
 import sys
 import time
@@ -27,14 +27,14 @@ def ctl(lab: Lab, *words: str) -> str:
 
 
 def firewall(lab: Lab, node: str, action: str) -> None:
-    """For all but the node's own checks, so it goes on routing."""
+    """Apply a firewall action to all HTTP packets except the node's own checks, so that the node stays healthy."""
     rule = f"iifname != lo tcp dport {OPTIONS.service('l4').target_port} {action}"
     table = f"table inet fault {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}"
     lab.run(node, ["nft", f"add table inet fault; delete table inet fault; {table}"]).check_returncode()
 
 
 def connect(lab: Lab) -> Counter[str]:
-    """Who answers 60 connections of each IP version; under "" those that fail."""
+    """Open 60 connections in each IP version, and count the responses of each node. Failures count under ""."""
     urls = [f"http://{endpoint(lab.topology.lbs[0], version=version)}/?[1-60]" for version in (4, 6)]
     command = ["curl", "-sZ", "--parallel-immediate", "--parallel-max", "8", "-H", "Connection: close", *urls]
     answers = lab.run("client", command, timeout_s=90).stdout

@@ -1,4 +1,4 @@
-"""Shares of new flows that follow what nodes are told: backups, slow starts and weights by a command."""
+"""Tests that the nodes' shares of new flows follow backups, slow starts, and weights that come from a command."""
 
 import json
 import os
@@ -21,13 +21,13 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 def slots(lab: Lab) -> dict[str, int]:
-    """Node -> its slots."""
+    """Return the number of slots of each node."""
     asked = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "show", "default", "-o", "json"])
     return {share["node"]: share["slots"] for share in json.loads(asked.stdout)["shares"]} if asked.stdout else {}
 
 
 def reload(lab: Lab, name: str, before: str, after: str) -> None:
-    """Change a line of its configuration while it runs."""
+    """Change a line in a running node's configuration, and make the node reload it."""
     file = lab.store.config(name)
     text = file.read_text()
     assert before in text
@@ -81,5 +81,5 @@ def test_a_node_that_comes_back_starts_slowly(lab: Lab) -> None:
     until(whole, SLOW_START_S + WITHIN_S)
     assert shares == sorted(shares)
     steps = sorted(set(shares) - {0})
-    # Which steps are seen depends on the machine. tests/unit/core/services/test_shares.py has each.
+    # Which steps the test sees depends on the machine. tests/unit/core/services/test_shares.py checks each step.
     assert SLOTS // 21 - 1 <= steps[0] < SLOTS // 3, "at least a tenth of a share beside two whole ones"

@@ -1,4 +1,4 @@
-"""Three load balancers on the site, with every mode and both IP versions, and clients behind routers."""
+"""Tests three load balancers on the lab's site, with every mode, both IP versions, and clients behind routers."""
 
 import re
 import socket
@@ -30,7 +30,7 @@ LAST_ACK_S = 0.3
 
 
 def start_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
-    """Its window is small, so most of it stays on the node until it is read."""
+    """Start a download with a small receive window, so that most of the data stays on the node until it is read."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     with netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family)) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
@@ -50,7 +50,7 @@ def outcome(download: HTTPResponse) -> str:
 
 
 def copied(lab: Lab) -> list[float]:
-    """How many flows each load balancer has received from the others."""
+    """Return how many flows each load balancer has received from the others."""
     pages = (lab.run(lb.name, ["curl", "-s", f"http://{lb.private}:5556/metrics"]).stdout for lb in lab.topology.lbs)
     return [float(re.findall(r"(?m)^gale_flows_heard_total (.*)", page)[0]) for page in pages]
 
@@ -62,13 +62,16 @@ def missing_copies(lab: Lab, before: list[float], flows: int) -> str | None:
 
 @contextmanager
 def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
-    """Each client downloads in each mode and IP version. They read on when the function is called, and must get all."""
+    """Start a download from each client in each mode and IP version, and check in the end that all are complete.
+
+    The clients continue to read only when the yielded function is called.
+    """
     cases = [(client, *cell) for client in CLIENTS for cell in MATRIX]
     before = copied(lab)
     with ExitStack() as stack:
         downloads = {case: stack.enter_context(closing(start_download(lab, *case))) for case in cases}
         until(lambda: missing_copies(lab, before, sum("l4" in case for case in cases)), within_s=10)
-        time.sleep(SYNCHRONISED_S)  # the counter includes other flows
+        time.sleep(SYNCHRONISED_S)  # The counter includes other flows, so it can reach its goal early.
         threads, ends = stack.enter_context(ThreadPoolExecutor(len(cases))), {}
         yield lambda: ends.update({case: threads.submit(outcome, download) for case, download in downloads.items()})
     assert {case: end.result() for case, end in ends.items()} == dict.fromkeys(cases, "whole")
@@ -84,7 +87,7 @@ def assert_all_served(lab: Lab) -> None:
 @pytest.mark.leaves_healthy
 @pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> None:
-    for sender in lab.topology.senders:  # they ask anew who has the address
+    for sender in lab.topology.senders:  # Make them resolve the address again.
         lab.run(sender.name, ["ip", "neighbour", "flush", "all"])
     for client in CLIENTS:
         assert set(clients.curl(lab, endpoint_of(lab, mode, version), 40, client)) == clients.nodes(lab)
@@ -93,13 +96,14 @@ def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> Non
 @pytest.mark.discards
 @pytest.mark.parametrize("routers", [1, pytest.param(2, marks=pytest.mark.thorough("another lab"))])
 def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, routers: int) -> None:
-    """The load balancers' default route has one next hop, or several."""
+    """The load balancers' default route has either one next hop or several."""
     if routers == 1:
         lab.kill("router-1")
     with under_downloads(lab) as resume_reading:
         holder = helpers.holder(lab)
         faults.isolate(holder)
-        # The switch would flood the clients' last frames to all. The new holder must hear the nodes first.
+        # The switch would flood the clients' last frames to all ports. The new holder must get the nodes' packets
+        # first.
         for client in CLIENTS:
             faults.isolate(client)
         resume_reading()

@@ -1,4 +1,4 @@
-"""A cluster whose programs have certificates: who gets in at each port, and a new authority for everybody under way."""
+"""Tests a cluster with TLS: which clients each port accepts, and a change of the authority while it runs."""
 
 import shutil
 import sys
@@ -62,7 +62,7 @@ def unanswered(lab: Lab, name: str) -> str | None:
 
 @pytest.mark.discards
 def test_a_new_authority_for_everybody_costs_no_request_and_no_check(lab: Lab, tmp_path: Path) -> None:
-    """The way out when a key is stolen; renewing certificates under the same authority is a part of it."""
+    """This is the remedy for a stolen key. It also covers the renewal of certificates under the same authority."""
     tls = lab.store.tls
     certificates.issue_all(tmp_path, lab.topology)
     old, new = (tls / "ca.crt").read_bytes(), (tmp_path / "ca.crt").read_bytes()
@@ -76,13 +76,13 @@ def test_a_new_authority_for_everybody_costs_no_request_and_no_check(lab: Lab, t
                     shutil.copy(file, tls / f"{file.name}.new")
                     (tls / f"{file.name}.new").rename(tls / file.name)
         (tls / "ca.crt").write_bytes(new)
-        for lb in lab.topology.lbs:  # files are looked at once a second
+        for lb in lab.topology.lbs:  # The files are polled once a second.
             until(partial(unanswered, lab, lb.name), within_s=5)
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 400 else "requests", within_s=10)
     assert traffic.final is not None
     assert not traffic.final.total.failed
     assert [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs] == failures_before
-    for name in ("lb-1", "node-0"):  # who starts again has to get through everywhere with what is new
+    for name in ("lb-1", "node-0"):  # A restarted program must be accepted everywhere with its new certificate.
         lab.kill(name)
         lab.start(name)
     lab.wait_routing(STARTS_WITHIN_S)

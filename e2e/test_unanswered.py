@@ -1,4 +1,4 @@
-"""Clients get nothing while every node routes: gale-lb says so, with the cause, and stays ready."""
+"""Tests that gale-lb reports the cause and stays ready when clients get no response from healthy nodes."""
 
 import re
 import subprocess

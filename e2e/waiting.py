@@ -1,4 +1,4 @@
-"""Waits that are bounded and say what they wait for."""
+"""Polls for a condition with a time limit, and reports what was missing when the limit is reached."""
 
 import time
 from collections.abc import Callable
@@ -6,12 +6,19 @@ from collections.abc import Callable
 from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 STARTS_WITHIN_S = 60.0
-"""A program that was started, until it answers. That is bounded where it is measured, and nowhere else: a busy machine
-takes its time to compile for three of them."""
+"""A program gets this long from its start to its first reply.
+
+The limit is generous, because a busy machine is slow to compile for three load balancers. Only tests that measure the
+start-up time set a tight limit.
+"""
 
 
 def until(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.01) -> float:
-    """Wait until nothing is missing; returns the seconds it took, and fails with what still is."""
+    """Poll `missing` until it returns None, and return the seconds that it took.
+
+    The wait fails with the last text that `missing` returned. `within_s` is the expected time on an idle machine, and
+    the real limit is TIMEOUT_FACTOR times that, but at least WAIT_S.
+    """
     began, most_s = time.monotonic(), max(WAIT_S, TIMEOUT_FACTOR * within_s)
     while (what := missing()) is not None:
         assert time.monotonic() - began <= most_s, f"after {most_s:g} s: {what}"

@@ -1,6 +1,6 @@
-"""A real Chromium, told what to do over two pipes by the DevTools protocol, with no driver in between.
+"""Controls a real Chromium with the DevTools protocol over two pipes, without a driver in between.
 
-The pipes are its files 3 and 4; messages end with a zero byte. Each call waits for its answer within a bound.
+The pipes are the browser's file descriptors 3 and 4, and each message ends with a zero byte. Every call has a timeout.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ from tests.timeouts import WAIT_S, eventually
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
-FIRST_FREE = 10  # no number that the pipes are given as
+FIRST_FREE = 10  # Our ends of the pipes start here, so that they cannot collide with 3 and 4.
 OPTIONS = (
     "--headless=new",
     "--remote-debugging-pipe",
-    "--no-sandbox",  # tests run as root
+    "--no-sandbox",  # The tests run as root.
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--disable-extensions",
@@ -37,7 +37,10 @@ KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
 class Page:
-    """One tab. `asked`: the URLs that it asked for; `complaints`: what it wrote to its console, and uncaught errors."""
+    """A Page is one browser tab.
+
+    `asked` lists the URLs that it requested. `complaints` lists its console output and its uncaught errors.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, to_browser: int) -> None:
         self._reader = reader
@@ -91,7 +94,7 @@ class Page:
         return found["result"].get("value")
 
     async def until(self, expression: str) -> None:
-        """Wait until it is true."""
+        """Wait until a JavaScript expression is true."""
         await eventually(lambda: self.value(expression), expression)
 
     async def press(self, key: str) -> None:
@@ -104,14 +107,14 @@ class Page:
         await self.call("Input.insertText", text=text)
 
     async def picture(self, whole: bool = True) -> bytes:
-        """As PNG; `whole`: also what is below the screen."""
+        """Return a screenshot as PNG. With `whole`, it includes the part of the page below the viewport."""
         shot = await self.call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
         return base64.b64decode(shot["data"])
 
 
 @asynccontextmanager
 async def chromium(folder: Path) -> AsyncIterator[Page]:
-    """`folder`: for what it keeps."""
+    """Start Chromium with its profile in `folder`, and yield a tab."""
     browser_in, to_browser = _pipe()
     from_browser, browser_out = _pipe()
     command = f'exec "$@" 3<&{browser_in} 4>&{browser_out}'

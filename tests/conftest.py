@@ -1,4 +1,4 @@
-"""Settings for all tests."""
+"""Applies the settings and fixtures that all tests share."""
 
 import inspect
 import resource
@@ -12,7 +12,8 @@ from hypothesis import HealthCheck, settings
 import gale.rpc  # noqa: F401 - before any test imports grpc: it sets what grpc reads from the environment
 from tests.steady_clock import steady_clock
 
-# A busy machine is slow, not wrong. `scripts/test all` chooses the profile with new examples.
+# Hypothesis must not fail a test because a busy machine is slow. `scripts/test all` selects the profile with new
+# examples.
 settings.register_profile("gale", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.register_profile("fresh", settings.get_profile("gale"), derandomize=False)
 settings.load_profile("gale")
@@ -25,7 +26,7 @@ PACKET_TESTS = Path(__file__).with_name("packet")
 
 @pytest.fixture(autouse=True)
 def reset_logging() -> Iterator[None]:
-    """The log's configuration is one for the whole process. It ends with the test that changed it."""
+    """Reset the logging configuration after each test, because it is global to the process."""
     yield
     structlog.reset_defaults()
 
@@ -38,6 +39,6 @@ async def steady_loop() -> AsyncIterator[None]:
 
 @pytest.fixture(autouse=True)
 def use_steady_clock(request: pytest.FixtureRequest) -> None:
-    """Tests in an event loop get the steady clock. Packet tests share the kernel's."""
+    """Give asynchronous tests the steady clock, except for packet tests, which must agree with the kernel's clock."""
     if inspect.iscoroutinefunction(request.function) and not request.path.is_relative_to(PACKET_TESTS):
         request.getfixturevalue("steady_loop")

@@ -1,4 +1,4 @@
-"""Fakes of the interfaces in gale/contracts.py, which keep everything in memory and enforce the same rules."""
+"""Provides in-memory fakes of the interfaces in gale/contracts.py, which enforce the same rules as the real ones."""
 
 import time
 from collections import Counter
@@ -30,7 +30,7 @@ from gale.types import (
 
 
 class MemoryFlows:
-    """A list of flows; `unsettled`: nodes whose connections are becoming known."""
+    """MemoryFlows is a flow table kept as a list. `unsettled` has the nodes whose connections are not all known yet."""
 
     def __init__(self) -> None:
         self.all: list[Flow] = []
@@ -38,8 +38,9 @@ class MemoryFlows:
         self.killed = self.awaiting_reset = 0
         self.ended: dict[str, int] = {}
         self.history: list[EndedFlow] = []
-        self.departures: list[tuple[int, str]] = []  # the number of each node that has left the view, and why
-        self.problem = self.cause = ""  # why `follow` fails, and what the last `kill` was told
+        # Each entry is the number of a node that left the view, and the reason.
+        self.departures: list[tuple[int, str]] = []
+        self.problem = self.cause = ""  # These are the error that `follow` raises, and the cause of the last `kill`.
         self._rules = FlowRules()
 
     async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
@@ -83,15 +84,14 @@ def _matches(flow: Flow, choice: FlowChoice) -> bool:
 
 
 class MemorySharing:
-    """Flows as numbers. Each is entered by `open` or by `adopt`.
+    """MemorySharing fakes flow replication. A flow is just a number, which is added by `open` or by `adopt`.
 
-    own       those of the addresses held here
-    adopted   those that others have told
-    most      how many can be entered
+    `own` has the flows of the addresses that are held here, and `adopted` those that were received from peers. `most`
+    is the capacity for adopted flows.
     """
 
     LISTENERS: Mapping[int, tuple[str, int, str]] = {1: ("203.0.113.10", 80, "tcp")}
-    PART = 100  # flows
+    PART = 100  # This many flows are sent in one batch.
 
     def __init__(self) -> None:
         self.own: set[int] = set()
@@ -131,7 +131,7 @@ class MemorySharing:
         return refused
 
     def age(self, seconds: float) -> None:
-        """As if every adopted flow had been heard so much earlier."""
+        """Pretend that every adopted flow was received this many seconds earlier."""
         self._received_s = {flow: received_s - seconds for flow, received_s in self._received_s.items()}
 
     def expire(self, addresses: Collection[str], quiet_s: float) -> Iterator[int]:
@@ -146,7 +146,7 @@ class MemorySharing:
 
 
 def after(view: View, *writes: Write) -> View:
-    """The view after these writes. Raises ValueError for a write that would leave a slot without its node."""
+    """Return the view after these writes. Raises ValueError for a write that would leave a slot without its node."""
     written = WrittenView(view)
     for write in writes:
         written.take(write)
@@ -160,19 +160,21 @@ def after(view: View, *writes: Write) -> View:
 
 
 class MemoryDataplane:
-    """Maps as a view. A write that would leave a slot without its node raises, as `after` does.
+    """MemoryDataplane keeps the BPF maps as a view. Like `after`, it rejects a write that leaves a slot without a node.
 
-    counted       what `counters` gives
-    explanations  what `explain` gives: question -> explanation; any other question is for no service
-    differences   what the next `verify` finds, and mends
-    hindrance     why `check_interfaces` fails, if it does
-    flows         those that it knows
-    sharing       those of floating addresses; None as without any
-    no_route_reason        why no node can be reached
-    served        floating address -> until when it was told to answer for it
-    announced     whether routers lead clients here
-    others        floating addresses that others answer for
-    awaited       addresses of nodes that must have been heard before `attach`, if it is not to be too early
+    Tests control and observe it through these attributes:
+
+    - `counted` is what `counters` returns.
+    - `explanations` maps queries to the results of `explain`. Any other query matches no service.
+    - `differences` is what the next `verify` finds and repairs.
+    - `attachment_error` makes `check_attachment` fail if it is not empty.
+    - `flows` is the flow table.
+    - `sharing` has the flows of floating addresses, or is None if there are no such addresses.
+    - `no_route_reason` says why no node can be reached.
+    - `served` maps each floating address to the time until which it is to be answered.
+    - `announced` says whether routes to this load balancer are announced.
+    - `others` has the floating addresses that other machines answer for.
+    - `awaited` has the addresses of the nodes that must have reported before the data plane is ready to attach.
     """
 
     def __init__(self) -> None:
@@ -194,7 +196,7 @@ class MemoryDataplane:
         self.sharing: MemorySharing | None = None
         self.no_route_reason = ""
         self.awaits_secret = self.loading = self.floating_address_missing = False
-        self.refusal = ""  # why services are not carried out
+        self.refusal = ""  # If this is set, service changes fail with it.
         self.inspection = self.nodes = self
 
     def perform(self, write: Write) -> None:
@@ -255,7 +257,7 @@ class MemoryDataplane:
 
 
 class MemoryLeases:
-    """Leases that a test sets: assignment -> until when."""
+    """MemoryLeases holds leases that a test sets. `ends_ms` maps each assignment to the end of its lease."""
 
     def __init__(self) -> None:
         self.ends_ms: dict[int, int] = {}
@@ -275,7 +277,7 @@ class MemoryLeases:
 
 
 class MemoryConsensus:
-    """A cluster of one whose log is a list: what is proposed is committed at once, unless `quorum` is False."""
+    """MemoryConsensus is a cluster of one with a list as its log. It commits at once, unless `quorum` is False."""
 
     def __init__(self, me: str) -> None:
         self.state = ClusterState()
@@ -308,7 +310,7 @@ class MemoryConsensus:
 
 
 class ManualClock:
-    """A clock that stands still until it is moved."""
+    """A ManualClock stands still until a test changes `now_ms`."""
 
     def __init__(self, now_ms: int = 1_000_000) -> None:
         self.now_ms = now_ms

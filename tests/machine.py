@@ -1,4 +1,7 @@
-"""What this machine does not allow, as in most containers. Each function tries it, and returns the reason or ""."""
+"""Detects what this machine does not allow, as is common in containers.
+
+Each function tries an operation, and returns the reason for its failure, or "" if it works.
+"""
 
 import subprocess
 from functools import cache
@@ -18,7 +21,7 @@ def no_bpf() -> str:
 
 @cache
 def no_namespaces() -> str:
-    """A lab also mounts its namespaces, connects them, and changes their settings."""
+    """Try what a lab does with network namespaces: create them, mount them, link them, and change their settings."""
     script = "mount --bind /proc/self/ns/net /dev/null; ip link add type veth; echo 1 >/proc/sys/net/ipv4/ip_forward"
     tried = subprocess.run(
         ["unshare", "--net", "--mount", "sh", "-ec", script], capture_output=True, text=True, check=False

@@ -1,4 +1,4 @@
-"""The source of the releases, from the history of this clone."""
+"""Extracts the source code of gale's releases from the history of this clone."""
 
 import subprocess
 from pathlib import Path
@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def unpack(folder: Path, version: str = "0.2.0") -> None:
-    """Put its packages and tests there. Skips the test if git does not have them."""
+    """Unpack a release's code and tests into a folder. Skips the test if git does not have that commit."""
     archive = subprocess.run(
         ["git", "-C", ROOT, "archive", COMMITS[version], "gale", "bpf", "tests"], capture_output=True, check=False
     )

@@ -1,7 +1,7 @@
-"""A monotonic clock that stands still while this process does.
+"""Provides a monotonic clock that stands still while this process is stalled.
 
 Replicas, load balancers and nodes that share a test's event loop watch each other with real timeouts. With this clock,
-a busy machine or a slow disk ends no lease and causes no election. Timeouts still run out while the loop turns.
+a busy machine or a slow disk cannot end a lease or cause an election. Timeouts still expire while the loop is running.
 """
 
 import asyncio
@@ -20,6 +20,8 @@ LONGEST_STEP_NS = 25_000_000
 
 
 class SteadyClock:
+    """A SteadyClock follows the real monotonic clock, but advances by at most LONGEST_STEP_NS between two reads."""
+
     def __init__(self) -> None:
         self._real_ns = time.monotonic_ns
         self._lock = threading.RLock()
@@ -37,7 +39,7 @@ class SteadyClock:
 
 @contextmanager
 def steady_clock() -> Iterator[None]:
-    """Use it in the running loop."""
+    """Replace the monotonic clock of the process and of the Raft library. An event loop must be running."""
     clock = SteadyClock()
 
     async def tick() -> None:

@@ -1,6 +1,6 @@
-"""How much longer a test waits than the thing that it waits for takes on a fast machine that does nothing else.
+"""Defines generous timeouts, so that tests do not fail just because the machine is slow or busy.
 
-Only a test that fails waits so long. How fast something happens is measured in bench/ and by `make faults`.
+Only a failing test waits for the whole time. Speed is measured in bench/ and by `make faults` instead.
 """
 
 import asyncio
@@ -9,13 +9,14 @@ import time
 from collections.abc import Callable
 
 TIMEOUT_FACTOR = 5
+"""A test waits this many times as long as the awaited event takes on a fast, idle machine."""
 
 WAIT_S = 60.0
-"""How long a test waits for an answer, a connection or the end of a program."""
+"""A test waits this long for a reply, a connection, or the end of a program."""
 
 
 async def eventually(holds: Callable[[], object], what: str = "the condition") -> None:
-    """Let other tasks work until it holds. `holds` may be a coroutine function."""
+    """Let other tasks run until `holds` returns a true value. It may be a coroutine function."""
     end_s = time.monotonic() + WAIT_S
     while not (await held if inspect.isawaitable(held := holds()) else held):
         assert time.monotonic() < end_s, f"not within {WAIT_S:g} s: {what}"

@@ -1,4 +1,4 @@
-"""The Debian trees that containers are made of. Each is made once and kept outside of the clone."""
+"""Builds the Debian root file systems of the test containers. Each is built once and cached outside the clone."""
 
 import json
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 CACHE_DIRECTORY = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gale-machines"
 SUITES = ("bookworm", "trixie")
-"""Debian 12 and 13."""
+"""These are the code names of Debian 12 and 13."""
 LAYERS = {
     "fresh": (
         *("systemd", "systemd-sysv", "dbus", "libpam-systemd", "openssh-server", "openssh-client", "sudo"),
@@ -23,12 +23,15 @@ LAYERS = {
     "operator": (),
 }
 PREFETCHED = ("keepalived", "wireguard-go")
-"""Packages that tests install where no mirror can be reached: apt finds them in its cache."""
+"""Tests install these packages where no mirror can be reached, so they are put into apt's cache in advance."""
 OPERATOR = ("ansible-core~=2.16.3", "pytest", "pytest-asyncio", "pytest-timeout")
 SETTINGS = ("/etc/pip.conf", "/etc/ssl/certs", "/etc/resolv.conf")
-"""How this machine reaches packages; containers reach them the same way."""
+"""These settings tell the host how to reach package mirrors. Containers get a copy of them."""
 APT_SETTINGS = Path("/etc/apt/apt.conf.d")
-"""Of these files the ones that say how to fetch. Those of packages are left: dpkg would ask whose to keep."""
+"""Containers get the files from this folder that configure downloads.
+
+Files that belong to a package are not copied, because dpkg would ask which version to keep.
+"""
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 TOOLS = {
     "debootstrap": "debootstrap",
@@ -41,12 +44,15 @@ BUILT_WITHIN_S = 3600
 
 
 def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
-    """Raises RuntimeError, subprocess.CalledProcessError. What an interrupted making, or one of other packages,
-    has left is made anew.
+    """Return the root file system of a layer, and build it first unless it is cached.
 
-    fresh     systemd, sshd and sudo: a machine on which nobody has installed anything yet
-    packages  also what gale's package depends on, but not gale
-    operator  also ansible, and pytest in /opt/operator
+    A layer is rebuilt if its last build was interrupted or had other packages. Each layer adds to the one before:
+
+    - `fresh` has systemd, sshd and sudo, like a machine on which nothing has been installed yet.
+    - `packages` adds the dependencies of gale's package, but not gale.
+    - `operator` adds Ansible and pytest in /opt/operator.
+
+    Raises RuntimeError or subprocess.CalledProcessError if the build fails.
     """
     missing = [package for tool, package in TOOLS.items() if not shutil.which(tool)]
     if missing:
@@ -74,13 +80,16 @@ def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
         inside(base, f"python3 -m venv /opt/operator && /opt/operator/bin/pip install --quiet {' '.join(OPERATOR)}")
         inside(base, "useradd --create-home --shell /bin/bash vagrant")
     inside(base, "rm -f /etc/ssh/ssh_host_* /etc/machine-id")
-    _copy_host_settings(base)  # ca-certificates has put its own list in the place of this machine's
+    _copy_host_settings(base)  # Installing ca-certificates has replaced the host's certificate list.
     done.write_text(made_of)
     return base
 
 
 def inside(root: Path, script: str) -> str:
-    """What a shell prints that runs it in the folder, not booted, with this machine's network. Raises on failure."""
+    """Run a shell script in a root file system without booting it, and return its output.
+
+    The script uses the host's network. Raises RuntimeError if it fails.
+    """
     settings = [
         f"--setenv={name}={value}" for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_CERT"))
     ]
@@ -124,8 +133,10 @@ def _belongs_to_no_package(path: Path) -> bool:
 
 
 def _sources(suite: str) -> Iterator[tuple[str, str]]:
-    """The suite, its updates and its security updates, each with its address: where this machine's apt takes those of
-    its own Debian. Raises RuntimeError."""
+    """Yield the suite, its updates and its security updates, each with the mirror that the host's apt uses.
+
+    Raises RuntimeError if the host has no Debian sources.
+    """
     fields = "$(CODENAME) $(REPO_URI)"
     asked = ["apt-get", "indextargets", "--format", fields, "Created-By: Packages", "Origin: Debian"]
     packages = subprocess.run(asked, check=True, capture_output=True, text=True).stdout.split()

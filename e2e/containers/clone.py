@@ -1,4 +1,4 @@
-"""A clone on another machine: what git knows of this one, as it stands now, committed or not."""
+"""Copies the files that git tracks in this clone to a test machine, including uncommitted changes."""
 
 import hashlib
 import subprocess
@@ -12,12 +12,12 @@ UNPACKAGED = ("bench/", "e2e/", "tests/")
 
 
 def tracked_files() -> bytes:
-    """What git knows of this clone, as `git ls-files -z` says it."""
+    """Return the names of the tracked files, in the format of `git ls-files -z`."""
     return subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, check=True, capture_output=True).stdout
 
 
 def digest() -> str:
-    """Changes with every file that the package may come from."""
+    """Return a hash of all files that can affect the Debian package."""
     names = (name for name in tracked_files().decode().split("\0") if name and not name.startswith(UNPACKAGED))
     files = (ROOT / name for name in names)
     content = b"".join(bytes(file) + file.read_bytes() for file in files if file.is_file())
@@ -25,7 +25,7 @@ def digest() -> str:
 
 
 def copy_clone(machine: Machine) -> Path:
-    """A clone of these files at CLONE; gives the folder as this machine sees it."""
+    """Create a git clone with these files at CLONE on the machine, and return its path on the host."""
     clone = machine.root / CLONE[1:]
     clone.mkdir(parents=True)
     copy = ["xargs", "-0", "cp", "--archive", "--parents", f"--target-directory={clone}"]

@@ -1,4 +1,7 @@
-"""Tests on machines of their own: minutes, and no part of a usual run. `pytest e2e/containers --containers`."""
+"""Provides fixtures for the tests that boot containers.
+
+These tests take minutes, so they run only on request: `pytest e2e/containers --containers`.
+"""
 
 import shutil
 from pathlib import Path
@@ -22,8 +25,10 @@ def suite(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def package(suite: str) -> Path:
-    """Of this clone, built for the release on a machine that is fresh, as GETTING-STARTED.md says; kept until a file
-    changes."""
+    """Build the Debian package of this clone on a fresh machine, with the commands of GETTING-STARTED.md.
+
+    The package is cached until one of its source files changes.
+    """
     folder = CACHE_DIRECTORY / "packages" / suite / digest()
     if not folder.exists():
         builder = Machine(f"{suite}-deb", 9, make_base(suite, "fresh"))

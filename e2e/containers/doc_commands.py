@@ -1,4 +1,7 @@
-"""What a document says to type, and on which machines: blocks behind <!-- type on NAME, NAME -->."""
+"""Extracts the commands that a page of the manual tells the reader to run.
+
+They are the code blocks that follow a marker of the form <!-- type on NAME, NAME -->.
+"""
 
 import re
 from collections.abc import Iterator
@@ -15,7 +18,7 @@ _SEVERAL = ", lb-"
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """`where`: the machines' names, or words for them."""
+    """A Block is one marked code block. `where` has the names of the machines to run it on, or describes them."""
 
     where: tuple[str, ...]
     text: str

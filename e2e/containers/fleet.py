@@ -1,5 +1,7 @@
-"""The machines of the Vagrantfile as containers, and the operator's, which has this checkout, ansible, and SSH to the
-others. Their names are resolved by mDNS."""
+"""Boots the machines of the Vagrantfile as containers, together with a machine for the operator.
+
+The operator's machine has this checkout, Ansible, and SSH access to the others. Names are resolved by mDNS.
+"""
 
 import re
 import shutil
@@ -28,11 +30,13 @@ AVAHI = "[server]\nuse-ipv6=no\nallow-interfaces=eth1\n[publish]\n"
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
+    """A Fleet is the running load balancers and nodes, and the operator's machine that manages them."""
+
     operator: Machine
     machines: dict[str, Machine]
 
     def type(self, what: str, command: str, within_s: float = PLAYBOOK_TIMEOUT_S) -> str:
-        """What a command of the operator prints. Its time is printed at once."""
+        """Run a command on the operator's machine, print how long it took, and return its output."""
         began = time.monotonic()
         output = self.operator.run(f"{OPERATOR} {command}", within_s=within_s)
         sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {what}")
@@ -40,7 +44,7 @@ class Fleet:
         return output
 
     def play(self, playbook: str, inventory: str, what: str = "") -> dict[str, int]:
-        """How much it has changed at each machine."""
+        """Run a playbook, and return the number of changed tasks for each machine."""
         output = self.type(what or playbook, f"ansible-playbook -i {inventory} ansible/playbooks/{playbook}")
         changed = {
             name: int(count) for name, count in re.findall(r"^(\S+?)(?:\.local)? +: .*changed=(\d+)", output, re.M)
@@ -57,7 +61,7 @@ class Fleet:
 
 @contextmanager
 def booted(package: Path) -> Iterator[Fleet]:
-    """All of them up, and only the operator's has gale."""
+    """Boot all machines. At first, gale is installed only on the operator's machine."""
     base = make_base("bookworm", "operator")
     machines = {name: Machine(name, number, base) for name, number in NUMBERS.items()}
     operator = Machine("operator", 2, base)
@@ -87,7 +91,7 @@ def booted(package: Path) -> Iterator[Fleet]:
 
 
 def _prepare_operator(operator: Machine, package: Path) -> None:
-    """With this checkout, the package, and a key for SSH."""
+    """Create the operator's machine with this checkout, the installed package, and an SSH key."""
     operator.make()
     built = operator.root / f"{CHECKOUT[1:]}/build/deb"
     built.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Machines for tests: containers that boot Debian with systemd, connected by two bridges."""
+"""Runs test machines as containers that boot Debian with systemd and are connected by two bridges."""
 
 import os
 import shutil
@@ -15,21 +15,21 @@ from gale.lab import netns
 
 NAMESPACE = "gale-machines"
 Networks = Mapping[str, tuple[str, str]]
-"""Interface -> the bridge that it is plugged into, and the first three bytes of its addresses."""
+"""This maps each interface to its bridge and to the first three bytes of its addresses."""
 
 NETWORKS: Networks = {"eth1": ("public", "10.78.1"), "eth2": ("private", "192.168.56")}
 BOOTS_WITHIN_S = 60.0
 STOPS_WITHIN_S = 30.0
 COMMAND_WITHIN_S = 1500.0
 REBOOTED = 133
-"""What nspawn ends with then, when it keeps the unit that it is in."""
+"""systemd-nspawn exits with this code when the container reboots, if it was started with --keep-unit."""
 ENVIRONMENT = {
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
     "LC_ALL": "C.UTF-8",
     "DEBIAN_FRONTEND": "noninteractive",
 }
-# In a container the kernel's settings are writable and bpf(2) is allowed only where that is asked for.
+# A container can change kernel settings and call bpf(2) only if that is allowed explicitly.
 NSPAWN = [
     "systemd-nspawn",
     "--quiet",
@@ -56,18 +56,23 @@ WantedBy=network-online.target multi-user.target
 
 
 def in_network(*command: str | Path) -> list[str]:
-    """The command, run where the bridges are. `ip netns exec` would hide the control groups that a boot needs."""
+    """Wrap a command so that it runs in the network namespace of the bridges.
+
+    It uses nsenter, because `ip netns exec` would hide the control groups that a container needs to boot.
+    """
     return ["nsenter", f"--net={netns.path(NAMESPACE)}", *map(str, command)]
 
 
 @contextmanager
 def network(networks: Networks = NETWORKS) -> Iterator[None]:
-    """What an earlier run left is removed first.
+    """Create the bridges in a network namespace of their own, after removing any leftovers of a previous run.
 
-    public   10.78.1.0/24      eth1: clients, SSH and names by mDNS
-    private  192.168.56.0/24   eth2: Raft, checks, and packets to nodes
+    By default there are two:
 
-    Everything is in a network namespace of its own, which is also a client at 10.78.1.1.
+    - `public` is 10.78.1.0/24 on eth1. It carries clients, SSH and mDNS.
+    - `private` is 192.168.56.0/24 on eth2. It carries Raft, health checks, and packets to nodes.
+
+    The namespace itself acts as a client, with the address 10.78.1.1.
     """
     netns.remove(NAMESPACE)
     netns.create(NAMESPACE)
@@ -89,7 +94,10 @@ def _create_bridges(networks: Networks) -> None:
 
 
 def _control_groups(name: str) -> list[Path]:
-    """A machine's own group in each hierarchy of systemd. In a common one, machines end each other's services."""
+    """Return a separate control group for a machine in each of systemd's hierarchies.
+
+    Machines that shared a group would stop each other's services.
+    """
     groups, mounts = [], {"name=systemd": Path("/sys/fs/cgroup/systemd"), "": Path("/sys/fs/cgroup/unified")}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, own = line.split(":", 2)
@@ -105,7 +113,10 @@ def _in_groups(groups: list[Path], command: list[str]) -> list[str]:
 
 
 class Machine:
-    """`number` is the last byte of its addresses. Its disk outlives `cut` and `boot`, and goes with `destroy`."""
+    """A Machine is a container with an overlay disk, which survives `cut` and `boot` and is removed by `destroy`.
+
+    `number` is the last byte of the machine's addresses.
+    """
 
     def __init__(self, name: str, number: int, base: Path, networks: Networks = NETWORKS) -> None:
         self.name = name
@@ -120,7 +131,7 @@ class Machine:
         self.root = self._folder / "root"
 
     def make(self) -> None:
-        """Raises subprocess.CalledProcessError."""
+        """Create the machine's disk and its basic configuration. Raises subprocess.CalledProcessError on failure."""
         self.destroy()
         upper, work = self._folder / "upper", self._folder / "work"
         for folder in (upper, work, self.root):
@@ -145,7 +156,10 @@ class Machine:
         file.write_text(text)
 
     def boot(self) -> None:
-        """Returns when systemd is up and the interfaces are plugged in. Raises AssertionError."""
+        """Boot the machine, and wait until systemd is up and the interfaces are connected to their bridges.
+
+        Raises AssertionError if the machine does not come up.
+        """
         wires = [f"--network-veth-extra={self._port(interface)}:{interface}" for interface in self._networks]
         names = [f"--machine={self.name}", f"--directory={self.root}"]
         with (self._folder / "console.log").open("ab") as console:
@@ -169,7 +183,7 @@ class Machine:
             )
 
     def connect(self) -> None:
-        """Let it fetch packages, through this machine's network, until it is off."""
+        """Let the machine download packages through the host's network until it is shut down."""
         command = ["slirp4netns", "--configure", "--disable-host-loopback", str(self._init_pid()), "uplink"]
         self._uplink = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -177,7 +191,10 @@ class Machine:
         until(lambda: None if self.run("ip route show default") else f"{self.name} has no route", BOOTS_WITHIN_S)
 
     def run(self, script: str, *, check: bool = True, within_s: float = COMMAND_WITHIN_S) -> str:
-        """What a shell in the machine prints, both streams. Raises RuntimeError with all of it when it fails."""
+        """Run a shell script in the machine, and return its standard output and standard error together.
+
+        With `check`, a failure raises RuntimeError with the end of that output.
+        """
         leader = self._init_pid()
         if leader is None:
             raise RuntimeError(f"{self.name} is off: {script}")
@@ -197,28 +214,28 @@ class Machine:
         return done.stdout
 
     def _in_machine_network(self, *command: str) -> list[str]:
-        """This machine's own program, for one that the machine may not have."""
+        """Wrap one of the host's programs so that it runs in the machine's network. The machine may not have it."""
         return ["nsenter", f"--target={self._init_pid()}", "--net", *command]
 
     def off(self) -> None:
-        """Shut down in good order."""
+        """Shut the machine down cleanly."""
         self._end(signal.SIGTERM)
 
     def cut(self) -> None:
-        """The plug is pulled: nothing in the machine runs any more, nothing is told."""
+        """Simulate a power cut: kill all of the machine's processes without warning."""
         leader = self._init_pid()
         if leader is not None:
             subprocess.run(["kill", "-KILL", str(leader)], check=False)
         self._end(signal.SIGKILL)
 
     def handle_reboots(self, ended: threading.Event) -> None:
-        """Until told to end: boot whenever the machine has rebooted itself, as a machine does."""
+        """Boot the machine again whenever it exits for a reboot, until `ended` is set."""
         while not ended.wait(0.2):
             if self._nspawn is not None and self._nspawn.poll() == REBOOTED:
                 self.boot()
 
     def as_base(self) -> Path:
-        """Shut down in good order, for others to begin with its disk: until `destroy`."""
+        """Shut the machine down, and return its disk as a base for other machines. It is valid until `destroy`."""
         self.off()
         subprocess.run(["umount", self.root], check=True)
         return Path(f"{self._folder / 'upper'}:{self._base}")
@@ -231,11 +248,14 @@ class Machine:
             shutil.rmtree(self._folder)
 
     def _port(self, interface: str) -> str:
-        """The end at the bridge. The kernel takes 15 characters, so the machine's name is not in it."""
+        """Return the name of an interface's peer on the bridge.
+
+        The name leaves out the machine's name, because the kernel allows only 15 characters.
+        """
         return f"{interface}-{self._number}"
 
     def _not_started(self) -> str | None:
-        """Raises AssertionError with what the console says when the machine went off by itself."""
+        """Return None once the init process runs. Raise AssertionError with the console log if the boot failed."""
         if self._nspawn is not None and self._nspawn.poll() is not None:
             console = (self._folder / "console.log").read_text(errors="replace")
             raise AssertionError(f"{self.name} did not boot: {console[-2000:]}")
@@ -248,12 +268,12 @@ class Machine:
         return None if state in ("running", "degraded") else f"{self.name} is {state}"
 
     def _init_pid(self) -> str | None:
-        """The machine's first process, as this machine numbers it."""
+        """Return the host's process ID of the machine's init process, or None if it is not running."""
         if self._nspawn is None or self._nspawn.poll() is not None:
             return None
         children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children").read_text().split()
         for child in children:
-            with suppress(FileNotFoundError, ProcessLookupError):  # a helper of nspawn has just ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # A helper process of nspawn may have just exited.
                 if Path(f"/proc/{child}/comm").read_text().strip() == "systemd":
                     return child
         return None
@@ -274,7 +294,8 @@ class Machine:
         self._nspawn = None
         for group in self._groups:
             for folder, _, _ in os.walk(group, topdown=False):
-                with suppress(OSError):  # some process is still ending
+                with suppress(OSError):  # A process may still be exiting.
                     Path(folder).rmdir()
-        for interface in self._networks:  # the kernel takes its time to notice that the other end is gone
+        # The kernel is slow to notice that the other end of a veth pair is gone.
+        for interface in self._networks:
             subprocess.run(in_network("ip", "link", "delete", self._port(interface)), check=False, capture_output=True)

@@ -1,4 +1,4 @@
-"""gale from a clone, on a machine with nothing installed yet: the README's commands, then INSTALLING.md."""
+"""Tests the commands of the README and of INSTALLING.md in a clone, on a machine with nothing installed yet."""
 
 import sys
 import time

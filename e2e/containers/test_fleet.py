@@ -1,4 +1,4 @@
-"""The playbooks over SSH, then the tests of e2e/hosts, all of it from the operator's machine."""
+"""Runs the playbooks over SSH and then the tests of e2e/hosts, both from the operator's machine."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +18,7 @@ def fleet(package: Path) -> Iterator[Fleet]:
 
 
 def test_the_fleet(fleet: Fleet, capfd: pytest.CaptureFixture[str]) -> None:
-    """One test, because each part needs the one before."""
+    """This is a single test, because each step builds on the previous one."""
     for name in NUMBERS:
         assert fleet.operator.run(f"getent hosts {name}.local").split()[0].startswith("10.78.1.")
     with capfd.disabled():

@@ -1,4 +1,4 @@
-"""The playbooks with ansible/wireguard-hosts.ini: gale makes the private network, and nodes join it and leave it."""
+"""Tests the playbooks with ansible/wireguard-hosts.ini: gale creates the network, and nodes join and leave it."""
 
 import socket
 import subprocess
@@ -29,7 +29,7 @@ def fleet(package: Path) -> Iterator[Fleet]:
 
 
 def write_inventory(fleet: Fleet, *nodes: str) -> None:
-    """The sample with these nodes. The machines' kernel may have no WireGuard."""
+    """Write the sample inventory with only these nodes. It uses wireguard-go, since the kernel may lack WireGuard."""
     others = {f"node-{number}.local" for number in range(3)} - {f"{node}.local" for node in nodes}
     lines = [line for line in SAMPLE.read_text().splitlines() if line not in others]
     lines.insert(lines.index("[all:vars]") + 1, "gale_wireguard_go=true")
@@ -37,6 +37,7 @@ def write_inventory(fleet: Fleet, *nodes: str) -> None:
 
 
 def answered_by(lb: str, count: int = 40) -> Counter[str]:
+    """Send requests through a load balancer, and count the responses of each node."""
     target = f"http://{lb}:8080/n[1-{count}]"
     asked = in_network("curl", "-sS", "--max-time", "10", "-H", "Connection: close", target)
     done = subprocess.run(asked, check=True, capture_output=True, text=True)
@@ -44,13 +45,13 @@ def answered_by(lb: str, count: int = 40) -> Counter[str]:
 
 
 def missing_nodes(*nodes: str) -> str | None:
-    """None when every load balancer forwards to each of these nodes, and to no other."""
+    """Return None if every load balancer forwards to exactly these nodes, and otherwise who responded."""
     seen = {lb: dict(answered_by(lb)) for lb in LBS}
     return None if all(set(each) == set(nodes) for each in seen.values()) else str(seen)
 
 
 def private_traffic() -> Counter[str]:
-    """What machines send on the private network, during requests of clients."""
+    """Count the packets on the private network by their transport, while clients send requests."""
 
     def listen() -> socket.socket:
         return socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_ALL))
@@ -71,7 +72,7 @@ def private_traffic() -> Counter[str]:
 
 
 def transport(packet: bytes) -> str:
-    """ "WireGuard", or the protocol and ports of an IPv4 packet."""
+    """Return "WireGuard" for a WireGuard packet, and the protocol and ports for any other IPv4 packet."""
     protocol, ports = packet[9], packet[(packet[0] & 15) * 4 :]
     source, target = (int.from_bytes(ports[start : start + 2]) for start in (0, 2))
     if protocol == socket.IPPROTO_UDP and PORT in (source, target):
@@ -80,7 +81,7 @@ def transport(packet: bytes) -> str:
 
 
 def test_a_fleet_in_a_wireguard_network(fleet: Fleet, capfd: pytest.CaptureFixture[str]) -> None:
-    """One test, because each part needs the one before."""
+    """This is a single test, because each step builds on the previous one."""
     lb, leaving = fleet.machines["lb-1"], fleet.machines["node-0"]
     with capfd.disabled():
         write_inventory(fleet, "node-0", "node-1")

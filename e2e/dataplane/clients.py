@@ -1,4 +1,4 @@
-"""What real clients do through a load balancer: curl, iperf3, uploads and downloads, and what they saw of it."""
+"""Runs real clients through a load balancer, such as curl and iperf3, and returns what they observed."""
 
 import json
 import re
@@ -23,7 +23,7 @@ MATRIX_IDS = [f"{mode} IPv{version}" for mode, version in MATRIX]
 
 
 def endpoint_of(lab: Lab, mode: str, version: int, lb: str = "lb-0") -> str:
-    """Where the service of a mode is asked, through one load balancer."""
+    """Return the address and port at which one load balancer serves the service of a mode."""
     return endpoint(lab.topology.instance(lb), lab.options.service(mode).port, version)
 
 
@@ -32,7 +32,7 @@ def nodes(lab: Lab) -> set[str]:
 
 
 def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[str]:
-    """So many requests, each on a connection of its own; the nodes that answered. Fails unless each was answered."""
+    """Send requests on separate connections, and count the responses of each node. Every request must succeed."""
     words = ["curl", "--silent", "--show-error", "--fail", "--max-time", "15", "--header", "Connection: close"]
     done = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{target}/n[1-{count}]"], timeout_s=60)
     assert done.returncode == 0, f"{target}: {done.stderr}"
@@ -42,14 +42,14 @@ def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[s
 
 
 def download(lab: Lab, target: str, size: int, client: str) -> int:
-    """How many bytes came."""
+    """Download `size` bytes, and return how many arrived."""
     words = ["curl", "--silent", "--max-time", "25", "--output", "/dev/null", "--write-out", "%{size_download}"]
     done = lab.run(client, [*words, f"http://{target}/bytes/{size}"])
     return int(done.stdout)
 
 
 def upload(lab: Lab, target: str, size: int, client: str) -> int:
-    """How many bytes the node says came."""
+    """Upload `size` bytes, and return how many the node says it received."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "upload"
         file.write_bytes(bytes(size))
@@ -61,14 +61,14 @@ def upload(lab: Lab, target: str, size: int, client: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Speed:
-    """Bits per second that arrived, to the node and from it, of all streams together."""
+    """A Speed is the bits per second that arrived in each direction, summed over all streams."""
 
     to_node: float
     from_node: float
 
 
 def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
-    """iperf3 with ten streams, in both directions at once. Fails when a stream carried nothing."""
+    """Run iperf3 with ten streams in both directions at once. Every stream must carry data."""
     service = next(s for s in lab.options.services if s.name == f"{IPERF}{mode}")
     address = dict(lab.topology.instance("lb-0").serves)[version]
     words = ["iperf3", "--client", address, "--port", str(service.port), "--parallel", str(STREAMS)]
@@ -85,14 +85,14 @@ def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
 
 
 def flush_path_mtu_caches(lab: Lab) -> None:
-    """No machine knows any more what fits through where."""
+    """Make every machine forget the path MTUs that it has learned."""
     for instance in lab.topology.instances:
         for family in ("-4", "-6"):
             lab.run(instance.name, ["ip", family, "route", "flush", "cache"])
 
 
 def machines_with_path_mtu(lab: Lab, mtu: int, version: int) -> set[str]:
-    """Who has been told that no more than this fits through on the way to somebody."""
+    """Return the nodes and clients that have learned this path MTU for some destination."""
     found = set()
     for instance in lab.topology.instances:
         if instance.role in (InstanceRole.NODE, InstanceRole.CLIENT):
@@ -104,7 +104,7 @@ def machines_with_path_mtu(lab: Lab, mtu: int, version: int) -> set[str]:
 
 @contextmanager
 def flows(lab: Lab, target: str, count: int = 40, protocol: str = "tcp", client: str = "") -> Iterator[FlowFeed]:
-    """Flows that are kept, once all have been answered."""
+    """Open long-lived flows, and yield them once each has had a response."""
     with keep_flows(lab, target, count, client=client, protocol=protocol, interval_s=0.2) as kept:
         until(lambda: None if kept.last else f"the first answers at {target}", within_s=10)
         assert kept.last is not None
@@ -113,5 +113,5 @@ def flows(lab: Lab, target: str, count: int = 40, protocol: str = "tcp", client:
 
 
 def wait_for_round(kept: FlowFeed, since_s: float, within_s: float = 10) -> None:
-    """Wait until every flow that lives was asked anew."""
+    """Wait for a round of requests on all live flows that started after `since_s`."""
     until(lambda: None if kept.has_round_since(since_s) else "a round of questions", within_s)

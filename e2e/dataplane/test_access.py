@@ -1,4 +1,4 @@
-"""Lists and bans with real programs: in every mode, for open connections, over restarts, and by fail2ban."""
+"""Tests access lists and client bans in every mode, on open connections, across restarts, and with fail2ban."""
 
 import json
 import os
@@ -51,7 +51,7 @@ def ctl(lab: Lab, *words: str) -> str:
 
 
 def answered(lab: Lab) -> int:
-    """Of all modes and IP versions."""
+    """Send one request in each mode and IP version, and return how many got a response."""
     urls = [f"http://{clients.endpoint_of(lab, *cell)}/" for cell in clients.MATRIX]
     return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *urls]).stdout.count("node-0")
 
@@ -103,7 +103,7 @@ def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
 
 @pytest.mark.skipif(not shutil.which("fail2ban-server"), reason="needs fail2ban")
 def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
-    folder = tmp_path_factory.mktemp("f2b")  # short enough for a socket
+    folder = tmp_path_factory.mktemp("f2b")  # This path is short enough for a Unix socket.
     (folder / "action.d").mkdir()
     for name, text in FAIL2BAN.items():
         (folder / name).write_text(text.format(folder=folder, python=sys.executable, now=int(time.time())))
@@ -121,7 +121,7 @@ def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
         assert ban["owner"].startswith("fail2ban/")
         ctl(lab, "client", "ban", CLIENT[0], "--owner", "another jail")
         fail2ban = ["fail2ban-client", "-c", str(folder)]
-        for lifting in (["unban", CLIENT[0]], ["stop", "login"]):  # the second one runs actionflush
+        for lifting in (["unban", CLIENT[0]], ["stop", "login"]):  # The second command runs actionflush.
             lab.run("lb-0", [*fail2ban, "set", "login", "banip", CLIENT[0]])
             until(lambda: None if len(owners()) == 2 else f"the owners are {owners()}", WAIT_S)
             lab.run("lb-0", [*fail2ban, *lifting])

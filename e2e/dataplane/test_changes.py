@@ -1,6 +1,6 @@
-"""Flows of every mode and IP version at once, while machines die, are drained, replaced and restarted.
+"""Keeps flows open in every mode and IP version while machines die, or are drained, replaced and restarted.
 
-Of each flow it is known which node answers it, so what may break can be told from what may not.
+The node of each flow is known, so the tests can tell the flows that may break from those that must survive.
 """
 
 import time
@@ -23,18 +23,18 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 OPTIONS = lenient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True, site=True)
-LEARNING_S = 3.2  # a bit more than LabOptions.learning_time
+LEARNING_S = 3.2  # This is slightly longer than LabOptions.learning_time.
 REMOVED_WITHIN_S = 10.0
-STARTED_WITHIN_S = 45.0  # the programs are compiled, beside the load of the test
+STARTED_WITHIN_S = 45.0  # The programs are compiled while the test's load is running.
 
 
 def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
-    """How many flows of each cell a node had when all were well."""
+    """Return how many flows a node had in each cell before any fault."""
     return {cell: kept.rounds[0].nodes.get(node, 0) for cell, kept in cells.items()}
 
 
 def test_a_dead_node_takes_its_own_flows_with_it_and_these_are_reset(lab: Lab, faults: HostFaults) -> None:
-    """Its machine is cut off, so that it says nothing: what ends its flows is the load balancers' doing."""
+    """The node's machine is cut off and sends nothing, so the resets must come from the load balancers."""
     with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:
         had = flows_of_node(cells, "node-1")
         assert all(had.values()), had
@@ -52,7 +52,7 @@ def test_a_dead_node_takes_its_own_flows_with_it_and_these_are_reset(lab: Lab, f
 
 
 def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
-    """One is added, one drained and given back: in every mode flows stay where they are, and new ones go elsewhere."""
+    """One node is added, and one is drained and undrained. Existing flows stay, and new ones follow the changes."""
     with lab.watch(0.05) as watch:
         lab.stop("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
@@ -84,8 +84,11 @@ def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
 
 
 def test_a_dead_load_balancer_breaks_no_flow_through_others_nor_any_stateless_one(lab: Lab, faults: HostFaults) -> None:
-    """The address of the dead one moves to another, as a router or VRRP would have it. A slot that has moved for the
-    test before may not learn any more: what it learns, the others do not know."""
+    """The dead load balancer's address moves to another one, as it would with a router or VRRP.
+
+    The test first waits until slots that moved in the previous test have finished learning, because the other load
+    balancers would not know what such a slot learns.
+    """
     time.sleep(LEARNING_S)
     with open_flow_matrix(lab) as through_it, open_flow_matrix(lab, "lb-1") as through_another:
         faults.isolate("lb-0")

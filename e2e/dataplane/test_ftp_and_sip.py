@@ -1,4 +1,4 @@
-"""FTP in passive mode and SIP with RTP: real programs that need many ports, and one node for each client."""
+"""Tests passive FTP and SIP with RTP, using real programs that need many ports and the same node for each client."""
 
 import re
 import shutil
@@ -28,7 +28,7 @@ OPTIONS = lenient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
 FILES, CALLS = 6, 3
 READY_WITHIN_S = 20.0 * TIMEOUT_FACTOR
 PACKETS, SAMPLES = 50, 160
-"""Of a second of speech, and in each packet."""
+"""A second of speech has this many packets, and each packet has this many samples."""
 RTP_HEADER, PCMA = 12, 8
 SERVICE = """
 [[service]]
@@ -62,7 +62,7 @@ def needs(program: str, package: str) -> pytest.MarkDecorator:
 
 
 def ports(name: str, mode: str) -> tuple[int, int, int]:
-    """The service's own one, and its range. The modes share their addresses."""
+    """Return a service's control port and the ends of its port range. They differ by mode, which share addresses."""
     number = int(mode[1:])
     control = {"ftp": 2100, "sip": 5060}[name] + number
     return control, 10 * control, 10 * control + 9
@@ -74,7 +74,7 @@ def address(lab: Lab, version: int) -> str:
 
 @pytest.fixture
 def serving(lab: Lab) -> Lab:
-    """The load balancer takes up the services in a restart: its map of listeners grows."""
+    """Add the services to the lab. They come into force with a restart, in which the map of listeners grows."""
     file = lab.store.config("lb-0")
     if "ftp-l4" not in file.read_text():
         more = ""
@@ -99,7 +99,7 @@ def missing(lab: Lab) -> str | None:
 
 @contextmanager
 def on_nodes(lab: Lab, commands: dict[str, Sequence[str]]) -> Iterator[None]:
-    """A program on each node, in a folder of its own."""
+    """Run one program on each node until the block ends."""
     running = [subprocess.Popen(lab.command(node, command)) for node, command in commands.items()]
     try:
         yield
@@ -112,7 +112,7 @@ def on_nodes(lab: Lab, commands: dict[str, Sequence[str]]) -> Iterator[None]:
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Which any user may read."""
+    """Yield a temporary folder that every user may read."""
     with tempfile.TemporaryDirectory() as name:
         path = Path(name)
         path.chmod(0o755)
@@ -122,7 +122,7 @@ def folder() -> Iterator[Path]:
 @needs("vsftpd", "vsftpd")
 @cells
 def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int) -> None:
-    """Control and data connections reach one node. Another one would refuse the data connection."""
+    """Control and data connections must reach the same node, because any other would refuse the data connection."""
     (port, first, last), commands = ports("ftp", mode), {}
     for node in serving.topology.node_instances:
         root, file = folder / node.name, folder / f"{node.name}.conf"
@@ -143,7 +143,7 @@ def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int
 
 
 class Echoes:
-    """Counts the media packets that come back to the client, by the port that they come from."""
+    """Echoes counts the media packets that return to the client, by their source port."""
 
     def __init__(self, lab: Lab) -> None:
         client = lab.topology.client.namespace
@@ -154,7 +154,7 @@ class Echoes:
         self._sniffer.setblocking(False)
 
     def count(self) -> Counter[int]:
-        """Since the last call."""
+        """Count the packets that have arrived since the last call."""
         found = Counter[int]()
         while True:
             try:
@@ -171,7 +171,7 @@ class Echoes:
 
 
 def speech(file: Path) -> Path:
-    """A second of it, as RTP packets."""
+    """Write a second of audio as RTP packets to a capture file."""
     packets = [
         Ether()
         / IP()
@@ -187,7 +187,7 @@ def speech(file: Path) -> Path:
 
 
 def scenario(name: str, changes: Sequence[tuple[str, str]], file: Path) -> Path:
-    """One of sipp's own, with these changes."""
+    """Write one of sipp's built-in scenarios to a file, with these replacements applied."""
     text = subprocess.run(["sipp", "-sd", name], capture_output=True, text=True, check=False).stdout
     for pattern, new in changes:
         text, times = re.subn(pattern, new, text, flags=re.DOTALL)
@@ -199,7 +199,7 @@ def scenario(name: str, changes: Sequence[tuple[str, str]], file: Path) -> Path:
 @needs("sipp", "sip-tester")
 @cells
 def test_sip_with_rtp(serving: Lab, folder: Path, mode: str, version: int) -> None:
-    """A call's media reach the node that has answered it, and come back. Each node has another port for them."""
+    """A call's media must reach the node that answered the call, and return. Each node has its own media port."""
     (port, first, _), commands = ports("sip", mode), {}
     served = address(serving, version)
     answer = scenario("uas", [(r"\[media_ip\]", served)], folder / "uas.xml")

@@ -1,4 +1,4 @@
-"""What gale-ctl says of the data plane, held against what real packets then do."""
+"""Compares what gale-ctl reports about the data plane with what real packets do."""
 
 import itertools
 import json
@@ -23,10 +23,10 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300, site=True)
 REQUESTS = 30
 PORTS = itertools.count(600)
-"""Of the client, below those that the kernel gives; one is not free again for a minute."""
+"""These client ports lie below the kernel's ephemeral range. A used port is not free again for a minute."""
 SETTLED_WITHIN_S = 10
-LEARNT_WITHIN_S = 30  # LabOptions.learning_time, and what compiles explanations the first time
-UNUSED = 999  # an entry of the map `nodes`
+LEARNT_WITHIN_S = 30  # This covers LabOptions.learning_time and the compilation for the first `explain`.
+UNUSED = 999  # This entry of the map `nodes` is not in use.
 
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
@@ -37,7 +37,7 @@ def ctl(lab: Lab, *words: str) -> "subprocess.CompletedProcess[str]":
 
 
 def ask_lb(lab: Lab, *words: str) -> dict[str, Any]:
-    """What lb-0 says of itself."""
+    """Run a gale-ctl query, and return lb-0's part of the reply."""
     done = ctl(lab, *words)
     assert done.returncode == 0, done.stderr
     (answer,) = json.loads(done.stdout)["load_balancers"]
@@ -51,7 +51,7 @@ def endpoint(lab: Lab, name: str, interface: str, version: int, port: int | str)
 
 
 def request(lab: Lab, target: str, port: int) -> str:
-    """From this port of the client; the node that answered."""
+    """Send a request from this port of the client, and return the node that responded."""
     words = ["curl", "--silent", "--show-error", "--max-time", "5", "--local-port", str(port), f"http://{target}/q"]
     done = lab.run("client", words)
     assert done.returncode == 0, done.stderr
@@ -59,7 +59,7 @@ def request(lab: Lab, target: str, port: int) -> str:
 
 
 def settled(lab: Lab) -> dict[str, Any]:
-    """What is counted once the last packets of the test before have come."""
+    """Return the counters once the last packets of the previous test have arrived."""
     readings = [ask_lb(lab, "counters", "--interval", "0")]
 
     def moving() -> str | None:
@@ -75,8 +75,10 @@ def name(lab: Lab, mode: str) -> str:
 
 
 def explained(lab: Lab, client: str, target: str) -> dict[str, Any]:
-    """Once the slot has learnt, if it has moved for the test before: until then who is not known there is taken for an
-    older connection."""
+    """Return the explanation for a packet, once its slot has finished learning.
+
+    The slot may have moved in the previous test. While it learns, an unknown connection is assumed to be an older one.
+    """
     answers = []
 
     def learning() -> str | None:
@@ -134,7 +136,7 @@ def test_a_flow_that_is_known_is_explained_as_such_in_both_directions(lab: Lab, 
 
 
 def local_port(lab: Lab, target: str) -> int:
-    """Of the client's one connection there."""
+    """Return the local port of the client's only connection to the target."""
     shown = lab.run("client", ["ss", "-tnH", "state", "established", "dst", target]).stdout
     (line,) = shown.splitlines()
     return int(line.split()[2].rpartition(":")[2])
@@ -165,7 +167,8 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
             return f"{REQUESTS} flows of the service: {grown}"
         if any(by_node[node]["flows"] < count for node, count in answered.items()):
             return f"{answered} flows of nodes: {by_node}"
-        # at least a SYN, two ACKs, the request and a FIN each way; answers of l2 and l3 pass no load balancer
+        # Each request has at least a SYN, two ACKs, the request itself and a FIN. Responses in l2 and l3 bypass the
+        # load balancer.
         if grown["in_packets"] < 4 * REQUESTS or grown["in_bytes"] < 40 * grown["in_packets"]:
             return f"packets in: {grown}"
         if (grown["out_packets"] >= 3 * REQUESTS) != (mode == "l4"):
@@ -176,7 +179,7 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
 
 
 def test_what_somebody_else_changed_is_found_and_repaired(lab: Lab) -> None:
-    """A load balancer compares maps by itself once a minute, and then mends what a question would have found."""
+    """A load balancer also verifies its maps once a minute, so it may repair the change before the command sees it."""
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     for _ in range(2):
         before = len(lab.log("lb-0"))
@@ -200,7 +203,7 @@ def write_an_unused_node() -> None:
 
 
 def test_a_program_that_somebody_detached_is_attached_again(lab: Lab) -> None:
-    """The kernel tells of it, so that nobody has to ask."""
+    """The kernel notifies gale-lb of the change, so no command is needed."""
     before = len(lab.log("lb-0"))
     done = lab.run("lb-0", ["ip", "link", "set", "dev", "public", "xdp", "off"])
     assert done.returncode == 0, done.stderr

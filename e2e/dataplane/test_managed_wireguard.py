@@ -1,4 +1,4 @@
-"""gale makes the WireGuard network itself. Nodes behind a NAT are invited, change their keys, and are expelled."""
+"""Tests the WireGuard network that gale manages. Nodes behind a NAT are invited, change keys, and are expelled."""
 
 import json
 import re
@@ -21,7 +21,7 @@ from gale.net.wireguard_keys import public_key
 MAX_PAUSE_S = 0.5
 TRANSFER, LARGE, LONG = 1_000_000, 20_000_000, 60_000_000
 TUNNEL_PREFIXES = bytes((10, 99)), PREFIX6.packed[:12]
-"""How addresses inside the tunnels begin."""
+"""Addresses inside the tunnels start with these bytes."""
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
 
 pytestmark = [
@@ -48,14 +48,18 @@ def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
 
 
 def invited_key(wireguard_lab: WireguardLab, node: str) -> str:
-    """The public key of the invitation."""
+    """Return the public key that belongs to a node's invitation."""
     found = re.search(r'^key = "(.*)"$', wireguard_lab.config(node), re.MULTILINE)
     assert found
     return public_key(found[1])
 
 
 def restart_nodes(wireguard_lab: WireguardLab) -> None:
-    """They fail first. Else "routing" may be from before, and a slow start lets them fail during the next transfer."""
+    """Restart the nodes, and wait in between until they have been marked as failed.
+
+    Otherwise the phase "routing" could be left over from before, and a slow start would fail them during the next
+    transfer.
+    """
     for node in NODES:
         wireguard_lab.kill(node)
     until(
@@ -67,7 +71,7 @@ def restart_nodes(wireguard_lab: WireguardLab) -> None:
 
 
 def missing_peer_count(wireguard_lab: WireguardLab, lb: str, peers: int) -> str | None:
-    """None once a load balancer has so many peers."""
+    """Return None once a load balancer has this many peers."""
     found = len(wireguard_lab.peers(lb))
     return None if found == peers else f"{lb} has {found} peers, and not {peers}"
 
@@ -79,7 +83,7 @@ def test_invited_nodes_behind_a_nat_serve_clients_of_all_load_balancers(cluster:
 
 
 def test_nothing_leaves_in_clear(cluster: WireguardLab) -> None:
-    """Not even when the tunnel is away for a moment, and the machines have other routes to everywhere."""
+    """This must hold even while the tunnel is briefly missing and the machine has a default route."""
     for family, gateway in (("-4", "10.77.2.254"), ("-6", "fd77:2::254")):
         assert cluster.run("lb-0", ["ip", family, "route", "replace", "default", "via", gateway])[0] == 0
     with wiretap(cluster.topology, {*LBS, *NODES}, TUNNEL_PREFIXES) as tap:
@@ -91,7 +95,7 @@ def test_nothing_leaves_in_clear(cluster: WireguardLab) -> None:
             download.wait_for_progress()
         assert tap.seen > 100
         assert not tap.clear
-        for address in ("10.99.9.9", address6("10.99.9.9")):  # these are outside the network
+        for address in ("10.99.9.9", address6("10.99.9.9")):  # These addresses are outside the network.
             command = ["bash", "-c", f"echo > /dev/udp/{address}/9"]
             tap.assert_detects_leaks(lambda command=command: not cluster.run("lb-0", command)[0])
     for family in ("-4", "-6"):
@@ -118,7 +122,7 @@ def test_keys_change_during_transfers_in_both_directions(cluster: WireguardLab, 
     with cluster.download("lb-0", size=LONG) as download, ThreadPoolExecutor(1) as thread:
         upload = thread.submit(cluster.upload, "lb-0", LONG)
         download.wait_for_progress()
-        for node in cycle(sorted(NODES)):  # each may have either
+        for node in cycle(sorted(NODES)):  # Each transfer may be on either node.
             assert "has the new key" in cluster.ctl("lb-1", "node", "rekey", node)
             if upload.done() or download.progress()[0] == LONG:
                 break
@@ -146,10 +150,10 @@ def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
 
 @pytest.mark.parametrize("mtu", [1280, 1400, 1500])
 def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -> None:
-    """Neither the load balancers nor the clients know of them."""
+    """Neither the load balancers nor the clients know the MTU of those links."""
     try:
         set_mtu(cluster, mtu)
-        for version in (4, 6) * 6:  # both nodes get some
+        for version in (4, 6) * 6:  # Repeat the transfers so that both nodes get some.
             assert cluster.transfers("lb-1", TRANSFER, version) == (TRANSFER, TRANSFER)
     finally:
         set_mtu(cluster, 1500)
@@ -165,13 +169,13 @@ def set_mtu(wireguard_lab: WireguardLab, mtu: int) -> None:
 
 
 def test_a_way_that_drops_large_packets_is_named(cluster: WireguardLab) -> None:
-    """And nobody says that they are too large."""
+    """The router drops the packets silently, without an ICMP error."""
     rules = "add table ip holes\nadd chain ip holes large { type filter hook forward priority 0; }\n"
     rules += "add rule ip holes large ip length > 1300 drop"
     assert cluster.run("router", ["nft", rules])[0] == 0
     try:
         cluster.kill("lb-0")
-        cluster.start("lb-0")  # it looks at its start
+        cluster.start("lb-0")  # It probes the paths when it starts.
         until(lambda: missing_mtu_warning(cluster), within_s=30)
     finally:
         assert cluster.run("router", ["nft", "delete table ip holes"])[0] == 0
@@ -179,7 +183,7 @@ def test_a_way_that_drops_large_packets_is_named(cluster: WireguardLab) -> None:
 
 
 def missing_mtu_warning(wireguard_lab: WireguardLab) -> str | None:
-    """None once lb-0 says so."""
+    """Return None once lb-0 reports that only small packets reach node-0."""
     code, output, errors = wireguard_lab.run(
         "lb-0", wireguard_lab.program("ctl", "node", "show", "node-0", "-o", "json")
     )

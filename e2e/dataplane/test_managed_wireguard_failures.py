@@ -1,4 +1,4 @@
-"""What fails in gale's own WireGuard network: addresses of nodes, a majority of the load balancers, a disk."""
+"""Tests gale's WireGuard network when nodes change addresses, the quorum is lost, or a load balancer loses state."""
 
 import shutil
 from collections.abc import Iterator
@@ -39,12 +39,12 @@ def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
 
 
 def hosts(wireguard_lab: WireguardLab, lb: str) -> set[str]:
-    """Where a load balancer sends its peers' packets."""
+    """Return the outer addresses to which a load balancer sends its peers' packets."""
     return {endpoint.rpartition(":")[0] for endpoint in wireguard_lab.peers(lb).values()}
 
 
 def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | None:
-    """None once a load balancer sends packets there."""
+    """Return None once a load balancer has a peer at this outer address."""
     return None if host in hosts(wireguard_lab, lb) else f"{lb} sends nothing to {host}"
 
 
@@ -92,7 +92,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
 
 
 def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
-    """As docs/NETWORKS.md says."""
+    """The test follows the procedure in docs/NETWORKS.md."""
     lost, others = "lb-2", LBS[:2]
     old = cluster.key(lost)
     cluster.kill(lost)
@@ -119,7 +119,7 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
 
 
 def test_a_load_balancer_is_rebooted(cluster: WireguardLab) -> None:
-    """Its interface has forgotten the nodes' sessions."""
+    """After a reboot, the interface has lost its sessions with the nodes."""
     cluster.kill("lb-2")
     assert cluster.run("lb-2", ["ip", "link", "del", "gale0"])[0] == 0
     cluster.start("lb-2")
@@ -130,6 +130,6 @@ def test_a_load_balancer_is_rebooted(cluster: WireguardLab) -> None:
 
 
 def unready(wireguard_lab: WireguardLab, lb: str) -> str | None:
-    """None once clients may use the load balancer."""
+    """Return None once the load balancer is ready for clients."""
     code, output, errors = wireguard_lab.run(lb, ["curl", "-sS", "--fail-with-body", "http://127.0.0.1:5556/readyz"])
     return None if code == 0 else output + errors

@@ -1,4 +1,4 @@
-"""Every mode with both IP versions in one lab, with real clients and transfers."""
+"""Tests every mode with both IP versions in one lab, with real clients and transfers."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from gale.lab.cluster import Lab
 
 FAR_MTU = 1300
 TRANSFER = 100_000
-MIN_BITS_PER_S = 20e6  # bits per second
+MIN_BITS_PER_S = 20e6
 OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU, site=True)
 
 pytestmark = [pytest.mark.thorough("e2e/test_site.py has every mode too"), pytest.mark.leaves_healthy]
@@ -52,7 +52,7 @@ def test_a_transfer_through_a_narrow_link_completes(
     size = 100 * TRANSFER if long else TRANSFER
     target, rates = endpoint_of(lab, mode, version), {}
     for way, transfer in (("down", clients.download), ("up", clients.upload)):
-        clients.flush_path_mtu_caches(lab)  # else a node that was told announces segments that fit
+        clients.flush_path_mtu_caches(lab)  # A node that knew the path MTU would announce a segment size that fits.
         done = transfer(lab, target, size, "far")
         rates[way] = (done, clients.machines_with_path_mtu(lab, FAR_MTU, version))
     (came, to_send), (went, to_receive) = rates["down"], rates["up"]

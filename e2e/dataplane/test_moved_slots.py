@@ -1,7 +1,7 @@
-"""Connections of l2 and l3 in slots that have moved: each load balancer learns from the others where they belong.
+"""Tests that load balancers learn from each other where the l2 and l3 connections in a moved slot belong.
 
-All slots of a node move when it stops, and some when it starts again. Connections that were open before stay on their
-earlier node; those that were opened since are the new owner's.
+All slots of a node move when it stops, and some move when it starts again. Connections that were already open stay on
+their previous node, and newer ones belong to the slot's new owner.
 """
 
 import time
@@ -31,12 +31,12 @@ ROUTED = replace(OPTIONS, floating=False, routed=True)
 REMOVED_WITHIN_S = 10.0
 FLOWS = 60
 REPLICATED_S = 3.0
-"""Long enough for the load balancers to tell each other what they have learnt, also on a busy machine."""
+"""This is long enough for the load balancers to replicate what they have learned, even on a busy machine."""
 
 
 @contextmanager
 def flows_around_a_move(lab: Lab, watch: StatusFeed) -> Iterator[list[FlowFeed]]:
-    """Connections in both modes, opened before and after node-1 gets slots."""
+    """Open connections in both modes, before and after node-1 gets its slots."""
     lab.stop("node-1")
     until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
     with ExitStack() as stack:
@@ -61,7 +61,7 @@ def assert_flows_survive(kept: list[FlowFeed], since_s: float) -> None:
 
 
 def test_they_go_on_when_the_holder_of_their_address_dies(lab: Lab, faults: HostFaults) -> None:
-    """Once while the slots learn, and once after that."""
+    """The holder dies once while the slots are still learning, and once afterwards."""
     with lab.watch(0.05) as watch, flows_around_a_move(lab, watch) as kept:
         moved_s = time.monotonic()
         for pause_s in (0.0, LEARNING_S):

@@ -1,4 +1,4 @@
-"""A link that carries less, behind the load balancer's first hop, and of which neither end knows."""
+"""Tests path MTU discovery with a small link behind the load balancer's first hop, which neither end knows about."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Nodes are restarted one after the other, agents and services, under load in every mode: no request fails."""
+"""Restarts the agent and the server of each node in turn, under load in every mode. No request may fail."""
 
 import pytest
 
@@ -14,8 +14,10 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, site=True, drain_timeout="15s")
-"""A lab of its own: flows that other tests have broken count as open for a minute, and a node would wait for them.
-Nor are there datagrams, whose flows end by silence only."""
+"""This test needs its own lab, because a node would wait for flows that other tests broke.
+
+Such flows count as open for a minute. The lab has no UDP either, because UDP flows end only by a timeout.
+"""
 
 
 def node_state(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
@@ -38,7 +40,7 @@ def responding_nodes(traffic: TrafficFeed) -> set[str]:
 
 
 def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(lab: Lab) -> None:
-    """Under new connections, and under such as are kept until the server says that it ends them."""
+    """The load has both new connections and persistent ones, which last until the server closes them."""
     with (
         lab.watch(interval_s=0.05) as watch,
         lab.traffic([endpoint_of(lab, *cell) for cell in MATRIX], rate=40) as single,

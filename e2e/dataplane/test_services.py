@@ -1,4 +1,4 @@
-"""One edited file and one reload change what every load balancer forwards. Other services' clients notice nothing."""
+"""Tests that one edited file and one reload change all load balancers, without disturbing other services."""
 
 import json
 import os
@@ -105,7 +105,7 @@ def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
             reload(TUNNELLED, SHOP, FLOATING)
             until_served(lab, f"10.77.1.60:{NODE_HTTP_PORT}")
             lab.stop("lb-1")
-            start(lab, "lb-1")  # its file has none of this
+            start(lab, "lb-1")  # Its own file has none of these changes.
             reload(SHOP, FLOATING)
             until_served(lab, f"10.77.1.60:{NODE_HTTP_PORT}", served=False)
             for kept in (new, floating):

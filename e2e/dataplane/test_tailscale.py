@@ -1,6 +1,6 @@
-"""A private interface with the routes and firewall rules that Tailscale makes, here around wireguard-go.
+"""Tests a private interface with the routes and firewall rules of Tailscale, imitated on top of wireguard-go.
 
-Tailscale gives each machine one address without a network, and keeps the routes to its peers in a table of its own.
+Tailscale gives each machine a single address without a subnet, and keeps the routes to its peers in a separate table.
 """
 
 import shutil
@@ -38,7 +38,7 @@ pytestmark = [
 
 
 def configure(lab: Lab, name: str) -> None:
-    """As Tailscale would."""
+    """Set up a machine's address, routes and firewall as Tailscale would."""
     machines = [each.private for each in (*lab.topology.lbs, *lab.topology.node_instances)]
     own, operator = lab.topology.instance(name).private, address(Segment.PRIVATE.number, OPERATOR_HOST)
     routes = [f"ip route add {each} dev private table 52" for each in (*machines, operator) if each != own]

@@ -1,4 +1,4 @@
-"""Other wirings: one interface for both sides, and nodes behind a router."""
+"""Tests two other topologies: one interface for both sides, and nodes behind a router."""
 
 import pytest
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.thorough("labs of its own"), pytest.mark.leaves_health
 
 
 def assert_forwards(lab: Lab, mode: str, version: int) -> None:
-    """Requests, datagrams, and a transfer each way."""
+    """Check requests, datagrams, and a transfer in each direction."""
     target = endpoint_of(lab, mode, version)
     assert set(clients.curl(lab, target, 50)) == clients.nodes(lab)
     with clients.flows(lab, target, 20, "udp") as kept:
@@ -53,7 +53,7 @@ def test_l3_reaches_nodes_behind_a_router_with_either_version_inside_ipv6(lab: L
 @pytest.mark.lab(SUBNETS)
 @pytest.mark.parametrize("version", [4, 6])
 def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Results, version: int) -> None:
-    """The nodes announce segments that do not fit through their own wire: only ICMP makes uploads smaller."""
+    """The nodes announce a segment size that their own link cannot carry, so only ICMP makes uploads fit."""
     clients.flush_path_mtu_caches(lab)
     assert_forwards(lab, "l4", version)
     told = clients.machines_with_path_mtu(lab, NODES_MTU, version)

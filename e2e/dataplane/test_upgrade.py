@@ -1,4 +1,4 @@
-"""Machines are upgraded from a release one after the other, and go back, under load in every mode."""
+"""Upgrades machines from a release one at a time, and downgrades one again, under load in every mode."""
 
 import os
 import shutil
@@ -23,17 +23,17 @@ pytestmark = pytest.mark.thorough("compiles the first release")
 
 OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
 FLOATING = lenient_lab(nodes=2, modes=("l4", "l2"), floating=True)
-FLOWS = 20  # in each mode and IP version
+FLOWS = 20  # This many flows are opened in each mode and IP version.
 RELEASED = "0.2.0"
 
 
 @pytest.fixture
 def release(tmp_path: Path, request: pytest.FixtureRequest) -> str:
-    """What PYTHONPATH must be, so that a program of the lab is that of a release, by default the first."""
+    """Return a PYTHONPATH that makes the lab run the programs of a release, by default the first one."""
     released.unpack(tmp_path, getattr(request, "param", RELEASED))
     shutil.copytree(
         Path(client_file).parent, tmp_path / "gale" / "lab" / "clients", dirs_exist_ok=True
-    )  # the nodes' server
+    )  # The nodes' web server comes from the current version.
     return os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
@@ -41,7 +41,7 @@ def release(tmp_path: Path, request: pytest.FixtureRequest) -> str:
 def released_lab(
     labs: Labs, release: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[Lab]:
-    """Every program in it is the release's, and the present one after its next start."""
+    """Yield a lab whose programs are those of a release. Each runs the current version after its next start."""
     labs.discard()
     lab = Lab(checkout_prefix("gale-e2e-up"))
     try:
@@ -60,7 +60,7 @@ def followers_first(lab: Lab, watch: StatusFeed) -> list[str]:
 
 
 def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
-    """Every load balancer knows of these versions, in the order of their names, and that all nodes route."""
+    """Wait until every load balancer lists these versions, in the order of the names, and all nodes are healthy."""
 
     def missing() -> str | None:
         for server in lab.servers:
@@ -139,7 +139,10 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab)
 
 @pytest.mark.discards
 def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) -> None:
-    """It reads what the present one has stored, and leads the others. Clients of the others notice nothing."""
+    """The old version reads the state that the current one stored, and becomes the leader of the others.
+
+    Clients of the other load balancers must notice nothing.
+    """
     name = "lb-0"
     config = str(lab.store.config(name))
     with lab.watch(interval_s=0.05) as watch, open_flow_matrix(lab, "lb-1", FLOWS) as cells:

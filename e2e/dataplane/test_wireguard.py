@@ -1,4 +1,4 @@
-"""Load balancers and nodes that are connected by WireGuard (wireguard-go)."""
+"""Tests load balancers and nodes in a WireGuard network that the lab sets up with wireguard-go."""
 
 import shutil
 import time
@@ -19,7 +19,7 @@ MATRIX = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]
 TRANSFER = 10_000_000
 LB, OTHERS = "lb-0", ("lb-1", "lb-2")
 CLEAR = bytes((10, 77, 2)), bytes.fromhex("fd7700020000")
-"""How private addresses begin."""
+"""Private addresses start with these bytes."""
 
 pytestmark = [
     pytest.mark.thorough("a lab of its own"),
@@ -49,14 +49,14 @@ def answered(traffic: TrafficFeed, target: str) -> None:
 
 @pytest.mark.parametrize("mode", ["l4", "l3"])
 def test_nothing_leaves_in_clear_while_the_tunnel_is_away(lab: Lab, mode: str) -> None:
-    """The machine has another route to everywhere, which the kernel would take."""
+    """The machine has a default route, which the kernel would use once the tunnel is gone."""
     away = endpoint(lab.topology.instance(LB), lab.options.service(mode).port)
     others = [endpoint(lab.topology.instance(lb), lab.options.service(mode).port) for lb in OTHERS]
     for version, gateway in (("-4", "10.77.1.200"), ("-6", "fd77:1::200")):
         lab.run(LB, ["ip", version, "route", "replace", "default", "via", gateway])
     with lab.traffic([away, *others], rate=200) as traffic, wiretap(lab.topology, {LB}, CLEAR) as tap:
         answered(traffic, away)
-        lab.run(LB, ["ip", "link", "set", "private", "down"])  # its address stays, so Raft's connections do
+        lab.run(LB, ["ip", "link", "set", "private", "down"])  # The address stays, and so do Raft's connections.
         time.sleep(0.5)
         lab.disconnect(LB)
         began_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Who holds the floating address of a lab, and what its clients notice."""
+"""Finds the holder of a lab's floating address, and measures what clients notice during a failover."""
 
 import json
 import subprocess
@@ -18,10 +18,11 @@ from gale.lab.clients.feed import TrafficFeed
 from gale.lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
-RATE = 50  # new connections a second
+RATE = 50  # This many new connections are opened per second.
 
 
 def ctl(lab: Lab, name: str, *words: str) -> object:
+    """Run gale-ctl on a load balancer, and return its JSON output, or None if it printed nothing."""
     command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
     asked = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert asked.returncode in (0, 1, 3), asked.stderr
@@ -29,7 +30,10 @@ def ctl(lab: Lab, name: str, *words: str) -> object:
 
 
 def holder(lab: Lab, asked: str | None = None) -> str:
-    """The name of the load balancer that holds the address, as one that runs says; empty if none, or no answer yet."""
+    """Return the name of the address's holder, or "" if there is none or gale-ctl got no reply.
+
+    `asked` is the load balancer to query. By default it is the last one that is running.
+    """
     addresses = ctl(lab, asked or helpers.others(lab)[-1], "address", "list")
     if not isinstance(addresses, list) or not addresses[0]["holder"]:
         return ""
@@ -38,6 +42,8 @@ def holder(lab: Lab, asked: str | None = None) -> str:
 
 @dataclass(slots=True)
 class FailoverLoad:
+    """A FailoverLoad is the client activity that runs during a fault: open flows, new connections and ARP requests."""
+
     flows: FlowFeed
     traffic: TrafficFeed
     answers: ArpReplies
@@ -48,13 +54,13 @@ class FailoverLoad:
         return len(self.flows.broken)
 
     def longest_s(self) -> float:
-        """For which a request waited for its answer since the fault."""
+        """Return the longest time that a request has waited for its response since the fault began."""
         return max((round_.longest_s for round_ in self.flows.rounds if round_.ended_s > self.began_s), default=inf)
 
 
 @contextmanager
 def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[FailoverLoad]:
-    """Open connections that each ask again and again, new ones, and somebody who asks by ARP who has the address."""
+    """Keep `count` connections busy with requests, open new ones, and send ARP requests for the floating address."""
     (at,) = lab.topology.endpoints
     client = lab.topology.client
     with (
@@ -69,7 +75,7 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
 
 
 def missing_new_holder(lab: Lab, name: str) -> str | None:
-    """What is missing until another load balancer holds the address."""
+    """Return None once a load balancer other than `name` holds the address."""
     return None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder"
 
 

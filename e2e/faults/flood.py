@@ -1,4 +1,4 @@
-"""Sends a flood of SYNs from made-up addresses, and ACKs that guess. It runs alone, without gale."""
+"""Sends a flood of SYNs from forged addresses, and ACKs with guessed numbers. It imports nothing from gale."""
 
 import argparse
 import ipaddress
@@ -19,9 +19,9 @@ def ones_complement_sum(data: bytes) -> int:
 
 
 class Forger:
-    """Makes whole IP packets to one destination.
+    """A Forger builds complete IP packets to one destination.
 
-    Each SYN comes from an address of its own in 10.128.0.0/9 or fdff::/16.
+    Each SYN comes from a random address in 10.128.0.0/9 or fdff::/16.
     """
 
     def __init__(self, address: str, port: int, seed: int) -> None:
@@ -44,7 +44,7 @@ class Forger:
         return self._ip(source) + HEADER.pack(*words)
 
     def _ip(self, source: bytes) -> bytes:
-        if self.version == 4:  # the kernel fills in the checksum
+        if self.version == 4:  # The kernel fills in the checksum.
             length = 20 + HEADER.size
             return struct.pack("!BBHHHBBH", 0x45, 0, length, 0, 0x4000, 64, socket.IPPROTO_TCP, 0) + source + self._to
         return struct.pack("!IHBB", 6 << 28, HEADER.size, socket.IPPROTO_TCP, 64) + source + self._to

@@ -1,4 +1,8 @@
-"""What several tests of faults do: load that counts, leaders, commits, and what a machine's programs use."""
+"""Provides what several fault tests need: measured load, waits for leaders and commits, and resource usage.
+
+Functions whose names start with `missing` are meant for `until`. They return None once their condition holds, and
+otherwise a description of what is still missing.
+"""
 
 import os
 import re
@@ -24,16 +28,18 @@ from tests.timeouts import WAIT_S
 RAFT_PORT = 9090
 ATTACKS = Path(__file__).with_name("attacks.py")
 PACED = Path(__file__).with_name("paced.lua")
-MIN_RATE = 1_000  # requests per second before the fault: a run with fewer says nothing
-TRAFFIC_RATE = 100  # requests per second and load balancer, each on a connection of its own
+MIN_RATE = 1_000  # A run with fewer requests per second before the fault proves nothing.
+TRAFFIC_RATE = 100  # These are requests per second and load balancer, each on a new connection.
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
 @dataclass(slots=True)
 class LoadResult:
-    """`rate`: requests per second before the fault. `failed`: after the end, all that failed on kept and on new
-    connections."""
+    """A LoadResult counts the requests that were sent during a fault, on persistent and on new connections.
+
+    `rate` is the number of requests per second before the fault. The other counts are filled in when the load ends.
+    """
 
     traffic: TrafficFeed
     rate: float
@@ -48,12 +54,15 @@ class LoadResult:
 
 @contextmanager
 def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
-    """Requests through every load balancer on new connections, and on kept ones through `name`: in the long form as
-    many as go, in the short one some thousands a second, for other tests need the processors too."""
+    """Send requests on new connections through every load balancer, and on persistent connections through `name`.
+
+    The long form sends as many as it can. The short form sends a few thousand per second, because other tests need the
+    processors too.
+    """
     endpoints = dict(zip((lb.name for lb in lab.topology.lbs), lab.topology.endpoints, strict=True))
     script = None if long else PACED
     with lab.traffic(rate=TRAFFIC_RATE) as traffic:
-        with run_wrk(lab, endpoints[name], lua=script) as load:  # neighbours are found, caches get warm
+        with run_wrk(lab, endpoints[name], lua=script) as load:  # This resolves neighbours and warms up caches.
             until(lambda: None if traffic.between(0).ok else "the first answers", within_s=10)
             time.sleep(0.5)
         rate = load.end().rate
@@ -74,14 +83,14 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
 
 
 def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: float = 10) -> str:
-    """The name of the load balancer that `among`, or all that are watched, say leads."""
+    """Wait until the load balancers in `among`, or else all, agree on a leader, and return its name."""
     asked = servers(lab, among) if among else list(lab.servers)
     until(lambda: view.missing_for_leader(watch.latest, asked, None), within_s)
     return name_of(lab, view.leader(watch.latest[server] for server in asked))
 
 
 def holder(lab: Lab, other_than: str = "") -> str:
-    """The name of the load balancer that holds the floating address, once one does."""
+    """Wait until a load balancer holds the floating address, and return its name."""
     names = {lb.private: lb.name for lb in lab.topology.lbs if lb.name != other_than}
     with lab.watch() as watch:
         seen = []
@@ -99,7 +108,7 @@ def name_of(lab: Lab, private: str | None) -> str:
 
 
 def others(lab: Lab, *names: str) -> list[str]:
-    """The load balancers that run, but for these."""
+    """Return the names of the running load balancers, except for these."""
     return [lb.name for lb in lab.topology.lbs if lb.name not in names and lab.running(lb.name)]
 
 
@@ -108,14 +117,16 @@ def servers(lab: Lab, names: Sequence[str]) -> list[str]:
 
 
 def missing_routing(lab: Lab, watch: StatusFeed, nodes: Sequence[str] = ()) -> str | None:
-    """What is missing until these nodes, or all, route on every load balancer."""
+    """Return None once these nodes, or else all nodes, receive traffic from every load balancer."""
     named = nodes or [node.name for node in lab.topology.node_instances]
     return view.missing_for_routing(watch.latest, lab.servers, named)
 
 
 def wait_caught_up(watch: StatusFeed, asked: Sequence[str], within_s: float) -> float:
-    """Wait until each of these servers sees a quorum and has applied what any of them says first from now on, however
-    much is committed meanwhile; returns the seconds it took."""
+    """Wait until all of these servers see a quorum and have caught up, and return the seconds that it took.
+
+    The goal is the highest applied index in their first reports after the call, so later commits do not move it.
+    """
     began_s = time.monotonic()
     return until(lambda: _missing_for_catch_up(watch.since(began_s), asked), within_s)
 
@@ -140,7 +151,7 @@ def _missing_for_catch_up(reports: Sequence[view.StatusReport], asked: Sequence[
 
 
 def missing_quorum(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | None:
-    """What is missing until these servers have said, after a monotonic time, that they see a quorum."""
+    """Return None once each of these servers has reported a quorum after a given monotonic time."""
     for server in asked:
         report = watch.latest.get(server)
         if report is None or report.at_s < since_s or not report.status or not report.status["quorum"]:
@@ -149,14 +160,14 @@ def missing_quorum(watch: StatusFeed, asked: Sequence[str], since_s: float) -> s
 
 
 def own_status(watch: StatusFeed) -> Mapping[str, Any]:
-    """What the only one that is asked, on its own machine, said last."""
+    """Return the latest status from a feed that watches a single load balancer on its own machine."""
     (report,) = watch.last_reply.values()
     assert report.status is not None
     return report.status
 
 
 def leaderships(watch: StatusFeed, begin_s: float) -> list[tuple[int, str]]:
-    """Every (term, leader) that somebody who saw a quorum has named since then, in the order of their terms."""
+    """Return every (term, leader) that a server with a quorum has reported since `begin_s`, sorted by term."""
     named = {
         (report.status["term"], view.host(report.status["leader"]))
         for report in watch.since(begin_s)
@@ -166,7 +177,7 @@ def leaderships(watch: StatusFeed, begin_s: float) -> list[tuple[int, str]]:
 
 
 def removed_nodes(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str]:
-    """Those of some nodes that anybody has said not to route since then."""
+    """Return those of the nodes that any load balancer has reported as not receiving traffic since `since_s`."""
     return {
         node
         for report in watch.since(since_s)
@@ -176,7 +187,7 @@ def removed_nodes(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str
 
 
 def undrain(lab: Lab, watch: StatusFeed) -> None:
-    """Every node that is drained gets new flows again."""
+    """Undrain every node that is drained."""
     until(lambda: None if len(watch.latest) == len(lab.servers) else "every view", within_s=10)
     statuses = [report.status for report in watch.latest.values() if report.status]
     drained = {node["id"] for status in statuses for node in status["nodes"] if node["drained"]}
@@ -188,19 +199,19 @@ def undrain(lab: Lab, watch: StatusFeed) -> None:
 
 
 def missing_commit(calls: OperatorFeed, began_s: float = 0.0) -> str | None:
-    """None once an order that was given after a monotonic time is done."""
+    """Return None once a command that started after a given monotonic time has succeeded."""
     return None if calls.done(began_s) else f"an order that is done: {calls.all[-3:]}"
 
 
 def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
-    """Sequence and change of each transition of a node that a load balancer's log tells."""
+    """Return the sequence number and the change of each of a node's transitions in a load balancer's log."""
     changed = rf'event="node \w+ changed" node={re.escape(node)} from="?([^"=]*?)"? to="?([^"=]*?)"? cause='
     pattern = re.compile(rf"{changed}.*\bsequence=(\d+)")
     return [(int(found[3]), f"{found[1]} -> {found[2]}") for found in pattern.finditer(lab.log(name))]
 
 
 def count_disagreements(lab: Lab, node: str) -> int:
-    """Transitions of a node that two load balancers tell differently."""
+    """Count the transitions of a node that two load balancers have logged differently."""
     summary: dict[int, set[str]] = {}
     for name in others(lab):
         for sequence, change in transitions(lab, name, node):
@@ -209,7 +220,10 @@ def count_disagreements(lab: Lab, node: str) -> int:
 
 
 def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
-    """What a load balancer says first to another one: what that one says itself, but for the address."""
+    """Return the first Raft frame that `name` would send to `listener`.
+
+    It is the frame that the listener itself sends, with the address replaced.
+    """
     to = (str(lab.topology.instance(listener).private), RAFT_PORT)
     with netns.inside(lab.topology.instance(name).namespace, lambda: socket.create_connection(to, 5)) as connection:
         hello = raft_messages.decode_hello(_read_frame(connection))
@@ -232,14 +246,17 @@ def logged(lab: Lab, name: str, words: str) -> int:
 
 
 def latency_s(took_s: Sequence[float]) -> tuple[int, float]:
-    """The 99th percentile; of fewer than a thousand the 95th, for theirs would be the worst or the one before."""
+    """Return a percentile and its value: the 99th, or the 95th if there are fewer than a thousand samples.
+
+    With so few samples, the 99th percentile would be the worst or the second worst.
+    """
     percent = 99 if len(took_s) >= 1_000 else 95
     return percent, statistics.quantiles(took_s, n=100)[percent - 1] if len(took_s) > 1 else float("inf")
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Of one process: when it was taken, seconds of CPU so far, resident bytes, open descriptors."""
+    """A Usage is a sample of one process: its time, the CPU seconds so far, resident bytes, and open descriptors."""
 
     at_s: float
     cpu_s: float
@@ -260,7 +277,7 @@ def usage(lab: Lab, name: str) -> Usage:
 
 
 def children(lab: Lab, name: str) -> list[str]:
-    """The command lines of what a load balancer's program has started and still runs."""
+    """Return the command lines of the running child processes of a gale-lb."""
     pid = lab.running(name)["lb"].pid
     found = (Path("/proc") / str(pid) / "task").glob("*/children")
     pids = [child for file in found for child in file.read_text().split()]

@@ -1,4 +1,4 @@
-"""Checks whether one sequence of commands explains what operators were told about a node."""
+"""Checks whether the responses that operators got about a node are linearizable."""
 
 import bisect
 from collections.abc import Sequence
@@ -7,17 +7,22 @@ from e2e.tools.operators import OperatorCall
 
 
 def linearizable(calls: Sequence[OperatorCall], node: str) -> bool:
-    """A command that was done happened at one moment between its begin and its end. One whose result is unknown
-    happened at any moment after its begin, or never. A read finds the last command before it. The search tries all
-    sequences (Wing and Gong) and remembers what it has tried (Lowe). Commands of unknown result differ only in what
-    they command, so only their number counts."""
+    """Return whether a single order of the commands explains all responses about a node.
+
+    A command that succeeded took effect at one moment between its start and its end. A command with an unknown result
+    took effect at any moment after its start, or never. A read must see the effect of the last command before it.
+
+    The search tries all orders (Wing and Gong) and remembers the states that it has visited (Lowe). Commands with an
+    unknown result differ only in their kind, so it is enough to count how many of each kind have been used.
+    """
     certain = sorted((o for o in calls if o.node == node and o.error is None), key=lambda call: call.began_s)
     maybe = {
         effect: sorted(o.began_s for o in calls if o.node == node and o.error is not None and o.kind == kind)
         for effect, kind in ((True, "drain"), (False, "undrain"))
     }
     seen = set()
-    # in order: what is done of those behind the first that is not, that first one, how the node stands, what was used
+    # A search state consists of the calls that were placed out of turn, the index of the first call that is not placed
+    # yet, whether the node is drained, and how many uncertain drains and undrains have been used.
     waiting = [(frozenset[int](), 0, drained, 0, 0) for drained in (False, True)]
     while waiting:
         done, first, drained, drains, undrains = waiting.pop()
@@ -43,7 +48,7 @@ def linearizable(calls: Sequence[OperatorCall], node: str) -> bool:
 
 
 def _deadline(certain: Sequence[OperatorCall], first: int, done: frozenset[int]) -> float:
-    """When the next order at the latest has happened: nothing that begins later can come before it."""
+    """Return the earliest end among the calls that are not placed yet. A call that starts later cannot come next."""
     deadline_s = certain[first].ended_s
     for i in range(first + 1, len(certain)):
         if certain[i].began_s > deadline_s:

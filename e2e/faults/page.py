@@ -78,7 +78,7 @@ GROUPS = {
         "a node that poses as another": "A node poses as another",
     },
 }
-"""Group -> a fault's name in the tests -> its heading."""
+"""This maps each group to its faults, and each fault's name in the tests to its heading on the page."""
 
 
 def markdown(rows: Sequence[Row]) -> str:

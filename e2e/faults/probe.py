@@ -1,4 +1,4 @@
-"""Sends numbered datagrams to an echo at an even pace until SIGTERM, then prints "SENT LOST LONGEST"."""
+"""Sends numbered datagrams to an echo server at a steady rate until SIGTERM, then prints "SENT LOST LONGEST"."""
 
 import select
 import signal
@@ -16,7 +16,7 @@ _SO_RCVBUFFORCE = 33
 
 
 def main(address: str, port: int, rate: float) -> None:
-    """LONGEST is the largest number of datagrams lost in a row. The last ones have three seconds to return."""
+    """Run the probe. LONGEST is the longest run of lost datagrams. The last ones get three seconds to return."""
     stop: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stop.append(number))
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -42,7 +42,10 @@ def main(address: str, port: int, rate: float) -> None:
 
 
 def receive(probe: socket.socket, received: bytearray) -> None:
-    """What is there. An echo ends with what was sent. The first datagrams may find nobody who listens yet."""
+    """Mark the datagrams whose echoes have arrived. Each echo ends with the number that was sent.
+
+    The first datagrams may be refused because nothing listens yet.
+    """
     while select.select([probe], [], [], 0)[0]:
         try:
             answer = probe.recv(1 << 16)

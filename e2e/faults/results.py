@@ -1,4 +1,4 @@
-"""What each fault test has measured, beside its bounds. page.py makes a page of it."""
+"""Records what each fault test required and what it measured. page.py turns the records into a page."""
 
 import json
 import os
@@ -10,17 +10,21 @@ from pathlib import Path
 from bench.about import ROOT, about
 
 LATEST = ROOT / "build/faults"
-"""A file for each test, with the rows of its latest run."""
+"""This folder has one file for each test, with the rows of its latest run."""
 
 
 def as_text(counts: Mapping[str, int]) -> str:
-    """In words: "kill 7, cut 4"."""
+    """Format counts as text, such as "kill 7, cut 4"."""
     return ", ".join(f"{name} {count}" for name, count in counts.items())
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """`fault`: its name in page.py. `done`: how it was caused. `late`: it missed a time that was not judged."""
+    """A Row is one measurement of a fault test. The field names are the keys in bench/results/faults.json.
+
+    `fault` is the fault's name in page.py, and `done` says how it was caused. `bound` is the requirement, and `held`
+    says whether it was met. `late` means that a time limit was missed.
+    """
 
     fault: str
     done: str
@@ -33,7 +37,10 @@ class Row:
 
 @dataclass(slots=True)
 class Results:
-    """`timed`: whether bounds of time and speed count. Only the long form has an idle machine for them."""
+    """Results collects the rows of all fault tests in a session.
+
+    `timed` says whether limits on time and speed are enforced. Only the long form has the idle machine that they need.
+    """
 
     timed: bool
     directory: Path = LATEST
@@ -41,13 +48,14 @@ class Results:
     _late_test: str | None = None
 
     def in_time(self, held: bool) -> bool:
-        """Marks the part of a bound that depends on the machine's speed."""
+        """Wrap a condition that depends on the machine's speed. In the short form, a miss only marks the row as
+        late."""
         if not held:
             self._late_test = _test()
         return held or not self.timed
 
     def check(self, fault: str, done: str, bound: str, measured: str, held: bool) -> None:
-        """Note it whatever came out, and fail the test when the bound was not kept."""
+        """Record a measurement whatever its outcome, and fail the test if the requirement was not met."""
         form = "long" if self.timed else "short"
         origin = "{form} form, commit {commit}, {date}, Linux {kernel}, {machine}".format(form=form, **about("pytest"))
         rows = self._by_test.setdefault(_test(), [])

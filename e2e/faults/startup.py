@@ -1,4 +1,4 @@
-"""Starts of gale-lb that are waited for."""
+"""Starts gale-lb in a lab and waits until it forwards."""
 
 from e2e.waiting import until
 from gale.lab.cluster import Lab
@@ -7,12 +7,12 @@ READY_WITHIN_S = 60.0
 
 
 def count_starts(lab: Lab, name: str) -> int:
-    """How often a load balancer has said that it forwards: once a start."""
+    """Count the "forwarding" lines in a load balancer's log. Each start writes one."""
     return lab.log(name).count('event="forwarding"') + lab.log(name).count("event=forwarding ")
 
 
 def start(lab: Lab, name: str) -> None:
-    """Until it forwards with programs of its own."""
+    """Start a load balancer, and wait until it forwards with its own BPF programs."""
     before = count_starts(lab, name)
     lab.start(name)
 

@@ -1,4 +1,4 @@
-"""Wrong certificates at every port, and a node that poses as another: nobody gets in, and the log is not flooded."""
+"""Tests that every port refuses wrong certificates without flooding the log, and that no node can pose as another."""
 
 import json
 import subprocess
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.thorough("repeated faults under load")
 
 OPTIONS = LabOptions(tls=True)
 PORTS = {"checks": 7070, "api": 5555, "raft": 9090}
-# Sends one check of the node that it is told, with a certificate that it is told, and prints what it is answered.
+# This script sends one check with the given node name and certificate, and prints the reply.
 CHECK = """
 import asyncio, json, sys
 from pathlib import Path
@@ -61,7 +61,7 @@ def write_wrong_certificates(lab: Lab, directory: Path) -> None:
 
 
 def try_wrong_certificates(lab: Lab, port: int, directory: Path) -> dict[str, str]:
-    """What comes of each wrong certificate at a port of lb-0."""
+    """Try each wrong certificate at a port of lb-0, and return the outcome of each handshake."""
     tried = {
         "none": handshake(lab, port, ""),
         "another authority's": handshake(lab, port, "stranger", directory=directory),
@@ -86,7 +86,7 @@ def test_wrong_certificates_are_refused_at_every_port(lab: Lab, results: Results
         ]
         assert handshake(lab, port, "lb-1") == "TLSv1.3"
         at = f"{lab.topology.instance('lb-0').private}:{port}"
-        for kind in ("bytes", "gadgets"):  # plain, where TLS is spoken
+        for kind in ("bytes", "gadgets"):  # Send plain text to a port that expects TLS.
             attack = [sys.executable, "-P", str(helpers.ATTACKS), f"--kind={kind}", f"--at={at}"]
             namespace = lab.topology.instance("lb-1").namespace
             command = namespace_command(namespace, [*attack, f"--count={20_000 if long else 300}"])

@@ -1,4 +1,4 @@
-"""Clocks that jump: no node's health is touched, and no ban ends sooner or later."""
+"""Tests that jumps of the wall clock neither affect the health of nodes nor change when a ban ends."""
 
 import time
 
@@ -63,8 +63,10 @@ def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
 
 
 def ban_lifted_at(watch: StatusFeed, banned_s: float) -> float:
-    """When the last of the load balancers first said that the ban is no more, which may be while clocks still jump; 0
-    before that."""
+    """Return when the last load balancer first reported the ban as lifted, or 0 if one has not done so yet.
+
+    That moment may lie in the period in which the clocks still jump.
+    """
     ended: dict[str, float] = {}
     for report in watch.since(banned_s):
         if report.status and view.phases(report).get("node-2") != "banned":

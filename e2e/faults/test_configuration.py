@@ -1,4 +1,4 @@
-"""Load balancers that are configured differently, with and without enforcement, and the way from one to the next."""
+"""Tests load balancers with different configurations, with and without enforcement, and rolling changes."""
 
 import json
 import sys
@@ -24,14 +24,14 @@ IGNORED_WITHIN_S = 2.0
 
 
 def status(lab: Lab, name: str) -> dict[str, Any]:
-    """`gale-ctl cluster status` as it is asked on a load balancer's own machine; empty while it does not answer."""
+    """Run `gale-ctl cluster status` on a load balancer's own machine. The result is empty if there is no reply."""
     command = [sys.executable, "-P", "-m", "gale.cli.ctl", "cluster", "status", "-o", "json"]
     result = lab.run(name, command)
     return dict(json.loads(result.stdout)) if result.stdout else {}
 
 
 def entry(lab: Lab, asked: str, about: str) -> dict[str, Any]:
-    """What one load balancer's status says of another."""
+    """Return the entry for one load balancer in the status of another."""
     private = lab.topology.instance(about).private
     entries = status(lab, asked).get("load_balancers", [])
     return next((entry for entry in entries if entry["address"].startswith(f"{private}:")), {})
@@ -44,7 +44,7 @@ def restart(lab: Lab, name: str, **changed: Any) -> None:
 
 
 def missing_ignored(lab: Lab, asked: str, about: str) -> str | None:
-    """What is missing until one load balancer's status says that another is ignored, and by which key."""
+    """Return None once a load balancer's status shows another one as ignored and names the key that differs."""
     seen = entry(lab, asked, about)
     told = seen.get("role") == "ignored" and "checks_timeout" in seen.get("reason", "")
     return None if told else f"{about} is {seen} to {asked}"
@@ -55,7 +55,7 @@ def missing_log(lab: Lab, name: str) -> str | None:
 
 
 def restart_with_change(lab: Lab, name: str) -> int:
-    """Restart one with the new configuration; returns what failed through the others meanwhile."""
+    """Restart one load balancer with the new configuration, and return how many requests failed through the others."""
     others = [e for lb, e in zip(lab.topology.lbs, lab.topology.endpoints, strict=True) if lb.name != name]
     with lab.traffic(others, rate=100) as traffic:
         restart(lab, name, checks_timeout="2s")
@@ -67,7 +67,7 @@ def restart_with_change(lab: Lab, name: str) -> int:
 
 
 def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str) -> None:
-    """Change the rest, one after the other, and judge the whole change."""
+    """Change the remaining load balancers one at a time, and check the result of the whole change."""
     failed += sum(restart_with_change(lab, name) for name in names)
     with lab.watch(0.1) as watch:
         until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
@@ -86,14 +86,14 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
 @pytest.mark.lab(ENFORCED)
 @pytest.mark.discards
 def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
-    """The first step of a rolling change is a load balancer that differs; the last takes the leader."""
+    """The first step of a rolling change leaves one load balancer that differs. The last step restarts the leader."""
     with lab.watch(0.1, local=True) as watch:
         first = helpers.leader(lab, watch)
     one, other = helpers.others(lab, first)
     failed = restart_with_change(lab, one)
     with lab.watch(0.05, inside=one, local=True) as alone:
         until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
-        up_s = time.monotonic() - 0.5  # which it has been at least since its first word
+        up_s = time.monotonic() - 0.5  # It has been up at least since its first reply.
         until(lambda: missing_ignored(lab, other, one), within_s=10)
         took_s = time.monotonic() - up_s
         until(lambda: missing_ignored(lab, one, other), within_s=10)
@@ -127,7 +127,7 @@ def test_one_that_differs_joins_and_changes_the_cluster_where_nothing_is_enforce
     failed = restart_with_change(lab, one)
     with run_operators(lab, ["node-1"], names=[one], count=5) as calls:
         until(lambda: None if len(calls.all) == 5 else "five orders", within_s=10)
-    for name in (one, other, first):  # the edit is in force, and the other files merely lag behind
+    for name in (one, other, first):  # The edit is in force, and the other files merely lag behind.
         until(partial(missing_log, lab, name), within_s=10)
     warned = [name for name in (one, other, first) if entry(lab, other, name)["reason"]]
     results.check(
@@ -141,6 +141,7 @@ def test_one_that_differs_joins_and_changes_the_cluster_where_nothing_is_enforce
 
 
 def missing_common_hash(watch: StatusFeed) -> str | None:
+    """Return None once all three load balancers are members with the same configuration and no warning."""
     statuses = [report.status for report in watch.latest.values()]
     entries = [lb for status in statuses if status for lb in status["load_balancers"]]
     hashes, roles = {lb["config_hash"] for lb in entries}, {lb["role"] for lb in entries}

@@ -1,4 +1,4 @@
-"""Disks that lose power, that are full, and whose content is damaged."""
+"""Tests load balancers whose disks lose power, fill up, or have damaged files."""
 
 import random
 import shutil
@@ -34,7 +34,7 @@ def can_mount() -> None:
 
 
 def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
-    """Give every load balancer another disk."""
+    """Restart every load balancer on a different disk."""
     for name in NAMES:
         lab.stop(name)
         attach_disk(name)
@@ -44,7 +44,10 @@ def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
 
 
 def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) -> tuple[list[OperatorCall], int]:
-    """What operators were told before, through and after a cut of all three, and the term then."""
+    """Cut the power of all three load balancers while operators send commands.
+
+    Returns the operators' calls from before, during and after the cut, and the Raft term after it.
+    """
     with run_operators(lab, ["node-1", "node-2"], clients=8, interval_s=0.01, reads=0.2, seed=seed) as calls:
         until(lambda: None if len(calls.done()) >= 100 else "orders", within_s=10)
         time.sleep(after_s)
@@ -64,11 +67,11 @@ def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) ->
 def test_what_was_acknowledged_survives_that_all_lose_power(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    """Every order ever given is in one history: what is read after the last cut must be explained by it."""
+    """All commands of all rounds form one history, which must explain what is read after the last cut."""
     rounds, rng = 34 if long else 1, random.Random(4)
     restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
-        lab.stop(name)  # what is ordered of a node that does not route moves no slot, and is done soon
+        lab.stop(name)  # Commands about a stopped node move no slots, so they finish quickly.
     told: list[OperatorCall] = []
     terms = [0]
     for number in range(rounds):
@@ -132,12 +135,12 @@ def empty(file: Path) -> None:
 
 
 def torn(file: Path) -> None:
-    """A record that was being written when the power went."""
+    """Append a partial record, as if the power had failed in the middle of a write."""
     file.write_bytes(file.read_bytes() + file.read_bytes()[-200:-20])
 
 
 def flipped(file: Path) -> None:
-    """One bit of the first record, which much that was synced stands behind."""
+    """Flip one bit in the first record, which is followed by a lot of data that was synced."""
     content = bytearray(file.read_bytes())
     content[min(60, len(content) // 2)] ^= 1
     file.write_bytes(bytes(content))
@@ -171,7 +174,7 @@ SHORT_FORM_DAMAGES = 3
 
 
 def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Path], None], expected: str) -> str:
-    """What is wrong with how a load balancer starts on a damaged file; empty when nothing is."""
+    """Start a load balancer with a damaged file, and return what it did wrong, or "" if it behaved as expected."""
     lab.stop(name)
     before = len(lab.log(name))
     damage(lab.store.state(name) / file)
@@ -182,7 +185,7 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
         wrong = "" if result.returncode == 1 and right and "Traceback" not in result.stderr else result.stderr
         aside = lab.store.state(name).with_name(f"{name}.{time.monotonic_ns()}")
         aside.mkdir()
-        for left in lab.store.state(name).iterdir():  # what the line says is right
+        for left in lab.store.state(name).iterdir():  # Follow the advice of the error message.
             shutil.move(left, aside)
     else:
         wrong = ""
@@ -196,7 +199,7 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
 
 
 def test_a_damaged_file_is_told_as_such_and_forwarding_goes_on(lab: Lab, results: Results, long: bool) -> None:
-    """On the real program; every byte of every file is a matter of tests/raft."""
+    """This test uses the real program. tests/raft covers damage to every byte of every file."""
     name = "lb-2"
     damages = DAMAGES if long else DAMAGES[:SHORT_FORM_DAMAGES]
     wrong = {}

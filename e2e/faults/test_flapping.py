@@ -1,4 +1,4 @@
-"""A node that comes and goes while the leaders do: every fall counts once, every ban is the same everywhere."""
+"""Tests a node that flaps, also while the leader changes: each failure counts once, and all agree on each ban."""
 
 import time
 
@@ -23,7 +23,7 @@ NODE = "node-1"
 
 
 def node_states(lab: Lab, watch: StatusFeed, names: list[str]) -> list[tuple[str, int]]:
-    """Phase and fails of the node as each of these load balancers tells them."""
+    """Return the node's phase and failure count as each of these load balancers reports them."""
     reports = [watch.last_reply.get(server) for server in helpers.servers(lab, names)]
     statuses = [report.status for report in reports if report and report.status]
     return [(node["phase"], node["fails"]) for status in statuses for node in status["nodes"] if node["id"] == NODE]
@@ -35,7 +35,7 @@ def missing(lab: Lab, watch: StatusFeed, names: list[str], expected: tuple[str, 
 
 
 def kill_node(lab: Lab, watch: StatusFeed, names: list[str]) -> float:
-    """Kill the node; returns the seconds until none of these load balancers routes to it."""
+    """Kill the node, and return the seconds until none of these load balancers sends traffic to it."""
     began_s = time.monotonic()
     lab.kill(NODE)
     servers = helpers.servers(lab, names)
@@ -44,15 +44,17 @@ def kill_node(lab: Lab, watch: StatusFeed, names: list[str]) -> float:
 
 
 def ban_ends(lab: Lab, watch: StatusFeed, names: list[str]) -> set[str]:
-    """When its ban ends, as each of these load balancers tells."""
+    """Return the end times of the node's ban that these load balancers report."""
     reports = [watch.last_reply.get(server) for server in helpers.servers(lab, names)]
     statuses = [report.status for report in reports if report and report.status]
     return {node["banned_until"] for status in statuses for node in status["nodes"] if node["id"] == NODE}
 
 
 def flap(lab: Lab, watch: StatusFeed, fails: int, *, kill_the_leader: bool) -> tuple[float, str | None]:
-    """One fall, and back again, when a ban came of it after that. Returns how long the fall took, and what was wrong
-    with the count or the ban."""
+    """Kill the node and bring it back, waiting for the end of its ban if it gets one.
+
+    Returns how long the removal took, and what was wrong with the failure count or the ban.
+    """
     everybody = helpers.others(lab)
     if kill_the_leader:
         first = helpers.leader(lab, watch)
@@ -62,7 +64,7 @@ def flap(lab: Lab, watch: StatusFeed, fails: int, *, kill_the_leader: bool) -> t
         rest = everybody
     killed_s = time.monotonic()
     took_s, banned = kill_node(lab, watch, rest), fails == FAILS_TO_BAN
-    time.sleep(0.3)  # for a second count, if there is one
+    time.sleep(0.3)  # Leave time for the failure to be counted a second time by mistake.
     wrong = missing(lab, watch, rest, ("banned" if banned else "failed", fails))
     if banned and len(ends := ban_ends(lab, watch, rest)) != 1:
         wrong = wrong or f"its ban ends at {ends}"
@@ -81,7 +83,7 @@ def flap(lab: Lab, watch: StatusFeed, fails: int, *, kill_the_leader: bool) -> t
 
 
 def flaps(lab: Lab, count: int, *, kill_the_leader: bool) -> tuple[float, list[str]]:
-    """The longest fall, and everything that was wrong."""
+    """Let the node flap several times, and return the slowest removal and all problems."""
     with lab.watch(0.05) as watch:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         start = node_states(lab, watch, ["lb-0"])[0][1]

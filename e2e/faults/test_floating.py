@@ -1,4 +1,4 @@
-"""Floating addresses: whatever happens to their holder, open connections go on, and no two load balancers answer."""
+"""Tests that open connections survive any fault of a floating address's holder, and that there are never two."""
 
 import json
 import subprocess
@@ -22,10 +22,12 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 SETTLES_S = 3.0
-DOWNLOAD = 200 << 20  # takes seconds
+DOWNLOAD = 200 << 20  # A download of this size takes seconds.
 
 
 def check(results: Results, scenes: Sequence[FailoverLoad], what: str, how: str, bound_s: float) -> None:
+    """Record the failovers, and require that no connection broke or waited too long and no ARP request got two
+    replies."""
     broken, opened = sum(load.broken for load in scenes), sum(load.flows.rounds[0].opened for load in scenes)
     twice = sum(load.answers.twice for load in scenes)
     asked = sum(len(load.answers.by_request) for load in scenes)
@@ -69,7 +71,10 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
 def test_downloads_go_on_when_the_machine_of_the_holder_dies(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    """Their clients only answer what arrives, so the new holder must know the flows. Short: e2e/test_site.py."""
+    """A downloading client only acknowledges what arrives, so the new holder must already know its flow.
+
+    e2e/test_site.py has the short form of this test.
+    """
     victim, (at,) = wait_for_holder(lab), lab.topology.endpoints
     loads = 100 if long else 20
     words = ["curl", "--silent", "--max-time", "60", "--output", "/dev/null"]
@@ -105,7 +110,7 @@ def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, r
 
 
 def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, count: int) -> None:
-    """As for an upgrade."""
+    """This is what happens in an upgrade."""
     wait_for_holder(lab)
     with under_flows(lab, count) as load:
         for lb in lab.topology.lbs:
@@ -148,7 +153,7 @@ def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: 
 def test_a_cable_of_the_holder_is_pulled(
     lab: Lab, faults: HostFaults, results: Results, count: int, interface: str
 ) -> None:
-    """The private one also cuts a leader off, and others must elect one first."""
+    """Unplugging the private link also cuts off a leader, so the others must elect a new one first."""
     name = wait_for_holder(lab)
     elects = interface == "private" and is_leader(lab, name)
     with under_flows(lab, count) as load:
@@ -173,7 +178,7 @@ def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, res
 
 
 def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Results, count: int) -> None:
-    """It knows the flows. What is new, it sends on to the holder."""
+    """The other load balancer knows the existing flows, and passes new ones on to the holder."""
     name, (at,) = wait_for_holder(lab), lab.topology.endpoints
     other = helpers.others(lab, name)[0]
     link = json.loads(lab.run(other, ["ip", "-json", "link", "show", "public"]).stdout)[0]
@@ -186,7 +191,7 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
 
 
 def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
-    """The last one has no majority, and takes the address after it has found that nobody answers for it."""
+    """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
     name = wait_for_holder(lab)
     victim = [name, helpers.others(lab, name)[0]]
     with under_flows(lab, count, answer_within_s=30) as load:

@@ -1,4 +1,4 @@
-"""The flow table of l4 under attack, and flows that could be taken for each other."""
+"""Tests the l4 flow table under a SYN flood, with clients that use equal ports, and when source ports run out."""
 
 import json
 import subprocess
@@ -36,14 +36,14 @@ ENTRIES_PER_FLOW = 4
 ESTABLISHED = 1_000
 LIVE_SHARE = 0.99
 SHARED_PORTS = 400
-PORTS = 64_512  # those of one node that are not well-known ones
-CONNECTIONS = 15_000  # of one process: machines allow 20,000 open files and more
+PORTS = 64_512  # Each node has this many source ports, which are all but the well-known ones.
+CONNECTIONS = 15_000  # One process opens this many. Machines allow at least 20,000 open files.
 OPEN_WITHIN_S, OPEN_ALL_WITHIN_S = 15, 240
 RECOVERED_WITHIN_S = 5
 
 
 def verdicts(lab: Lab) -> dict[str, int]:
-    """Packets per verdict so far, at lb-0."""
+    """Return how many packets lb-0 has counted for each verdict so far."""
     words = ["-m", "gale.cli.ctl", "counters", "--interval", "0", "-o", "json"]
     done = lab.run("lb-0", [sys.executable, *words])
     assert done.returncode == 0, done.stderr
@@ -52,7 +52,7 @@ def verdicts(lab: Lab) -> dict[str, int]:
 
 
 def kernel_warnings(since_s: float) -> list[str]:
-    """What the kernel has complained of since a monotonic time."""
+    """Return the kernel's warnings since a given monotonic time."""
     done = subprocess.run(["/usr/bin/dmesg", "--raw"], capture_output=True, text=True, timeout=WAIT_S, check=True)
     lines = [line.partition("[")[2].partition("] ") for line in done.stdout.splitlines()]
     told = [text for stamp, _, text in lines if stamp.strip().replace(".", "", 1).isdigit() and float(stamp) >= since_s]
@@ -60,7 +60,7 @@ def kernel_warnings(since_s: float) -> list[str]:
 
 
 def flood(lab: Lab, target: str, count: int, acks: float) -> int:
-    """SYNs a second."""
+    """Send a SYN flood from the client, and return the SYNs per second that it reached."""
     words = [sys.executable, "-P", str(FLOOD), f"--at={target}", f"--count={count}", f"--acks={acks}"]
     done = lab.run("client", words, timeout_s=60 + count / 10_000)
     assert done.returncode == 0, done.stderr
@@ -68,7 +68,7 @@ def flood(lab: Lab, target: str, count: int, acks: float) -> int:
 
 
 def add_client_addresses(lab: Lab, count: int) -> list[str]:
-    """The client's addresses, its own one and further ones."""
+    """Add addresses to the client until it has `count`, and return them all."""
     own = str(lab.topology.client.public)
     more = [f"{own.rpartition('.')[0]}.{201 + i}" for i in range(count - 1)]
     for address in more:
@@ -83,7 +83,8 @@ def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, lon
     target, entries = endpoint_of(lab, "l4", version), SMALL_TABLE.flows * ENTRIES_PER_FLOW
     memory = helpers.usage(lab, "lb-0").resident
     began_s = time.monotonic()
-    with keep_flows(lab, target, ESTABLISHED) as kept:  # a handful may share a set of places that is too small for them
+    # A handful of the flows may hash to a set of the table that has too few entries for them.
+    with keep_flows(lab, target, ESTABLISHED) as kept:
         until(lambda: None if kept.last else "the first answers", OPEN_WITHIN_S)
         clients.wait_for_round(kept, time.monotonic())
         rate = flood(lab, target, (100 if long else 10) * entries, acks=0.5)
@@ -104,7 +105,7 @@ def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, lon
 
 @pytest.mark.lab(DEFAULT_TABLE)
 def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Results) -> None:
-    """All at one node, where their flows differ in nothing but the port that gale gives them."""
+    """All flows go to one node, where they differ only in the source port that gale assigns."""
     sources = add_client_addresses(lab, 3)
     before_s = time.monotonic()
     with keep_flows(
@@ -125,7 +126,7 @@ def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Resul
 
 @contextmanager
 def more_servers(lab: Lab, count: int) -> Iterator[None]:
-    """On the node, at the ports of its own one, which shares them."""
+    """Start further servers on the node. They share the ports of its first server."""
     command = lab.command(
         "node-0", python("gale.lab.clients.server", "--name", "node-0", *server_arguments(lab.options))
     )
@@ -182,5 +183,5 @@ def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
 
 
 def broken_after_opening(kept: FlowFeed) -> list[Broken]:
-    """What broke of the flows that had been open."""
+    """Return the flows that broke after they had been opened successfully."""
     return [broken for broken in kept.broken if broken.node]

@@ -1,4 +1,4 @@
-"""Hostile data at every port of a load balancer: nothing is executed, and decisions continue."""
+"""Sends hostile data to every port of a load balancer, and tests that no code runs and commands still commit."""
 
 import json
 import resource
@@ -33,16 +33,19 @@ DESCRIPTORS = 256
 
 
 def nice(long: bool) -> list[str]:
-    """A stranger's own work must not count where times are judged. Beside other tests it would starve."""
+    """Return a prefix that lowers the attacker's priority, so that its CPU use does not distort measured times.
+
+    The short form lowers it less, because the attacker would starve beside other tests.
+    """
     return ["nice", "-n", "19" if long else "5"]
 
 
 @dataclass(slots=True)
 class Attacker:
-    """Attacks on one load balancer, and what they said they did.
+    """An Attacker runs attack processes against one load balancer, and collects their reports.
 
-    A stranger attacks from the operators' machine. An attacker with a listed address runs on another load balancer,
-    beside its gale-lb, and begins with that one's first frame.
+    An unknown peer attacks from the operators' machine. An attacker with a listed address runs on another load
+    balancer, beside its gale-lb, and can start with that load balancer's first frame.
     """
 
     lab: Lab
@@ -61,7 +64,7 @@ class Attacker:
         self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
 
     def finish(self, within_s: float) -> int:
-        """Wait for all of them; returns how many connections they had."""
+        """Wait for all attack processes, and return how many connections they made."""
         connected = 0
         try:
             for process in self.running:
@@ -78,7 +81,7 @@ class Attacker:
 
 @dataclass(slots=True)
 class Baseline:
-    """How a load balancer was before an attack, and how far decisions came meanwhile."""
+    """A Baseline is a load balancer's state before an attack, together with the commands that run during it."""
 
     before: helpers.Usage
     term: int
@@ -88,8 +91,9 @@ class Baseline:
 
 @contextmanager
 def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tuple[Attacker, Baseline]]:
+    """Keep commands running through the target, and yield an attacker and the state before the attack."""
     attacker = Attacker(lab, target, tmp_path / "executed", long)
-    lab.stop("node-2")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
+    lab.stop("node-2")  # Commands about a stopped node move no slots, so each is just one commit.
     with lab.watch(0.2, local=True) as watch:
         helpers.wait_caught_up(watch, lab.servers, within_s=10)
         term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
@@ -105,7 +109,7 @@ def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tupl
 
 
 def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: Baseline, connected: int) -> None:
-    """After an attack that is over."""
+    """Record the effects of a finished attack, and check them against the limits."""
     target = attacker.target
     with lab.watch(0.1, local=True) as watch:
         recovered_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
@@ -129,7 +133,7 @@ def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: B
         and growth <= MAX_GROWTH
         and results.in_time(latency_s <= WRITE_P99_S)
         and not failed
-        and results.in_time(term == baseline.term)  # a leader that stalls is deposed too
+        and results.in_time(term == baseline.term)  # A leader also loses its role when the machine stalls.
         and results.in_time(recovered_s <= RECOVERS_WITHIN_S),
     )
 
@@ -146,7 +150,7 @@ def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Resul
 
 
 def follower_to_pose_as(lab: Lab) -> tuple[str, str]:
-    """One that does not lead, for who speaks in the leader's name can have another elected; and its first frame."""
+    """Return a follower's name and its first frame. Posing as the leader could cause an election."""
     with lab.watch(0.1, local=True) as watch:
         name = "lb-1" if helpers.leader(lab, watch) == "lb-2" else "lb-2"
     return name, helpers.hello_frame(lab, name, "lb-0").hex()
@@ -182,7 +186,7 @@ def test_frames_without_end_and_connections_that_say_nothing(
 
 
 def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
-    """While every descriptor is taken new connections may fail, also an operator's; what stands goes on."""
+    """While all descriptors are in use, new connections may fail, even an operator's. Existing ones must continue."""
     seconds, count = (20, 700) if long else (3, 300)
     lab.stop("lb-0")
     lab.start("lb-0")
@@ -210,7 +214,7 @@ def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: 
         after = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     growth = helpers.usage(lab, "lb-0").resident - before.resident
     lab.check_running("lb-0")
-    lab.stop("lb-0")  # the next test starts it again, with descriptors enough
+    lab.stop("lb-0")  # The next test starts it again with the normal limit.
     results.check(
         "descriptors used up",
         f"RLIMIT_NOFILE {DESCRIPTORS}, {len(PORTS) * count:,} connections held for {seconds} s: {connected} in all",
@@ -236,7 +240,7 @@ def test_a_flood_of_checks_harms_no_other_node(lab: Lab, results: Results, long:
         f"--seconds={seconds}",
     ]
     options = [f"--rate={OFFERED_PER_S}", "--name=node-2"]
-    lab.stop("node-1")  # what is ordered of a node that does not route moves no slot: it is a commit and no more
+    lab.stop("node-1")  # Commands about a stopped node move no slots, so each is just one commit.
     with lab.watch(0.1) as watch, run_operators(lab, ["node-1"], names=[target], interval_s=0.05, keep=True) as calls:
         until(lambda: None if len(calls.done()) > 5 else "orders", within_s=10)
         before, began_s = helpers.usage(lab, target), time.monotonic()

@@ -1,5 +1,7 @@
-"""Interfaces and addresses of a load balancer change while it runs, as after a restart of the network: clients are
-answered again, flows that were there go on, and /readyz tells what is."""
+"""Changes a running load balancer's interfaces and addresses, as a restart of the network would.
+
+Clients must be served again afterwards, and /readyz must report the current state.
+"""
 
 import pytest
 
@@ -12,7 +14,7 @@ from gale.lab.topology import CLIENTS_PORT, address, endpoint
 OPTIONS = LabOptions(load_balancers=1, nodes=1)
 LB = "lb-0"
 RECOVERS_WITHIN_S = 15.0
-"""For a busy machine, where the kernel takes seconds to verify programs."""
+"""This allows for a busy machine, on which the kernel takes seconds to verify programs."""
 OTHER_HOST = 99
 
 pytestmark = [pytest.mark.thorough("repeated faults under load"), pytest.mark.discards]
@@ -31,7 +33,7 @@ def until_answered(lab: Lab, target: str) -> None:
 
 
 def recreate_interface(lab: Lab, interface: str) -> None:
-    """With the MAC address that it had, as a bond, a bridge or a VLAN has it again."""
+    """Delete an interface and create it again with the same MAC address, as happens to a bond, bridge or VLAN."""
     namespace, port = lab.topology.instance(LB).namespace, f"{LB}-{interface[:3]}"
     own = getattr(lab.topology.instance(LB), interface)
     shell = f"""
@@ -60,7 +62,7 @@ def test_an_interface_that_is_made_anew(lab: Lab, interface: str) -> None:
 
 
 def test_own_addresses_that_come_and_go(lab: Lab) -> None:
-    """As by DHCP. Without any the load balancer is not ready."""
+    """Addresses change as they do with DHCP. Without any address, the load balancer is not ready."""
     first, other = endpoint(lab.topology.instance(LB)), address(1, OTHER_HOST)
     until_answered(lab, first)
     lab.run(LB, ["ip", "address", "add", f"{other}/24", "dev", "public"])

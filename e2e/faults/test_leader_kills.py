@@ -1,4 +1,4 @@
-"""The leading gale-lb is killed, again and again, under load: forwarding does not notice, decisions go on soon."""
+"""Kills the leader's gale-lb repeatedly under load. Forwarding must continue, and commits must resume quickly."""
 
 import statistics
 import time
@@ -21,7 +21,10 @@ COMMAND_TIMEOUT_S = 4.0
 
 
 def kill_the_leader(lab: Lab, long: bool) -> tuple[float, helpers.LoadResult]:
-    """Seconds from the kill to the first order that was given after it and done, and the load on the killed one."""
+    """Kill the leader under load, and restart it.
+
+    Returns the seconds until the first new command succeeded, and the result of the load through the killed one.
+    """
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         rest = helpers.others(lab, first)
@@ -46,7 +49,8 @@ def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: 
     failed = sum(load.failed for _, load in rounds)
     least = min(load.rate for _, load in rounds)
     median_s, worst_s = statistics.median(took), max(took)
-    of_many = f"median ≤ {MEDIAN_S} s, " if long else ""  # the short form has one, which is its worst
+    # The short form has only one round, so it has no meaningful median.
+    of_many = f"median ≤ {MEDIAN_S} s, " if long else ""
     results.check(
         "kill -9 of the leader under load",
         f"kills: {len(rounds)}, ≥ {least:.0f} requests/s through the killed one",
@@ -58,9 +62,9 @@ def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: 
 
 
 def test_what_is_tried_again_is_done_once(lab: Lab, results: Results, long: bool) -> None:
-    """Six operators go on through the kills; what they were told must be what one order after the other would give.
+    """Six operators keep sending commands during the kills, and their history must be linearizable.
 
-    An order that is done twice shows when it undoes a later one: nothing explains then what is read.
+    A command that is applied twice shows up when it undoes a later one, because then no order explains what is read.
     """
     kills = 8 if long else 1
     with (

@@ -1,4 +1,4 @@
-"""Who takes a node out: a majority of the load balancers that hear it, or, when there is none, each one for itself."""
+"""Tests that a majority of the load balancers removes a node, and that each decides alone if there is no quorum."""
 
 import time
 from collections import Counter
@@ -24,7 +24,7 @@ NODES = ("node-0", "node-1", "node-2")
 
 
 def removed_nodes(lab: Lab, watch: StatusFeed, names: list[str], since_s: float) -> set[str]:
-    """Nodes that one of these load balancers has said not to route since then."""
+    """Return the nodes that any of these load balancers has reported as not receiving traffic since `since_s`."""
     asked = set(helpers.servers(lab, names))
     reports = [report for report in watch.since(since_s) if report.server in asked]
     assert reports
@@ -32,7 +32,8 @@ def removed_nodes(lab: Lab, watch: StatusFeed, names: list[str], since_s: float)
 
 
 def cut_private_link(lab: Lab, faults: HostFaults, name: str, away_s: float) -> tuple[set[str], int]:
-    """What fell out of routing on the others, and the fails that were counted."""
+    """Cut a load balancer's private link for a while. Return the nodes that the others removed, and the new
+    failures."""
     with lab.watch(0.05) as watch:
         until(lambda: missing_passed_checks(lab, watch), within_s=10)
         rest = helpers.others(lab, name)
@@ -48,8 +49,10 @@ def cut_private_link(lab: Lab, faults: HostFaults, name: str, away_s: float) -> 
 
 
 def missing_passed_checks(lab: Lab, watch: StatusFeed) -> str | None:
-    """What is missing until every load balancer has heard every node often enough. Sooner the next one that is cut off
-    would be the second that does not hear them."""
+    """Return None once every node has passed enough checks at every load balancer.
+
+    If the next link were cut sooner, two load balancers at once would lack passed checks for the nodes.
+    """
     if missing := helpers.missing_routing(lab, watch):
         return missing
     for report in watch.latest.values():
@@ -60,7 +63,7 @@ def missing_passed_checks(lab: Lab, watch: StatusFeed) -> str | None:
 
 
 def logged_removals(lab: Lab, names: list[str]) -> Counter[tuple[str, str]]:
-    """How often these load balancers have written that a node routes no more: none is too short for that."""
+    """Count the removals of each node in these load balancers' logs. Unlike polling, this misses no brief removal."""
     return Counter(
         (name, node)
         for name in names
@@ -159,6 +162,6 @@ def missing_answers(traffic: TrafficFeed, begin_s: float) -> str | None:
 
 
 def last_failure(traffic: TrafficFeed, begin_s: float) -> float:
-    """When the last request that failed began; `begin_s` when none did."""
+    """Return when the last failed request started, or `begin_s` if none failed."""
     failures = [f for sample in traffic.samples.copy() for tally in sample.endpoints.values() for f in tally.listed]
     return max([begin_s, *(failure.started_s for failure in failures)])

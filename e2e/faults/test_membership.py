@@ -1,4 +1,4 @@
-"""The configured list changes, one load balancer at a time, as docs/HIGH-AVAILABILITY.md says, under load."""
+"""Changes the list of load balancers under load, one at a time, as docs/HIGH-AVAILABILITY.md describes."""
 
 import time
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ def endpoints(lab: Lab, names: Sequence[str]) -> list[str]:
 
 
 def rolling_restart(lab: Lab, running: Sequence[str], members: Sequence[str]) -> int:
-    """Give those that run the new list, one after the other; returns what failed through the others meanwhile."""
+    """Restart the running load balancers one by one with a new list. Return the failed requests through the others."""
     failed = 0
     for name in running:
         others = [other for other in running if other != name]
@@ -42,7 +42,7 @@ def rolling_restart(lab: Lab, running: Sequence[str], members: Sequence[str]) ->
 
 
 def settle(lab: Lab, names: Sequence[str]) -> None:
-    """Until these load balancers are level and follow one leader."""
+    """Wait until these load balancers see a quorum and have caught up."""
     servers = [api_server(lab.topology.instance(name)) for name in names]
     with lab.watch(0.1, local=True) as watch:
         time.sleep(0.5)
@@ -50,7 +50,7 @@ def settle(lab: Lab, names: Sequence[str]) -> None:
 
 
 def reconfigure_nodes(lab: Lab, members: Sequence[str]) -> None:
-    """Nodes send their checks to the new list from now on; one restarts after the other."""
+    """Restart the nodes one by one, so that they send their checks to the new list of load balancers."""
     for node in lab.topology.node_instances:
         lab.configure(node.name, members)
         lab.stop(node.name)
@@ -65,7 +65,7 @@ def missing_route(watch: StatusFeed, servers: Sequence[str], node: str) -> str |
 
 
 def count_commits(lab: Lab, names: Sequence[str]) -> int:
-    """Orders that are done, of five through each of these."""
+    """Send five commands for each of these load balancers, and return how many succeeded."""
     with run_operators(lab, ["node-1"], names=names, clients=5, count=len(names)) as calls:
         until(lambda: None if len(calls.all) == 5 * len(names) else "every order", STARTS_WITHIN_S)
     with run_operators(lab, ["node-1"], names=names, kinds=["undrain"], interval_s=0.1) as undrain:
@@ -75,7 +75,7 @@ def count_commits(lab: Lab, names: Sequence[str]) -> int:
 
 @pytest.mark.discards
 def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: bool) -> None:
-    """In the short form the fourth only; then one of the first is killed, or two."""
+    """The short form adds only the fourth. In the end, one or two of the original load balancers are killed."""
     members, failed, done, asked = ["lb-0", "lb-1", "lb-2"], 0, 0, 0
     for new in ("lb-3", "lb-4") if long else ("lb-3",):
         grown = [*members, new]
@@ -130,7 +130,7 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
 @pytest.mark.discards
 @pytest.mark.lab(lenient_lab(load_balancers=3, members=1))
 def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) -> None:
-    """The first restarts between the two new ones. Its programs stay attached, so it forwards on."""
+    """The first one restarts between the starts of the two new ones. Its programs stay attached and keep forwarding."""
     names = ["lb-0", "lb-1", "lb-2"]
     with lab.traffic(endpoints(lab, names[:1]), rate=100) as traffic:
         for name in ("lb-1", "lb-0", "lb-2"):

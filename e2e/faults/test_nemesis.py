@@ -1,6 +1,6 @@
-"""Everything at once: operators order and ask while load balancers are killed, stopped and cut off at random.
+"""Kills, pauses and partitions load balancers at random while operators send commands and reads.
 
-What they were told must be explained by one order after the other, and at the end all replicas hold the same.
+The operators' history must be linearizable, and all replicas must have the same state in the end.
 """
 
 import random
@@ -29,7 +29,7 @@ CONVERGED_WITHIN_S = 3.0
 
 
 def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
-    """One fault and its end, at a time when all is well; returns what it was."""
+    """Inject one random fault into a healthy cluster, end it again, and return its kind."""
     names = [lb.name for lb in lab.topology.lbs]
     name, other = rng.sample(names, 2)
     kind = rng.choice(["kill", "kill two", "pause", "cut", "one way", "loss"])
@@ -42,7 +42,7 @@ def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
             time.sleep(for_s)
             for one in down:
                 lab.start(one)
-            time.sleep(1.0)  # a start takes as long
+            time.sleep(1.0)  # A start takes about this long.
         case "pause":
             faults.pause(name)
             time.sleep(for_s)
@@ -66,12 +66,13 @@ def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
 
 
 def replicas(watch: StatusFeed) -> dict[str, Any]:
-    """What each load balancer has of the nodes and of itself."""
+    """Return each load balancer's generation and its view of the nodes."""
     statuses = {server: report.status for server, report in watch.latest.items() if report.status}
     return {server: (status["generation"], status["nodes"]) for server, status in statuses.items()}
 
 
 def missing_agreement(lab: Lab, watch: StatusFeed) -> str | None:
+    """Return None once all replicas are equal, and every data plane is at their generation."""
     held = replicas(watch)
     if len(held) < len(lab.servers):
         return f"{len(held)} of {len(lab.servers)} answer"
@@ -84,13 +85,13 @@ def missing_agreement(lab: Lab, watch: StatusFeed) -> str | None:
 
 
 def missing_replies(lab: Lab, watch: StatusFeed) -> str | None:
-    """What is missing until all answer, with a quorum or without: how long a start takes is not measured here."""
+    """Return None once all load balancers reply, with or without a quorum. Start-up time is not measured here."""
     silent = [server for server, report in watch.latest.items() if not report.status]
     return f"an answer of {silent}" if silent else None
 
 
 def run_nemesis(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[OperatorFeed, dict[str, int], float]:
-    """What was told, which faults there were, and how long after the end all hold the same."""
+    """Inject random faults for a while. Return the operators' calls, the faults, and the seconds until all agreed."""
     rng, injected = random.Random(seed), Counter[str]()
     with lab.watch(0.1) as watch:
         until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)

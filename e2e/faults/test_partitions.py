@@ -1,6 +1,6 @@
-"""Load balancers that do not reach each other: who may decide, what is told as done, and how soon all are level again.
+"""Partitions the load balancers, and tests who may commit, what is acknowledged, and how soon all catch up.
 
-The cut is at the switch, so nobody is told. What an isolated load balancer says is asked on its own machine.
+Links are cut at the switch, so no machine sees a link go down. An isolated load balancer is queried on its own machine.
 """
 
 import itertools
@@ -23,11 +23,11 @@ pytestmark = pytest.mark.thorough("repeated faults under load")
 
 STEPS_DOWN_WITHIN_S = 0.7
 REJOINS_WITHIN_S = 1.0
-COMPACTED_AFTER = 5_500  # orders; the log is compacted once it has 5,000 entries
+COMPACTED_AFTER = 5_500  # The log is compacted at 5,000 entries, so this many commands force a snapshot.
 
 
 def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
-    """What is missing until these load balancers name one of themselves."""
+    """Return None once these load balancers agree on a leader among themselves."""
     asked = helpers.servers(lab, names)
     if missing := view.missing_for_leader(watch.latest, asked, None):
         return missing
@@ -36,7 +36,7 @@ def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
 
 
 def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[float, bool]:
-    """Seconds from the heal until it is level, and whether leader and term stayed as they were."""
+    """Cut off a follower for a while. Return the seconds it needs to catch up, and whether leader and term stayed."""
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         (of_leader,) = helpers.servers(lab, [first])
@@ -78,12 +78,14 @@ def test_a_follower_comes_back_at_once_however_long_it_was_away(
         f"cut off for {isolated_s} s",
         f"catches up within {REJOINS_WITHIN_S:g} s after the repair, leader and term unchanged",
         f"caught up after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
-        results.in_time(took_s <= REJOINS_WITHIN_S and same),  # a leader that stalls is deposed too
+        results.in_time(took_s <= REJOINS_WITHIN_S and same),  # A leader also loses its role when the machine stalls.
     )
 
 
 @dataclass(slots=True)
 class StaleLeader:
+    """A StaleLeader holds the measurements from one isolation of the leader."""
+
     stepped_down_s: float
     elected_s: float
     caught_up_s: float
@@ -92,7 +94,7 @@ class StaleLeader:
 
 
 def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
-    """The leader is cut off while it is asked and told on its own machine."""
+    """Cut off the leader while operators on its own machine send it reads and commands."""
     with lab.watch(0.02, local=True) as watch:
         first = helpers.leader(lab, watch)
         rest = helpers.others(lab, first)
@@ -144,13 +146,15 @@ def test_a_leader_that_is_cut_off_answers_as_one_no_more(
 
 @dataclass(slots=True)
 class Pending:
+    """Pending counts an isolated leader's acknowledged commands, the false acknowledgements, and the snapshots."""
+
     acknowledged: int
     false: int
     snapshots: int
 
 
 def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_s: float, count: int) -> Pending:
-    """Operators at a leader that nobody hears order node-2 about; the others give `count` orders about node-1."""
+    """Send commands about node-2 to an isolated leader, while the majority commits `count` commands about node-1."""
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         rest = helpers.others(lab, first)
@@ -177,7 +181,7 @@ def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_
 
 
 def call(lab: Lab, names: list[str], count: int) -> int:
-    """Give so many orders; returns how many load balancers wrote a snapshot."""
+    """Send at least `count` commands, and return how many of these load balancers wrote a snapshot meanwhile."""
     files = [lab.store.state(name) / "snapshot" for name in names]
 
     def written() -> list[int]:
@@ -194,9 +198,9 @@ def call(lab: Lab, names: list[str], count: int) -> int:
 def test_what_an_isolated_leader_could_not_commit_is_told_to_nobody_as_done(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    """In the long form the others compact meanwhile, so that the isolated one is filled by a snapshot."""
+    """In the long form the majority compacts its log meanwhile, so the isolated one catches up from a snapshot."""
     isolated_s, count = (8, COMPACTED_AFTER) if long else (3, 100)
-    lab.stop("node-1")  # what is ordered of a node that does not route moves no slot, and is done soon
+    lab.stop("node-1")  # Commands about a stopped node move no slots, so they finish quickly.
     rounds = [isolate_leader_with_pending_commands(lab, faults, isolated_s, count) for _ in range(20 if long else 1)]
     false, told = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
     results.check(
@@ -253,6 +257,6 @@ def test_half_broken_networks_do_not_stop_decisions(
 
 
 def longest_gap(calls: OperatorFeed, begin_s: float, end_s: float) -> float:
-    """The longest time within which no order was told as done."""
+    """Return the longest period in which no command was acknowledged."""
     times = [begin_s, *sorted(call.ended_s for call in calls.done() if call.ended_s < end_s), end_s]
     return max(after - before for before, after in itertools.pairwise(times))

@@ -1,4 +1,4 @@
-"""A leader that is stopped for ten seconds and goes on as if nothing had happened."""
+"""Pauses the leader with SIGSTOP for up to ten seconds, and tests that it does not act as the leader afterwards."""
 
 import time
 
@@ -19,7 +19,10 @@ CONVERGED_WITHIN_S = 1.0
 
 
 def pause_the_leader(lab: Lab, faults: HostFaults, long: bool) -> tuple[float, int, helpers.LoadResult]:
-    """Seconds from the end of the pause until all are level, terms with two leaders, and the load on it."""
+    """Pause the leader under load, and resume it.
+
+    Returns the seconds until all had caught up, the number of terms with two leaders, and the result of the load.
+    """
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         (of_first,) = helpers.servers(lab, [first])

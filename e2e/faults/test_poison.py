@@ -1,4 +1,4 @@
-"""A command that nobody can apply, in the log of all."""
+"""Tests that the cluster survives an entry in the Raft log that is not a valid command."""
 
 import subprocess
 import sys
@@ -23,7 +23,7 @@ NEXT_COMMIT_S = 0.1
 
 
 def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Results, long: bool) -> None:
-    """It comes from one that speaks as lb-2, from its address, while lb-2 is down: gale itself cannot make it."""
+    """gale cannot create such an entry, so the test stops lb-2 and poses as it, from its address."""
     hello = helpers.hello_frame(lab, "lb-2", "lb-0").hex()
     lab.stop("lb-2")
     poison = raft_messages.encode({"type": "apply_command", "command": b"\0" + b"\xff poison"})

@@ -1,4 +1,4 @@
-"""Bans and drains when all three load balancers go at once."""
+"""Tests that bans and drains survive when all three load balancers go down at once."""
 
 import time
 from typing import Any
@@ -23,14 +23,14 @@ OPTIONS = LabOptions(black_list_after_fails=1, black_list_expiry="120s")
 
 
 def ban_states(watch: StatusFeed, server: str) -> dict[str, Any]:
-    """Phase and end of the ban of every node, as one load balancer tells them."""
+    """Return each node's phase and the end of its ban, as one load balancer reports them."""
     report = watch.latest.get(server)
     nodes = report.status["nodes"] if report and report.status and report.status["quorum"] else []
     return {node["id"]: (node["phase"], node["banned_until"]) for node in nodes}
 
 
 def agreed_states(lab: Lab, watch: StatusFeed) -> dict[str, Any]:
-    """The same, once all tell the same."""
+    """Wait until all load balancers report the same phases and bans, and return them."""
     until(
         lambda: None if all_agree(lab, watch) else f"one answer: {[ban_states(watch, s) for s in lab.servers]}",
         STARTS_WITHIN_S,

@@ -1,4 +1,4 @@
-"""gale-lb is killed, started again, replaced by another build and given other services, under load: nobody notices."""
+"""Tests that clients notice nothing while gale-lb is killed, replaced by another build, or given other services."""
 
 import os
 import shutil
@@ -29,12 +29,13 @@ LB = "lb-0"
 KEPT = 200
 PROBE = Path(__file__).with_name("probe.py")
 PROBES_PER_S = {False: 1_000, True: 5_000}
-"""In the short form, and in the long one."""
+"""These are the rates of the short form and of the long form."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """`sent` and `lost` datagrams, `longest` in a row: after the end."""
+    """A Probe counts the datagrams that were sent and lost, and the longest run of losses. It is filled in at the
+    end."""
 
     sent: int = 0
     lost: int = 0
@@ -43,7 +44,7 @@ class Probe:
 
 @contextmanager
 def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
-    """Datagrams at an even pace, from the client to the echo behind a load balancer, and back."""
+    """Send datagrams at a steady rate from the client to the echo server behind a load balancer."""
     address, _, port = target.rpartition(":")
     command = lab.command("client", [sys.executable, str(PROBE), address, port, str(rate)])
     found = Probe()
@@ -59,7 +60,10 @@ def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
 def check_under_load(
     lab: Lab, results: Results, long: bool, fault: str, inject_fault: Callable[[], None], forbid_loss: bool = True
 ) -> None:
-    """Under requests on kept and new connections, flows that are kept, and datagrams: nothing fails."""
+    """Inject a fault under requests, long-lived flows and datagrams, and require that none of them fails.
+
+    Without `forbid_loss`, lost datagrams are recorded but allowed.
+    """
     target = endpoint(lab.topology.instance(LB))
     with (
         keep_flows(lab, target, KEPT, interval_s=0.2) as kept,
@@ -106,7 +110,7 @@ def test_stop_and_start(lab: Lab, results: Results, long: bool) -> None:
 
 @pytest.fixture
 def other_build(tmp_path: Path) -> Path:
-    """The same programs, but their tables of flows have some fields in other places. To be put on PYTHONPATH."""
+    """Return a folder for PYTHONPATH with a copy of gale whose flow tables have some fields swapped."""
     shutil.copytree(Path(gale.__file__).parent, tmp_path / "gale")
     header = tmp_path / "gale" / "bpf" / "abi.h"
     text = header.read_text()
@@ -141,7 +145,8 @@ def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, l
 @pytest.mark.long_form
 def test_another_size_and_back(lab: Lab, results: Results, long: bool) -> None:
     def inject_fault() -> None:
-        for flows in (1 << 19, 0):  # and not fewer than usual first: ports that two flows share there would be lost
+        # Grow the table first. In a smaller one, flows that came to share a port would be lost.
+        for flows in (1 << 19, 0):
             lab.configure(LB, flows=flows)
             lab.kill(LB)
             start(lab, LB)
@@ -149,11 +154,14 @@ def test_another_size_and_back(lab: Lab, results: Results, long: bool) -> None:
     check_under_load(lab, results, long, "tables of another size, and back", inject_fault, forbid_loss=False)
 
 
-# Other services
+# The following tests change the services.
 
 
 def change_modes(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> None:
-    """The service that is under load is of the first mode from now on; of the others there may be none."""
+    """Restart the load balancer so that the service under load has the first of these modes.
+
+    With `only_first`, the other service is left out.
+    """
     lab.configure(LB, modes=modes)
     file = lab.store.config(LB)
     if only_first:
@@ -179,7 +187,7 @@ def test_another_mode_and_back(lab: Lab, results: Results, long: bool) -> None:
 @pytest.mark.thorough("more restarts")
 @pytest.mark.lab(LabOptions(load_balancers=1, modes=("l2", "l4"), udp=True))
 def test_a_mode_that_nodes_prepare_for_and_back(lab: Lab, results: Results, long: bool) -> None:
-    """No other service has the address: nodes must take it before they are sent to there."""
+    """No other service has the address, so the nodes must configure it before packets are sent to them."""
     change_modes(lab, ("l4", "l2"), only_first=True)
     lab.wait_routing(30)
     time.sleep(1)

@@ -1,6 +1,6 @@
-"""Tests on machines that are there already, Vagrant's or those of `make e2e-containers`:
+"""Provides fixtures for tests on existing machines, such as Vagrant's or those of `make e2e-containers`.
 
-pytest e2e/hosts --inventory ansible/e2e-hosts.ini
+Run them with `pytest e2e/hosts --inventory ansible/e2e-hosts.ini`.
 """
 
 from pathlib import Path
@@ -15,7 +15,7 @@ HEALTHY_WITHIN_S = 120.0
 
 @pytest.fixture(scope="session", autouse=True)
 def _root() -> None:
-    """Unlike other e2e tests these touch nothing of the machine that runs them, and are run by whose SSH keys serve."""
+    """These tests change nothing on the machine that runs them. They need only a user whose SSH keys are accepted."""
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -34,6 +34,6 @@ def machines(inventory_file: Path) -> Inventory:
 
 @pytest.fixture
 def cluster(machines: Inventory) -> Inventory:
-    """All of them up and routing, however the test before left them."""
+    """Wait until all machines are up and all nodes receive traffic, whatever the previous test did."""
     until(machines.missing, HEALTHY_WITHIN_S)
     return machines

@@ -1,4 +1,4 @@
-"""Real machines, as an inventory of ansible names them: told over SSH, asked as their clients ask."""
+"""Controls the real machines of an Ansible inventory over SSH, and sends requests to them as a client would."""
 
 import json
 import shlex
@@ -18,20 +18,22 @@ CLIENTS_PORT = 8080
 
 @dataclass(frozen=True, slots=True)
 class Host:
+    """A Host is one machine of the inventory."""
+
     name: str
     user: str
     address: str
-    """On the private network; empty for a node that gets it when it is invited."""
+    """This is the address on the private network. It is empty for a node that gets it with its invitation."""
     private_interface: str
     endpoint: str
-    """The outer address of a load balancer in a WireGuard network; else empty."""
+    """This is a load balancer's outer address in a WireGuard network, and is empty otherwise."""
 
     @property
     def short(self) -> str:
         return self.name.partition(".")[0]
 
     def run(self, command: str, *, check: bool = True, within_s: float = COMMAND_WITHIN_S) -> str:
-        """What a shell there prints. Raises AssertionError with all of it when it fails."""
+        """Run a shell command on the host, and return its output. With `check`, a failure raises AssertionError."""
         asked = [*SSH, f"{self.user}@{self.name}", command]
         done = subprocess.run(
             asked, check=False, capture_output=True, text=True, timeout=within_s, stdin=subprocess.DEVNULL
@@ -40,22 +42,24 @@ class Host:
         return done.stdout
 
     def run_detached(self, script: str) -> None:
-        """Run it there by root, also when the connection ends meanwhile."""
+        """Start a script as root, so that it keeps running even if the SSH connection breaks."""
         self.run(f"sudo systemd-run --quiet --collect /bin/sh -c {shlex.quote(script)}")
 
     def status(self) -> dict[str, Any] | None:
-        """The cluster as this load balancer sees it; None when it does not say."""
+        """Return the cluster's status as this load balancer sees it, or None if it does not reply."""
         output = self.run(CTL.format(words="cluster status"), check=False)
         return json.loads(output) if output.startswith("{") else None
 
     def answer(self) -> str:
-        """The name of the node that a client's request gets to by this load balancer; empty when none answers."""
+        """Send a request through this load balancer, and return the name of the node that responds, or ""."""
         asked = ["curl", "--silent", "--max-time", "2", f"http://{self.name}:{CLIENTS_PORT}/"]
         return subprocess.run(asked, check=False, capture_output=True, text=True).stdout.strip()
 
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
+    """An Inventory is the load balancers and the nodes of one cluster."""
+
     load_balancers: tuple[Host, ...]
     nodes: tuple[Host, ...]
 
@@ -81,11 +85,11 @@ class Inventory:
 
     @property
     def units(self) -> dict[Host, str]:
-        """Each host with the service that it runs."""
+        """Map each host to the systemd unit that it runs."""
         return dict.fromkeys(self.load_balancers, "gale-lb") | dict.fromkeys(self.nodes, "gale-node")
 
     def missing(self) -> str | None:
-        """What keeps the cluster from being whole, as every load balancer sees it; None when nothing does."""
+        """Return None if every load balancer sees a healthy cluster, and otherwise the first problem."""
         for host in self.load_balancers:
             status = host.status()
             if status is None:

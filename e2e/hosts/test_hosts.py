@@ -1,6 +1,7 @@
-"""What must hold on real machines: all up, forwarding, a node lost, the leader lost, a machine rebooted, certificates
-renewed, an upgrade rolled. Names are resolved by mDNS, orders go over SSH, and requests come from the machine that runs
-the tests."""
+"""Tests forwarding, failures, a reboot, certificate renewal and a rolling upgrade on real machines.
+
+Names are resolved by mDNS, commands are sent over SSH, and requests come from the machine that runs the tests.
+"""
 
 import json
 import re
@@ -31,9 +32,9 @@ def responding_nodes(host: Host, times: int = 40) -> set[str]:
 
 
 def disconnect(host: Host, inventory: Inventory) -> None:
-    """Its private interface goes down, and up again after a while."""
+    """Take a host's private interface down for LOST_S seconds."""
     interface, peer = host.private_interface, next(each for each in inventory.load_balancers if each is not host)
-    if peer.endpoint:  # gale would bring its own tunnel up again, so the card below it goes down
+    if peer.endpoint:  # gale would bring its own tunnel up again, so take down the NIC below it.
         interface = json.loads(host.run(f"ip -json route get {peer.endpoint}"))[0]["dev"]
     host.run_detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
 
@@ -91,7 +92,7 @@ def test_a_machine_is_rebooted(cluster: Inventory) -> None:
     until(away, BACK_WITHIN_S)
     assert failed == 0
     until(cluster.missing, HEALTHY_WITHIN_S)
-    # In a WireGuard network, nodes notice after seconds that their sessions are lost.
+    # In a WireGuard network, nodes need a few seconds to notice that their sessions are lost.
     until(
         lambda: None if (heard := responding_nodes(rebooted)) == nodes else f"answers from {nodes - heard}",
         HEALTHY_WITHIN_S,
@@ -99,7 +100,7 @@ def test_a_machine_is_rebooted(cluster: Inventory) -> None:
 
 
 def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventory_file: Path) -> None:
-    """With so many days before their end that every certificate is near it."""
+    """The renewal period is set so long that every certificate is due."""
 
     def processes() -> list[str]:
         return [host.run(f"systemctl show --property=MainPID {unit}") for host, unit in cluster.units.items()]
@@ -126,7 +127,7 @@ def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventor
 def test_another_authority_is_refused_before_anything_changes(
     cluster: Inventory, inventory_file: Path, tmp_path: Path
 ) -> None:
-    """As when the playbook is run on a machine that lacks the authority's folder."""
+    """This happens when the playbook runs on a machine that lacks the certificate authority's folder."""
     for playbook in PLAYBOOKS:
         output = play(inventory_file, playbook, f"gale_authority={tmp_path}", fails=True)
         assert "is of another authority" in output
@@ -135,8 +136,10 @@ def test_another_authority_is_refused_before_anything_changes(
 
 
 def test_an_upgrade_is_rolled(cluster: Inventory, inventory_file: Path) -> None:
-    """The same package under a later version: every load balancer is restarted, one at a time, and a majority never;
-    then every node. No request fails."""
+    """Install the same package under a later version, which restarts the load balancers and then the nodes.
+
+    They restart one at a time, so a majority must keep its quorum and no request may fail.
+    """
     (package,) = sorted((ROOT / "build/deb").glob("gale_*.deb"))[-1:]
     failed: list[str] = []
     majority = len(cluster.load_balancers) // 2 + 1
@@ -168,6 +171,7 @@ def test_an_upgrade_is_rolled(cluster: Inventory, inventory_file: Path) -> None:
 
 
 def later_version(package: Path, folder: Path) -> Path:
+    """Repack a Debian package with a higher version number."""
     unpacked, later = folder / "unpacked", folder / "gale_rolled.deb"
     subprocess.run(["dpkg-deb", "--raw-extract", package, unpacked], check=True)
     control = unpacked / "DEBIAN/control"
@@ -180,6 +184,7 @@ def later_version(package: Path, folder: Path) -> Path:
 
 
 def play(inventory_file: Path, playbook: str, *variables: str, fails: bool = False) -> str:
+    """Run a playbook, check that it succeeds or fails as expected, and return its output."""
     command = ["ansible-playbook", "-i", str(inventory_file), f"{ROOT}/ansible/playbooks/{playbook}.yml"]
     for variable in variables:
         command += ["--extra-vars", variable]
@@ -189,7 +194,7 @@ def play(inventory_file: Path, playbook: str, *variables: str, fails: bool = Fal
 
 
 def has_changes(output: str) -> bool:
-    """Whether a playbook has changed anything anywhere, by its last lines."""
+    """Return whether a playbook's summary reports a change on any host."""
     counts = re.findall(r"\bchanged=(\d+)", output)
     assert counts, output
     return any(map(int, counts))

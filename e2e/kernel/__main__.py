@@ -1,4 +1,4 @@
-"""Runs a command under qemu on another kernel, with this machine's files: scripts/kernel-e2e."""
+"""Runs a command on another kernel under qemu, with the host's files. scripts/kernel-e2e uses it."""
 
 import argparse
 import lzma
@@ -24,7 +24,7 @@ VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
 MEMORY = "3G"
 SOCKET_WITHIN_S = 5.0
 KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check"
-"""A busy machine is too slow for the check of timers, and the guest would not start."""
+"""The timer check is off because it fails on a busy host, and the guest would then not boot."""
 ENDED = "the command ended with "
 INIT = """\
 #!/bin/sh
@@ -55,12 +55,12 @@ def module_name(file: Path) -> str:
 
 
 def module_content(file: Path) -> bytes:
-    """Debian 13 keeps modules compressed."""
+    """Return the content of a kernel module, which Debian 13 stores compressed."""
     return lzma.decompress(file.read_bytes()) if file.suffix == ".xz" else file.read_bytes()
 
 
 def modules_in_order(folder: Path, wanted: Iterable[str]) -> list[Path]:
-    """The modules and what they need, each after what it needs, without those that the kernel itself contains."""
+    """Return the module files in load order, including dependencies and leaving out built-in modules."""
     files = {module_name(file).replace("-", "_"): file for file in folder.rglob("*.ko*")}
     listed = folder / "modules.builtin"
     contained = (
@@ -85,7 +85,7 @@ def modules_in_order(folder: Path, wanted: Iterable[str]) -> list[Path]:
 
 
 def make_initramfs(kernel: Path, command: str, more: Iterable[str] = ()) -> bytes:
-    """`more`: modules beside those that every guest needs."""
+    """Build an initramfs that runs a command. `more` names modules beyond those that every guest needs."""
     modules = modules_in_order(modules_of(kernel), [*MODULES, *more])
     init = INIT.format(modules=" ".join(map(module_name, modules)), command=shlex.quote(command), ended=ENDED)
     files = {f"modules/{module_name(file)}.ko": module_content(file) for file in modules}
@@ -96,7 +96,7 @@ def make_initramfs(kernel: Path, command: str, more: Iterable[str] = ()) -> byte
 
 
 def share(root: str, at: Path) -> "subprocess.Popen[bytes]":
-    """The program that lets the guest read this machine's files."""
+    """Start virtiofsd, which lets the guest read the host's files, and wait for its socket."""
     options = f"source={root},cache=always,sandbox=chroot,log_level=err"
     sharing = subprocess.Popen([VIRTIOFSD, f"--socket-path={at}", "-o", options])
     deadline = time.monotonic() + SOCKET_WITHIN_S
@@ -120,7 +120,10 @@ exec chroot "$root" "$@"
 
 
 def qemu(debian: Path | None = None, folders: Sequence[Path] = ()) -> list[str]:
-    """The command that starts qemu: this machine's, or that of a Debian in a folder, which then sees these folders."""
+    """Return the command that starts the host's qemu, or the qemu of the Debian tree in `debian`.
+
+    In the second case, `folders` are mounted into that tree.
+    """
     program = ["qemu-system-x86_64"]
     if debian is None:
         return program
@@ -128,7 +131,7 @@ def qemu(debian: Path | None = None, folders: Sequence[Path] = ()) -> list[str]:
 
 
 def modules_of(kernel: Path) -> Path:
-    """Debian 13 keeps them below usr."""
+    """Return the module folder of an unpacked kernel package. Debian 13 keeps it below usr."""
     return next(folder for name in ("usr/lib", "lib") for folder in (kernel / name).glob("modules/*"))
 
 
@@ -143,10 +146,13 @@ def boot(
     interactive: bool = False,
     steady: bool = False,
 ) -> "subprocess.Popen[str]":
-    """`options`, `descriptors`: more of qemu's, and open files that they name. `interactive`: the guest reads its
-    console,
-    and Ctrl-C is not for it. `steady`: by its own clock the guest has one processor that makes 1,000 million
-    instructions a second, however busy this machine is."""
+    """Start qemu with a kernel and an initramfs. `at` is the socket of virtiofsd.
+
+    - `options` are further options for qemu, and `descriptors` are open files that they refer to.
+    - With `interactive`, the guest reads its console from a pipe, and Ctrl-C does not reach qemu.
+    - With `steady`, the guest has one processor that runs a billion instructions per second of the guest's clock,
+      however busy the host is.
+    """
     (image,) = (kernel / "boot").glob("vmlinuz-*")
     memory = "memory-backend-memfd,id=memory,share=on,size=" + MEMORY
     command = [
@@ -183,10 +189,10 @@ def run(
     options: Sequence[str] = (),
     show: Callable[[str], None] = _show,
 ) -> int:
-    """Show each line that the guest says; the command's exit code. `steady`, `options`: as for `boot`.
+    """Run a command in a guest, pass each console line to `show`, and return the command's exit code.
 
-    The guest sees this machine's root over virtiofs, below an overlay in memory. So it has everything that is installed
-    here, and nothing that it writes stays.
+    The guest mounts the host's root over virtiofs, with an overlay in memory. It therefore has everything that is
+    installed on the host, and nothing that it writes is kept. `steady` and `options` are passed on to `boot`.
     """
     code = 1
     with tempfile.TemporaryDirectory() as directory:

@@ -1,22 +1,22 @@
-"""The network cards and interfaces that gale is tried on, with their wiring and the expected result. Pure values."""
+"""Describes the NICs and stacked interfaces that gale is tested on, and the expected results. It does no I/O."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 MODES = ("l4", "l2", "l3")
 REQUESTS = 20
-"""Requests in each mode."""
+"""This many requests are sent in each mode."""
 
 Version = tuple[int, int]
-"""Of Linux."""
+"""This is the major and minor version of Linux."""
 
 PUBLIC, PRIVATE = "10.92.1", "10.92.2"
 GALE, NODE, CLIENT = 10, 100, 200
-"""The last byte of each machine's address."""
+"""These are the last bytes of the machines' addresses."""
 SERVED = {"l2": "203.0.113.82", "l3": "203.0.113.83"}
 PORT = 8080
 VLAN = 7
-"""Its number, and that of every interface that stands on a card."""
+"""This is the VLAN ID, and also the number in the name of every stacked interface."""
 
 LAYERS = {
     "vlan": f"ip link add link {{card}} name {{name}} type vlan id {VLAN}",
@@ -24,18 +24,16 @@ LAYERS = {
     "bridge": "ip link add name {name} type bridge; ip link set {card} master {name}",
     "bond": "ip link add name {name} type bond mode active-backup miimon 100; ip link set {card} master {name}",
 }
-"""Interfaces on top of a card, and how each is made."""
+"""These commands create each kind of interface that can be stacked on a NIC."""
 LAYER_MODULES = ("8021q", "macvlan", "bonding", "bridge")
 
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """A network card that qemu has.
+    """A Card is a NIC that qemu can emulate.
 
-    device  qemu's name for it
-    module  Linux's driver
-    native  the first Linux whose driver runs XDP itself; None: none does
-    queues  pairs of them
+    `device` is qemu's name for it, `module` is its Linux driver, and `queues` is the number of queue pairs. `native` is
+    the first Linux version whose driver supports native XDP, or None if none does.
     """
 
     name: str
@@ -57,12 +55,15 @@ _BY_NAME = {card.name: card for card in CARDS}
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """`private` is None with one arm; `layer` stands on the card of `side`, "public" or "private".
+    """A Case is one arrangement of NICs on the load balancer.
 
-    virtio-net/two              two cards of one driver: clients on one, nodes on the other
-    virtio-net+e1000e/two       clients on a virtio-net, nodes on an e1000e
-    virtio-net/one              one card for both
-    virtio-net/two/vlan-public  the public interface is a VLAN's on the card
+    `private` is None in a one-armed setup. `layer` is stacked on the NIC of `side`, which is "public" or "private".
+    Here are some names of cases:
+
+    - virtio-net/two has two NICs with the same driver, one for clients and one for nodes.
+    - virtio-net+e1000e/two has clients on a virtio-net and nodes on an e1000e.
+    - virtio-net/one has a single NIC for both.
+    - virtio-net/two/vlan-public has a VLAN interface as its public interface.
     """
 
     public: Card
@@ -84,29 +85,29 @@ class Case:
         return tuple(card for card in (self.public, self.private) if card)
 
     def card(self, side: str) -> str:
-        """The guest's name for the card that is used for a side. With one arm that is wired where the nodes are."""
+        """Return the guest's name for the NIC of a side. A single NIC is connected to the nodes' network."""
         if self.private is None:
             return card_name(self.public, "private")
         return card_name(self.private if side == "private" else self.public, side)
 
     def interface(self, side: str) -> str:
-        """What gale-lb is told."""
+        """Return the interface name that gale-lb is configured with for a side."""
         return f"{self.layer}{VLAN}" if side == self.side else self.card(side)
 
     def expected(self, linux: Version) -> str:
-        """How XDP is attached to the public interface. A bond has XDP where its cards have."""
+        """Return how XDP should attach to the public interface. A bond supports native XDP if its NICs do."""
         native = self.public.native is not None and linux >= self.public.native
         stacked = self.layer if self.side == "public" else ""
         return "native" if native and stacked in ("", "bond") else "generic"
 
 
 def card_name(card: Card, side: str) -> str:
-    """The guest's name for one of the two cards of a kind."""
+    """Return the guest's name for one of the two NICs of a kind."""
     return f"{card.name}-{side[:3]}".replace("virtio-net", "virtio")
 
 
 def cases() -> tuple[Case, ...]:
-    """All there are. Layers stand on a card with XDP in its driver, and on one without."""
+    """Return all cases. Each stacked interface is tried on one NIC with native XDP and on one without."""
     same = [case for card in CARDS for case in (Case(card, card), Case(card, None))]
     virtio, e1000e = _BY_NAME["virtio-net"], _BY_NAME["e1000e"]
     mixed = [Case(virtio, e1000e), Case(e1000e, virtio)]
@@ -117,7 +118,10 @@ def cases() -> tuple[Case, ...]:
 
 
 def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:
-    """The cases of these names, all for none, as far as qemu has the devices. Raises ValueError for another name."""
+    """Return the named cases, or all if none is named, leaving out those whose devices qemu lacks.
+
+    Raises ValueError for an unknown name.
+    """
     wanted, by_name = set(names), {case.name: case for case in cases()}
     if unknown := wanted - by_name.keys():
         raise ValueError(f"no case {', '.join(sorted(unknown))}; there are {', '.join(by_name)}")
@@ -130,7 +134,7 @@ def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:
 
 
 def required_cards(chosen: Iterable[Case]) -> tuple[tuple[Card, str], ...]:
-    """The cards that a guest needs for these cases, each with the side that it is wired to."""
+    """Return the NICs that a guest needs for these cases, each with the side that it is connected to."""
     cards = [
         end
         for case in chosen
@@ -142,7 +146,7 @@ def required_cards(chosen: Iterable[Case]) -> tuple[tuple[Card, str], ...]:
 
 
 def configuration(case: Case, state: str) -> str:
-    """lb.toml, with a service in each mode."""
+    """Return an lb.toml with one service in each mode."""
     services = "".join(
         f'[[service]]\nname = "{mode}"\nport = {PORT}\naddresses = ["{address}"]\nmode = "{mode}"\n'
         for mode, address in SERVED.items()
@@ -166,7 +170,7 @@ address = "private"
 
 
 def setup(case: Case) -> str:
-    """Shell commands that give the guest its interfaces and addresses. Cards are down before."""
+    """Return shell commands that create the guest's interfaces and addresses. The NICs must be down beforehand."""
     sides = {"private": PRIVATE, "public": PUBLIC} if case.private else {"private": PRIVATE}
     lines = []
     for side, network in sides.items():
@@ -179,7 +183,7 @@ def setup(case: Case) -> str:
 
 
 def teardown(case: Case) -> str:
-    """The opposite, with what gale-lb has left."""
+    """Return shell commands that undo `setup` and remove what gale-lb has left behind."""
     cards = [card_name(card, side) for card, side in required_cards([case])]
     lines = ["rm -rf /sys/fs/bpf/gale /run/gale*"]
     if case.layer:
@@ -191,13 +195,13 @@ def teardown(case: Case) -> str:
 
 
 def address(case: Case, mode: str) -> str:
-    """Where clients ask."""
+    """Return the address at which clients reach the service of a mode."""
     return SERVED.get(mode, f"{PUBLIC if case.private else PRIVATE}.{GALE}")
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What came of one mode of a case. `attachment`: how programs are attached to each interface."""
+    """A Row is the result of one mode in one case. `attachment` says how the programs attached to each interface."""
 
     case: Case
     linux: Version
@@ -211,7 +215,7 @@ class Row:
 
 
 def table(rows: Sequence[Row]) -> str:
-    """For people."""
+    """Format the results as a table with aligned columns."""
     head = ("card", "kernel", "mode", "way taken", "answered", "")
     lines = [
         (

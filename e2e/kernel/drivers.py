@@ -1,4 +1,4 @@
-"""Runs gale on real network drivers, and on interfaces on top of them: scripts/kernel-e2e cards."""
+"""Runs gale on real network drivers and on stacked interfaces. `scripts/kernel-e2e cards` starts it."""
 
 import argparse
 import json
@@ -38,7 +38,7 @@ from e2e.kernel.guest_network import GuestNetwork
 HERE = Path.cwd()
 ROUTES_WITHIN_S = 500.0
 UPLOADS, UPLOAD_BYTES = 4, 200_000
-"""Of the requests: long enough for segments that a card or the kernel may merge."""
+"""Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""
 
 
 def main() -> None:
@@ -64,27 +64,29 @@ def main() -> None:
             work = options.keep or Path(directory)
             work.mkdir(parents=True, exist_ok=True)
             for row in run_cases(options.kernel, options.debian, work, wanted):
-                rows.append(row)  # what was found counts, also if the rest is interrupted
+                rows.append(row)  # Keep the results so far, even if the run is interrupted.
     finally:
         report("\n" + table(rows))
     sys.exit(0 if all(row.passed for row in rows) else 1)
 
 
 def devices_of(debian: Path | None) -> list[str]:
-    """The network cards that qemu has."""
+    """Return the names of the devices that qemu can emulate."""
     help_text = subprocess.run([*vm.qemu(debian), "-device", "help"], check=True, capture_output=True, text=True)
     return re.findall(r'^name "([^"]+)"', help_text.stdout, re.MULTILINE)
 
 
 def linux(kernel: Path) -> Version:
-    """The version of a kernel in a folder."""
+    """Return the version of the kernel that is unpacked in a folder."""
     first, second = vm.modules_of(kernel).name.split(".")[:2]
     return int(first), int(second)
 
 
 def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
-    """One guest has the cards of all cases, and runs gale-lb with one case after the other. Client and node are in
-    namespaces of this machine."""
+    """Boot one guest with the NICs of all cases, and run gale-lb there with each case in turn.
+
+    The client and the node run in network namespaces on the host.
+    """
     needed, version = required_cards(wanted), linux(kernel)
     write_files(work, wanted)
     compile_for(kernel, work)
@@ -107,7 +109,7 @@ def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case,
 
 
 def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
-    """All that the guest will read: it does not see what comes later."""
+    """Write all files that the guest will read. It does not see files that appear after its boot."""
     (work / "upload").write_bytes(bytes(UPLOAD_BYTES))
     (work / "node.toml").write_text(
         f'[load_balancer]\naddresses = [{{ ip = "{PRIVATE}.{GALE}" }}]\n[node]\nname = "node"\ndrain_timeout = "0s"\n'
@@ -121,7 +123,7 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
 
 
 def compile_for(kernel: Path, work: Path) -> None:
-    """Bytecode and the packet path, here, because the guest is slow: it finds both where it looks."""
+    """Compile the bytecode and the BPF programs on the host, and put them where the slow guest looks for them."""
     environment = {**os.environ, "PYTHONPYCACHEPREFIX": str(work / "bytecode"), "PYTHONPATH": str(HERE)}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     (config,) = (kernel / "boot").glob("config-*")
@@ -131,7 +133,7 @@ def compile_for(kernel: Path, work: Path) -> None:
 
 
 def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case) -> list[tuple[str, str, int]]:
-    """Of each mode: how programs are attached, and how many requests were answered."""
+    """Run one case. For each mode, return how the programs are attached and how many requests succeeded."""
     began = time.monotonic()
     network.configure(case)
     guest.run(f"sh -x {work}/{number}-begin.sh")
@@ -154,7 +156,7 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
 
 @contextmanager
 def node(network: GuestNetwork, work: Path) -> Iterator[None]:
-    """A server and gale-node."""
+    """Run a web server and gale-node in the node's namespace."""
     server = [sys.executable, "-m", "gale.lab.clients.server", "--name", "node", "--port", str(PORT)]
     agent = [sys.executable, "-m", "gale.cli.node", "--config", str(work / "node.toml")]
     running = [network.start("node", command, work / "node.log") for command in (server, agent)]
@@ -177,7 +179,7 @@ def wait_for_node(network: GuestNetwork) -> bool:
 
 
 def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
-    """How many requests were answered, downloads and uploads, all at once."""
+    """Send downloads and uploads at the same time, and return how many succeeded."""
     target = f"http://{served}:{PORT}"
     curl = "curl -s -Z --no-progress-meter -m 20 -H 'Connection: close' -o /dev/null -w '%{http_code}\\n'"
     gets = f"{curl} '{target}/n[1-{REQUESTS - UPLOADS}]'"
@@ -186,7 +188,7 @@ def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
 
 
 def attached(network: GuestNetwork) -> str:
-    """Interfaces and how programs are attached there, as gale-ctl tells it."""
+    """Return each interface and its attachment mode, as gale-ctl reports them."""
     status = json.loads(ctl(network, "cluster status -o json"))
     return ", ".join(
         f"{name} {how}" for balancer in status["load_balancers"] for name, how in balancer["attachments"].items()

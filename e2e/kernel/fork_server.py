@@ -1,5 +1,6 @@
-"""Imports gale-lb once, then starts it for each line of standard input, the path of a configuration.
-The import takes a guest most of a minute.
+"""Imports gale-lb once, and forks a copy for each path of a configuration that it reads from standard input.
+
+This saves time, because the import takes most of a minute in a guest.
 """
 
 import os
@@ -14,7 +15,7 @@ PID_FILE = Path("/run/lb.pid")
 
 
 def main() -> None:
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nothing waits for the children, so let the kernel reap them.
     for line in sys.stdin:
         number = os.fork()
         if number == 0:

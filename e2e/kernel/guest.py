@@ -1,4 +1,4 @@
-"""A guest with network cards that is told by its console what to do."""
+"""Boots a guest with emulated NICs, and runs commands in it through its console."""
 
 import queue
 import re
@@ -15,12 +15,15 @@ from e2e.kernel.guest_network import devices, mac
 _ENDED = re.compile(r"^ended with (\d+)$")
 _LISTEN = 'echo "ended with 0"; while read -r line; do eval "$line"; echo "ended with $?"; done'
 ENDS_WITHIN_S = 300.0
-"""A command, and the boot."""
+"""This limit applies to each command and to the boot."""
 
 
 class Guest:
-    """`work`: a folder for its files, which the guest can read as well; what is there at the start. Its console is
-    written to console.log there."""
+    """A Guest is a virtual machine that reads shell commands from its console.
+
+    `work` is a folder for its files. The guest can read what that folder holds at boot time. The console's output is
+    written to console.log there.
+    """
 
     def __init__(
         self,
@@ -54,10 +57,10 @@ class Guest:
             interactive=True,
         )
         threading.Thread(target=self._listen, daemon=True).start()
-        self._wait("the boot", ENDS_WITHIN_S)  # what it is told before is lost
+        self._wait("the boot", ENDS_WITHIN_S)  # Commands that are sent before the boot has finished would be lost.
 
     def run(self, command: str, within_s: float = ENDS_WITHIN_S) -> int:
-        """The command's exit code. Raises TimeoutError, and EOFError when the guest has ended."""
+        """Run a command, and return its exit code. Raises TimeoutError, or EOFError if the guest has exited."""
         assert self._qemu.stdin is not None
         self._qemu.stdin.write(command + "\n")
         self._qemu.stdin.flush()
@@ -76,7 +79,7 @@ class Guest:
         for process in (self._qemu, self._sharing):
             process.kill()
             process.wait()
-        time.sleep(0.1)  # for the last of the console
+        time.sleep(0.1)  # Let the last lines of the console reach the log.
 
     def _listen(self) -> None:
         assert self._qemu.stdout is not None

@@ -1,4 +1,4 @@
-"""The network around a guest's cards: a client and a node in namespaces, and a switch between them and the taps."""
+"""Builds the network around a guest: a client and a node in namespaces, and a switch that links them to its taps."""
 
 import fcntl
 import os
@@ -13,27 +13,28 @@ from gale.lab import netns
 from gale.linux.bpf.syscall import load_program
 from gale.linux.netlink.attach import attach_filter, remove_filters
 
-# linux/if_tun.h
+# These constants come from linux/if_tun.h.
 _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI, _IFF_MULTI_QUEUE, _IFF_VNET_HDR = 0x0002, 0x1000, 0x0100, 0x4000
 _REQUEST = struct.Struct("16sH22x")
 
 PORTS = {"far": ("client", "public"), "near": ("client", "private"), "node": ("node", "private")}
-"""Interface -> whose it is, and the side of the switch that it is plugged into."""
+"""This maps each interface to its machine, and to the side of the switch that it is connected to."""
 ADDRESSES = {"far": f"{PUBLIC}.{CLIENT}", "near": f"{PRIVATE}.{CLIENT}", "node": f"{PRIVATE}.{NODE}"}
 
 TAGGING = {
     "ingress": f"b702000081000000 b7030000{VLAN:02x}000000 8500000012000000 b700000000000000 9500000000000000",
     "egress": "8500000013000000 b700000000000000 9500000000000000",
 }
-"""Programs that call bpf_skb_vlan_push with the VLAN, and bpf_skb_vlan_pop, and let the frame go on."""
+"""These BPF programs call bpf_skb_vlan_push and bpf_skb_vlan_pop, and then let the frame pass."""
 
 
 class GuestNetwork:
-    """`prefix` begins the names of the namespaces.
+    """A GuestNetwork is the switch, the client and the node, in namespaces whose names start with `prefix`.
 
-    The switch has a side for clients and one for nodes. The client is on both: it reaches a load balancer with one
-    interface there, and nodes reach it in l2 and l3. A port can be in a VLAN, and adds and removes its tag.
+    The switch has one side for clients and one for nodes. The client is connected to both, because it reaches a
+    one-armed load balancer on the nodes' side, and nodes reply to it directly in l2 and l3. A port can be a member of a
+    VLAN, and then adds and removes the tag.
     """
 
     def __init__(self, prefix: str, required_cards: Sequence[tuple[Card, str]]) -> None:
@@ -56,7 +57,7 @@ class GuestNetwork:
         for port, (owner, side) in PORTS.items():
             other = f"netns {self.namespace(owner)}"
             self.run("switch", f"ip link add name {port} master {side} type veth peer name {port} {other}")
-            # On a real wire checksums are complete, and no frame is bigger than the MTU.
+            # On a physical link, checksums are complete and no frame is larger than the MTU.
             self.run("switch", f"ethtool -K {port} tx off >/dev/null; ip link set {port} up")
             self.run(owner, f"ethtool -K {port} tx off >/dev/null; ip link set {port} up")
             self.run(owner, f"ip addr add {ADDRESSES[port]}/24 dev {port}")
@@ -66,7 +67,7 @@ class GuestNetwork:
             self.run("switch", f"ethtool -K tap{number} tx off >/dev/null; ip link set tap{number} master {side} up")
 
     def configure(self, case: Case) -> None:
-        """For one case: who is in the VLAN, and the ways to the services' addresses."""
+        """Set up the VLAN ports and the client's routes to the service addresses for one case."""
         for port, (_, side) in PORTS.items():
             tagged = case.layer == "vlan" and case.side == side
             netns.inside(self.namespace("switch"), partial(tag if tagged else untag, port))
@@ -82,7 +83,7 @@ class GuestNetwork:
             return subprocess.Popen(["ip", "netns", "exec", self.namespace(name), *command], stdout=file, stderr=file)
 
     def run(self, name: str, script: str) -> str:
-        """What a shell's script says in a namespace. Raises CalledProcessError."""
+        """Run a shell script in a namespace, and return its output. Raises CalledProcessError if it fails."""
         command = ["ip", "netns", "exec", self.namespace(name), "sh", "-ec", script]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
@@ -94,7 +95,7 @@ class GuestNetwork:
 
 
 def tag(port: str) -> None:
-    """Put a port of the switch into the VLAN. Not every kernel has bridges that know VLANs."""
+    """Put a port of the switch into the VLAN. This uses BPF, because not every kernel has VLAN-aware bridges."""
     for direction, instructions in TAGGING.items():
         attach_filter(port, load_program("tag", "tc", bytes.fromhex(instructions)), "tag", direction)
 
@@ -105,7 +106,7 @@ def untag(port: str) -> None:
 
 
 def tap(name: str, queues: int) -> list[int]:
-    """A new interface of the namespace we are in, which frames go into and come out of by these files."""
+    """Create a tap interface in the current namespace, and return one file descriptor for each queue."""
     flags = _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR | (_IFF_MULTI_QUEUE if queues > 1 else 0)
     files = [os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK) for _ in range(queues)]
     for file in files:
@@ -114,7 +115,7 @@ def tap(name: str, queues: int) -> list[int]:
 
 
 def devices(required_cards: Sequence[tuple[Card, str]], descriptors: Sequence[int]) -> list[str]:
-    """qemu's options for these cards. The last byte of a card's MAC address is its number."""
+    """Return qemu's options for these NICs. The last byte of a NIC's MAC address is its index."""
     options, left = [], list(descriptors)
     for number, (card, _) in enumerate(required_cards):
         files, left = left[: card.queues], left[card.queues :]
@@ -123,7 +124,7 @@ def devices(required_cards: Sequence[tuple[Card, str]], descriptors: Sequence[in
         device = f"{card.device},netdev=net{number},mac={mac(number)}"
         if several:
             device += f",mq=on,vectors={2 * card.queues + 2}"
-        if card.device == "igb":  # its virtual functions take the numbers of what else is on its bus
+        if card.device == "igb":  # Its virtual functions would take the numbers of other devices on its bus.
             options += ["-device", f"pcie-root-port,id=port{number},chassis={number + 1}"]
             device += f",bus=port{number}"
         options += ["-netdev", f"tap,id=net{number},vhost=off,{how}", "-device", device]

@@ -1,6 +1,6 @@
-"""Runs a module with the BCC of another Debian as gale's compiler: scripts/kernel-e2e bcc.
+"""Runs a module with the BCC of another Debian release as gale's compiler. `scripts/kernel-e2e bcc` starts it.
 
-python -m e2e.kernel.other_bcc FOLDER_OF_THAT_DEBIAN MODULE [ARGUMENT...]
+Usage: python -m e2e.kernel.other_bcc FOLDER_OF_THAT_DEBIAN MODULE [ARGUMENT...]
 """
 
 import runpy

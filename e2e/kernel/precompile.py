@@ -1,4 +1,4 @@
-"""Compiles the packet path for a guest's configuration and its kernel's tick, because a guest is slow."""
+"""Compiles the BPF programs on the host for a guest's configuration and tick rate, because the guest is slow."""
 
 import sys
 from pathlib import Path
@@ -14,13 +14,13 @@ from gale.lb.addresses import initial_settings
 
 
 def compile_for_guest(config: LbConfig, tick: int) -> None:
-    """For a start in a guest whose kernel has this tick."""
+    """Compile the programs that gale-lb will need in a guest whose kernel has this tick rate."""
     with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
         compile_ahead(initial_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
 
 
 def main() -> None:
-    """Importing gale-lb here also writes its bytecode to PYTHONPYCACHEPREFIX."""
+    """Compile for the driver tests. Importing gale-lb here also writes its bytecode to PYTHONPYCACHEPREFIX."""
     config, tick = load_lb(Path(sys.argv[1])), int(sys.argv[2])
     own = f"{PRIVATE}.{GALE}"
     settings = DataplaneSettings(

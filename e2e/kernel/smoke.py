@@ -1,4 +1,4 @@
-"""Tries every mode with both IP versions in a small lab, for slow guests. The exit code is 1 if one failed."""
+"""Runs a smoke test of every mode and IP version, in a lab small enough for slow guests. A failure exits with 1."""
 
 import platform
 import sys
@@ -35,7 +35,7 @@ def transfers(lab: Lab, target: str) -> None:
 
 
 def run_step(what: str, work: Callable[[], None]) -> bool:
-    """Do it, and say how it went."""
+    """Run one step, print its result, and return whether it passed."""
     try:
         work()
     except (AssertionError, LabError) as error:

@@ -1,7 +1,7 @@
-"""Holds the bounds of tests/packet/builds.py on other kernels: scripts/kernel-e2e verifier.
+"""Checks the limits of tests/packet/builds.py on other kernels. `scripts/kernel-e2e verifier` starts it.
 
-This machine compiles, and a guest for each kernel only loads. The table has the most instructions that each verifier
-has processed, of all combinations of load-time switches.
+The host compiles the programs, and one guest for each kernel only loads them. The table shows the highest number of
+instructions that each verifier processed, over all combinations of load-time switches.
 """
 
 import argparse
@@ -20,14 +20,14 @@ from tests.packet.builds import NAMES, bound, builds
 
 WITHIN_S = 1200
 _QEMU = "-smp", "1", "-nic", "none"
-"""With several emulated processors, a kernel that patches its own code panics now and then."""
+"""The guest has one processor. With several, a kernel that patches its own code occasionally panics."""
 
 Result = tuple[str, str, int | str]
-"""Build, program, and its instructions or why it is refused."""
+"""A Result has the build, the program, and either the verified instructions or the reason for a rejection."""
 
 
 def on_kernel(kernel: Path, file: Path) -> list[Result]:
-    """`file`: the builds. Ends this program if the guest fails."""
+    """Load the pickled builds in `file` on another kernel. Exit with the console's last lines if the guest fails."""
     command = f"dmesg -n 1; {vm.in_this_folder([sys.executable, '-S', '-m', 'e2e.kernel.verifier_guest', str(file)])}"
     console: list[str] = []
     if vm.run(kernel, command, WITHIN_S, options=_QEMU, show=console.append):
@@ -36,6 +36,7 @@ def on_kernel(kernel: Path, file: Path) -> list[Result]:
 
 
 def violations(results: Sequence[Result], expected: int) -> Iterator[str]:
+    """Yield a message for each program that was rejected or exceeds its limit, and one if results are missing."""
     if len(results) != expected:
         yield f"{len(results)} of {expected} programs were tried"
     for build, program, result in dict.fromkeys(results):

@@ -1,6 +1,6 @@
-"""Loads compiled programs on the running kernel, and prints what each cost its verifier: see verifier.py.
+"""Loads compiled programs into the running kernel, and prints how much work each was for the verifier.
 
-It imports little, because an emulated machine is slow.
+verifier.py runs it in guests. It imports little, because an emulated machine is slow.
 """
 
 import json
@@ -19,22 +19,26 @@ from gale.linux.bpf.verifier import load_verified
 
 RESULT = "verified: "
 _VERIFIED = struct.Struct("=216xI4x")
-"""verified_insns of struct bpf_prog_info."""
+"""This reads the field verified_insns of struct bpf_prog_info."""
 
 
 class Load(NamedTuple):
+    """A Load is one program with one combination of load-time constants."""
+
     program: str
     kind: str
     load_constants: Mapping[str, int]
 
 
 class Build(NamedTuple):
+    """A Build is a compiled object and the loads to try with it."""
+
     compiled: Compiled
     loads: Sequence[Load]
 
 
 def verify(build: Build) -> Iterator[tuple[str, int | str]]:
-    """For each load: the program, and the instructions that the verifier has processed, or why it refuses."""
+    """Yield each program's name with the number of instructions that the verifier processed, or with its error."""
     compiled = build.compiled
     maps = {
         number: create_map(each.name, each.kind, each.key_size, each.value_size, each.max_entries, each.flags)

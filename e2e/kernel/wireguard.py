@@ -1,4 +1,4 @@
-"""Runs tests of gale's own WireGuard network on another kernel, with its module: scripts/kernel-e2e mesh."""
+"""Tests gale's WireGuard network on a kernel with the WireGuard module. `scripts/kernel-e2e mesh` starts it."""
 
 import argparse
 import re
@@ -16,7 +16,7 @@ from gale.net.wireguard_keys import new_private_key, public_key
 
 TESTS = ["e2e/dataplane/test_managed_wireguard.py", "-k", "serve_clients or during_transfers or expelled"]
 PYTEST = ["-m", "pytest", "-c", "/dev/null", "--rootdir", ".", "-W", "ignore", "-p", "no:cacheprovider", "-v", "-x"]
-"""Without plugins, which a slow guest imports for a minute."""
+"""pytest runs without plugins, because a slow guest would need a minute to import them."""
 
 
 def main() -> None:
@@ -31,7 +31,7 @@ def main() -> None:
 
 
 def prepare(kernel: Path) -> None:
-    """Compile here what the slow guest needs: bytecode, and the packet path for its kernel's tick."""
+    """Compile on the host what the slow guest needs: bytecode, and the BPF programs for its kernel's tick rate."""
     subprocess.run([sys.executable, "-m", "compileall", "-q", "gale", "e2e", "tests"], check=True)
     (file,) = (kernel / "boot").glob("config-*")
     (tick,) = re.findall(r"^CONFIG_HZ=(\d+)$", file.read_text(), re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Three gale-lb and gale-kubernetes in front of a real control plane, set up by typing docs/KUBERNETES.md."""
+"""Runs gale-lb and gale-kubernetes on three machines, set up with the commands of docs/KUBERNETES.md."""
 
 import json
 import re
@@ -62,7 +62,10 @@ def with_lab_addresses(text: str) -> str:
 
 
 def wait_for(poll: Callable[[], T], within_s: float = WAIT_S, pause_s: float = PAUSE_S) -> T:
-    """The first true result. Errors of the network, and entries that a replica lacks yet, count as false."""
+    """Poll until the result is true, and return it.
+
+    Network errors count as false, and so does an entry that a replica does not have yet.
+    """
     found = []
 
     def missing() -> str | None:
@@ -77,7 +80,7 @@ def wait_for(poll: Callable[[], T], within_s: float = WAIT_S, pause_s: float = P
 
 
 def ask(connection: socket.socket) -> tuple[str, str]:
-    """The pod that answers, and the client that it sees."""
+    """Send a request, and return the pod that responds and the client address that the pod sees."""
     connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
     if not (words := connection.recv(1_000).decode().split()):
         raise ConnectionResetError("closed without an answer")
@@ -85,7 +88,7 @@ def ask(connection: socket.socket) -> tuple[str, str]:
 
 
 class _BareLab(Lab):
-    """Its nodes run nothing of gale's, and its lb.toml has only the page's service."""
+    """A _BareLab runs nothing of gale on its nodes, and its lb.toml has only the service from the manual's page."""
 
     def _configure(self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()):
         piece = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
@@ -99,6 +102,8 @@ class _BareLab(Lab):
 
 
 class Cluster(ControlPlane):
+    """A Cluster is a Kubernetes control plane with three load balancers in front of it."""
+
     def up(self) -> None:
         super().up()
         self.sh("client", "ip route add 10.79.0.0/23 dev public")
@@ -115,7 +120,7 @@ class Cluster(ControlPlane):
         wait_for(lambda: not self.connect(API_FLOATING, 6443, 1).close(), STARTS_WITHIN_S)
 
     def type(self, machine: str, text: str) -> str:
-        """A block of the page. The lab has no /etc/gale, no group gale and no systemd."""
+        """Run a code block of the page, adapted to a lab that has no /etc/gale, no group gale and no systemd."""
         functions = f"""export KUBECONFIG=.kube/floating; mkdir -p etc
             sudo() {{ "$@"; }}; systemctl() {{ test -f {shlex.quote(str(ROOT))}/systemd/"$3".service; }}
             gale-kubernetes() {{
@@ -129,7 +134,7 @@ class Cluster(ControlPlane):
         )
 
     def start_controllers(self, keys: str = "") -> None:
-        """`keys`: further lines for kubernetes.toml."""
+        """Start gale-kubernetes wherever it is not running. `keys` are further lines for kubernetes.toml."""
         typed = (self.folder / "etc/kubernetes.toml").read_text()
         for lb in LBS:
             if f"{lb}-kubernetes" not in self.running:
@@ -151,7 +156,7 @@ class Cluster(ControlPlane):
         self.kill(*(f"{lb}-kubernetes" for lb in LBS))
 
     def get_page(self, lb: str, path: str, port: int = 5558) -> str:
-        """By the gale-kubernetes there."""
+        """Fetch a path from the HTTP server of gale-kubernetes on a load balancer, and return the body."""
         with self.connect("127.0.0.1", port, machine=lb) as connection:
             connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
             return b"".join(iter(lambda: connection.recv(1 << 16), b"")).decode().partition("\r\n\r\n")[2].strip()
@@ -164,12 +169,14 @@ class Cluster(ControlPlane):
         return f"{self.lab.store.state(lb)}.sock"
 
     def gale(self, method: str, lb: str = LBS[0], **fields: Any) -> Any:
+        """Call a method of a load balancer's management API through its local socket."""
         with grpc.insecure_channel(f"unix:{self.socket(lb)}") as channel:
             request = getattr(pb, f"{method}Request")(**fields)
             call = getattr(ManagementServiceStub(channel), method)
             return call(iter([request]) if method == "ApplyConfig" else request, timeout=WAIT_S)
 
     def committed_services(self) -> dict[str, Json]:
+        """Return the services that gale-kubernetes has committed, by their names without the prefix."""
         tables = json.loads(self.gale("ExportConfig", owner=OWNER).tables)
         return {each["name"].removeprefix("k8s.default."): each for each in tables.get("service", ())}
 
@@ -177,7 +184,7 @@ class Cluster(ControlPlane):
         return _name(wait_for(lambda: self.gale("GetLocalStatus").leader))
 
     def wait_shared(self) -> str:
-        """Until the holder of the page's pool has told its flows to both others. Returns its name."""
+        """Wait until the holder of the page's pool has replicated its flows to both peers, and return its name."""
 
         def holder() -> str:
             (pool,) = (each for each in self.gale("GetAddresses").addresses if SOURCE in each.source)
@@ -206,12 +213,12 @@ class Cluster(ControlPlane):
         return addresses[0]
 
     def wait_pods(self, address: str, pods: set[str], port: int = 80) -> None:
-        """Until new connections reach exactly these."""
+        """Wait until new connections reach exactly these pods."""
         wait_for(lambda: {self.get(address, port)[0] for _ in range(40)} == pods)
 
     @contextmanager
     def connections(self, address: str, count: int = 60) -> Iterator[dict[Any, str]]:
-        """Open connections, each with its pod."""
+        """Open connections to a Service, and yield a mapping from each socket to its pod."""
         found, generation = {}, max(self.gale("GetLocalStatus", lb).generation for lb in LBS)
         wait_for(lambda: all(self.gale("GetLocalStatus", lb).generation >= generation for lb in LBS))
 
@@ -252,7 +259,7 @@ def _name(quorum_address: str) -> str:
 @contextmanager
 def running_cluster(prefix: str) -> Iterator[Cluster]:
     lab = _BareLab(prefix)
-    lab.down()  # what a killed run has left
+    lab.down()  # Remove anything that a killed run has left behind.
     with tempfile.TemporaryDirectory() as folder:
         try:
             lab.up(LabOptions(nodes=len(NODES) + 1, modes=("l4", "l2"), ipv6=True))

@@ -1,6 +1,6 @@
-"""Real etcd, API server, controller manager and kube-proxy in a lab's namespaces.
+"""Runs real etcd, kube-apiserver, kube-controller-manager and kube-proxy in a lab's namespaces.
 
-There is no kubelet. A pod is an address of a namespace behind its node, and `add_pod` writes its status.
+There is no kubelet. A pod is an address in a namespace behind its node, and `add_pod` writes its status.
 """
 
 import http.client
@@ -20,9 +20,9 @@ from tests.timeouts import WAIT_S
 
 ROOT = Path(__file__).parents[2]
 BIN = ROOT / "build/kubernetes/bin"
-NODES, PODS = range(3), range(2, 6)  # the last number of the pods' addresses
+NODES, PODS = range(3), range(2, 6)  # PODS has the last numbers of the pods' addresses.
 CONTROL = "node-3"
-PAUSE_S = 0.1  # between two looks, each of which costs a TLS handshake
+PAUSE_S = 0.1  # This is the pause between polls, each of which costs a TLS handshake.
 API, API_FLOATING = ["10.77.2.21", "10.77.2.22", "10.77.2.23"], "10.77.1.50"
 API_SERVER = f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {API[0]} --cert-dir .
     --service-cluster-ip-range 10.96.0.0/16,fd96::/112 --tls-cert-file api.crt --tls-private-key-file api.key
@@ -39,10 +39,12 @@ def not_installed() -> str:
 
 
 class ControlPlane:
+    """A ControlPlane runs the Kubernetes programs, and manages objects through the API server."""
+
     def __init__(self, lab: Lab, folder: Path) -> None:
         self.lab, self.folder = lab, folder
         self.running: dict[str, processes.Process] = {}
-        # No proxy and no kubeconfig of the caller's reaches a program.
+        # The caller's proxy settings and kubeconfig must not reach the programs.
         self._env = ["env", "-i", "-C", str(folder), f"PATH={BIN}:{os.environ['PATH']}", f"HOME={folder}"]
 
     def sh(self, machine: str, script: str) -> str:
@@ -65,7 +67,7 @@ class ControlPlane:
         etcd = f"etcd --listen-peer-urls {local}:2380 --listen-client-urls {local}:2379 --advertise-client-urls"
         self.start("etcd", CONTROL, [*etcd.split(), f"{local}:2379"])
         self.start_api_server()
-        # Without node-lifecycle, which would mark nodes without a kubelet as dead.
+        # The node-lifecycle controller is left out, because it would mark nodes without a kubelet as dead.
         manager = """kube-controller-manager --kubeconfig .kube/config --secure-port 0 --leader-elect=false
             --controllers endpointslice,serviceaccount-token,garbagecollector --kube-api-qps 200 --root-ca-file ca.crt
             --service-account-private-key-file api.key"""
@@ -97,7 +99,7 @@ class ControlPlane:
     def start_api_server(self) -> None:
         def unready() -> str | None:
             if "api" not in self.running or not processes.alive(self.running["api"]):
-                self.start("api", CONTROL, API_SERVER.split())  # it gives up when a busy machine delays its start
+                self.start("api", CONTROL, API_SERVER.split())  # It exits when a busy machine delays its start.
             try:
                 status, text = self._request("GET", "/readyz")
             except (OSError, http.client.HTTPException) as error:
@@ -127,7 +129,7 @@ class ControlPlane:
         self.start_proxy(n)
 
     def start_proxy(self, n: int, *options: str) -> None:
-        """Start a node's kube-proxy, instead of one that runs."""
+        """Start a node's kube-proxy, and kill the previous one if there is one."""
         self.kill(f"proxy-{n}")
         # The zeros keep kube-proxy away from the machine's conntrack settings.
         proxy = f"""kube-proxy --kubeconfig .kube/config --hostname-override node-{n} --proxy-mode nftables
@@ -147,7 +149,10 @@ class ControlPlane:
             connection.close()
 
     def call(self, method: str, path: str, body: Json | None = None) -> Json:
-        """As an administrator. `path`: absolute, or that of nodes, or within the namespace `default`."""
+        """Call the API server as an administrator.
+
+        `path` is absolute, or starts with "nodes", or is relative to the namespace `default`.
+        """
         base = "" if path[0] == "/" else "/api/v1/" if path.startswith("nodes") else "/api/v1/namespaces/default/"
         status, text = self._request(method, base + path, body)
         assert status < 300, text
@@ -158,7 +163,7 @@ class ControlPlane:
         self.call("POST", "nodes", {"metadata": {"name": name}, "status": status})
 
     def add_pod(self, app: str, node: int, number: int = PODS[0], ready: bool = True) -> str:
-        """Returns its address."""
+        """Create a running pod on a node, and return its IPv4 address."""
         addresses = [f"10.244.{node}.{number}", f"fd44:{node}::{number}"]
         name, spec = f"{app}-{addresses[0]}", {"nodeName": f"node-{node}", "containers": [{"name": "a", "image": "a"}]}
         self.call("POST", "pods", {"metadata": {"name": name, "labels": {"app": app}}, "spec": spec})
@@ -171,7 +176,7 @@ class ControlPlane:
         self.call("PATCH", f"pods/{app}-{address}/status", {"status": {**status, "conditions": conditions}})
 
     def delete_pod(self, app: str, address: str, grace_s: int = 3_600) -> None:
-        """With a grace period it terminates, and still serves."""
+        """Delete a pod. During its grace period, it is terminating but still serves."""
         self.call("DELETE", f"pods/{app}-{address}?gracePeriodSeconds={grace_s}")
 
     def add_service(self, name: str, annotations: Json | None = None, app: str = "web", **spec: Any) -> None:

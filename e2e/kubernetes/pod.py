@@ -1,4 +1,4 @@
-"""The server of all pods of a node. Each answer has the pod's address and the client's."""
+"""Serves all pods of a node. Each HTTP response has the pod's address and the client's."""
 
 import socket
 import sys
@@ -10,6 +10,8 @@ PORT, PROXY_PORT = 8080, 8081
 
 
 class Http(StreamRequestHandler):
+    """Http responds to every request on a connection. On PROXY_PORT, it reads the client from a PROXY header."""
+
     def handle(self) -> None:
         (pod, port, *_), client = self.request.getsockname(), self.client_address[0]
         with suppress(OSError):
@@ -25,11 +27,16 @@ class Http(StreamRequestHandler):
 
 
 class Server(ThreadingTCPServer):
+    """A Server accepts both IPv4 and IPv6, and has a long accept queue."""
+
     address_family, request_queue_size = socket.AF_INET6, 1_024
 
 
 class Echo(BaseRequestHandler):
-    """Of a node's first pod, whose address answers leave from. It answers "who" with the node's number."""
+    """Echo returns each datagram, but replies to "who" with the node's number.
+
+    Replies leave from the address of the node's first pod, so only that pod can be used for UDP.
+    """
 
     def handle(self) -> None:
         self.request[1].sendto(

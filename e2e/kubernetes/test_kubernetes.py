@@ -1,4 +1,4 @@
-"""gale-kubernetes with a real API server and kube-proxy, and with the rights of cmd/kubernetes-rbac.yaml alone."""
+"""Tests gale-kubernetes with a real API server and kube-proxy, and only the rights of cmd/kubernetes-rbac.yaml."""
 
 import asyncio
 import json
@@ -57,7 +57,7 @@ def shared() -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(shared: Cluster) -> Iterator[Cluster]:
-    """Without Services, and with a pod of the app `web` on each node."""
+    """Reset the shared cluster to have no Services, and one pod of the app `web` on each node."""
     for lb in LBS:
         shared.lab.start(lb)
     shared.start_api_server()
@@ -79,7 +79,7 @@ def wait_event(cluster: Cluster, name: str, words: str) -> None:
 
 
 def shares(cluster: Cluster, name: str, lb: str = LBS[0]) -> dict[str, int]:
-    """Percent of the slots, by the last digit of the node's address."""
+    """Return each node's percentage of a Service's slots, by the last digit of the node's address."""
     (service,) = cluster.gale("GetServices", lb, name=f"k8s.default.{name}.tcp-80").services
     return {each.node[-1]: round(100 * each.slots / service.slots) for each in service.shares if each.slots}
 
@@ -189,7 +189,7 @@ def test_local_follows_the_pods(cluster: Cluster, mode: str, seen: str, event: s
         assert not broken(kept)
         for pod in pair:
             cluster.delete_pod("a", pod)
-        cluster.wait_pods(address, {*pair, single})  # all terminate
+        cluster.wait_pods(address, {*pair, single})  # All pods are terminating, so all of them serve.
         assert not broken(kept)
 
 
@@ -269,7 +269,7 @@ def test_deaths_of_controller_and_leader_and_a_lost_log_change_no_address(cluste
     for lb in LBS:
         cluster.lab.kill(lb)
         shutil.rmtree(cluster.lab.store.state(lb))
-    cluster.call("DELETE", "services/gap")  # assigning anew would fill it
+    cluster.call("DELETE", "services/gap")  # If addresses were assigned from scratch, one would fill this gap.
     cluster.add_service("newcomer")
     names.append("newcomer")
     for lb in LBS:
@@ -288,7 +288,7 @@ def test_a_stale_write_is_refused(cluster: Cluster) -> None:
             cluster.add_service("newer")
             wait_for(cluster.committed_services)
             for _ in range(10):
-                with suppress(RemoteError):  # an election
+                with suppress(RemoteError):  # An election may be in progress.
                     await owner.commit({}, {})
 
     with pytest.raises(StaleRevisionError):
@@ -337,7 +337,7 @@ def test_the_condition_is_true_only_while_a_node_serves(cluster: Cluster) -> Non
 
 
 def test_connections_survive_restarts_of_kube_proxy_and_its_health_port_may_be_on_loopback(cluster: Cluster) -> None:
-    """k3s binds that port to 127.0.0.1."""
+    """k3s binds the health port of kube-proxy to 127.0.0.1."""
     cluster.add_service("spread")
     cluster.add_service("local", {"gale/mode": "l2"}, **LOCAL)
     addresses = cluster.served("spread"), cluster.served("local")
@@ -396,7 +396,7 @@ def test_a_rolling_update_of_one_replica_never_leaves_the_service_without_a_node
 @pytest.mark.parametrize("leaves", ["deleted", "not ready"])
 def test_a_udp_flow_follows_its_pod_to_another_node(cluster: Cluster, leaves: str) -> None:
     old = cluster.add_pod("a", 0)
-    cluster.add_service("other")  # so the node stays in use
+    cluster.add_service("other")  # This keeps the node in use.
     cluster.add_service("vpn", app="a", ports=[{"port": 80, "targetPort": 8080, "protocol": "UDP"}], **LOCAL)
     (address,) = wait_for(lambda: cluster.addresses("vpn"))
     with netns.inside(cluster.lab.topology.client.namespace, lambda: socket.socket(type=socket.SOCK_DGRAM)) as flow:
@@ -417,7 +417,7 @@ def test_nodes_with_unusable_addresses_are_skipped_alone(cluster: Cluster) -> No
         "source": [SOURCE],
         "source6": ["10.77.2.201", "fd77:2::112"],
         "twin6": ["10.77.2.202", "fd77:2::100"],
-        "balancer": ["10.77.2.10"],  # only l2 cannot use it
+        "balancer": ["10.77.2.10"],  # Only l2 cannot use this address.
     }
     try:
         for name, addresses in odd.items():
@@ -581,7 +581,7 @@ def test_nothing_is_removed_while_the_api_server_is_frozen_away_or_refusing(clus
     cluster.wait_pods(address := cluster.served("steady"), cluster.web)
     wait_for(lambda: len(cluster.committed_services()["steady.tcp-80"]["nodes"]) == 3)
     revision, faults = cluster.gale("ExportConfig").revision, Faults(cluster.lab)
-    with without_right(cluster, "endpointslices"):  # open watches go on, and the next list stays partial
+    with without_right(cluster, "endpointslices"):  # Open watches continue, but the next listing stays incomplete.
         try:
             processes.send(cluster.running["api"], signal.SIGSTOP)
             faults.isolate("node-0")
@@ -605,7 +605,7 @@ def test_missing_rights_and_wrong_credentials_get_one_line(cluster: Cluster) -> 
         return cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config {config} 2>&1")
 
     cluster.call("DELETE", "/apis/rbac.authorization.k8s.io/v1/namespaces/gale-system/rolebindings/gale")
-    try:  # version 0.4's manifest grants no Lease
+    try:  # The manifest of version 0.4 grants no Lease.
         wait_for(
             lambda: "may not get leases" in cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config lb-0.toml 2>&1")
         )

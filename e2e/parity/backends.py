@@ -22,7 +22,7 @@ FILE_BYTES = 64 << 20
 
 
 class Backend:
-    """server.py on an address of its own, which the load balancers take for a machine."""
+    """A Backend runs server.py on an address of its own, which the load balancers treat as a separate machine."""
 
     def __init__(self, lab: Lab, machine: str, name: str, address: str, folder: Path) -> None:
         self.lab, self.machine, self.name, self.address, self.folder = lab, machine, name, address, folder
@@ -49,7 +49,7 @@ class Backend:
         return [what for about, _, what in lines if about == subject]
 
     def observed(self, subject: str) -> str:
-        """Return the latest that the server has recorded about a connection or about itself, or ""."""
+        """Return the server's latest record about a connection or about itself, or "" if there is none."""
         return ["", *self.all_observed(subject)][-1]
 
 
@@ -101,7 +101,10 @@ def _results(reader: BinaryIO) -> list[bytes]:
 
 
 class Database:
-    """One PostgreSQL listens on all addresses of the servers' machine. The suite asks it by its Unix socket."""
+    """A Database is one PostgreSQL that listens on all addresses of the servers' machine.
+
+    The suite itself queries it through its Unix socket.
+    """
 
     def __init__(self, lab: Lab, machine: str, folder: Path, stack: ExitStack) -> None:
         folder.mkdir()

@@ -1,4 +1,4 @@
-"""The clients. Each kind of connection opens before the event, waits through it, and then tries to finish its work."""
+"""Implements the clients. Each kind of connection opens before the event, waits through it, and tries to finish."""
 
 import itertools
 import os
@@ -21,7 +21,7 @@ WRONG_ADDRESS = "wrong client address"
 
 @dataclass(frozen=True)
 class Path:
-    """How a client reaches one service of one product."""
+    """A Path describes how a client reaches one service of one product."""
 
     source: str
     address: str
@@ -61,7 +61,7 @@ def probe_server(path: Path, within_s: float = ANSWER_S) -> str:
 
 
 class FinishSignal(threading.Event):
-    """The moment at which connections may finish their work. Clients can wait for it and for a socket at once."""
+    """A FinishSignal tells connections to finish their work. Clients can wait for it and for a socket at once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ class FinishSignal(threading.Event):
 
 
 class Connection:
-    """A client in a thread of its own. Subclasses say what it does before, during and after the event."""
+    """A Connection is a client in its own thread. Subclasses define what it does before, during and after the event."""
 
     kind = ""
     peer_may_show: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The events of the scenarios. Each returns only when it has seen that it really happened."""
+"""Implements the events of the scenarios. Each returns only after it has confirmed that the event happened."""
 
 import csv
 import re
@@ -43,7 +43,11 @@ def lose_machine(trial: Trial) -> None:
 
 
 def page_answers(status: int = 200, after_s: float = 0, for_s: float = FOREVER_S, times: int = 1) -> Event:
-    """Change the health page, and wait until the peer and a majority of gale have met that so many times."""
+    """Return an event that changes the health page.
+
+    The event waits until the peer and a majority of gale's load balancers have each fetched the changed page `times`
+    times.
+    """
 
     def event(trial: Trial) -> None:
         (trial.server.folder / "page").write_text(f"{status} {after_s} {time.monotonic() + for_s}")
@@ -130,7 +134,7 @@ def change(**changes: object) -> Event:
 def overflow_accept_queue(trial: Trial) -> None:
     """Let a burst of clients get SYN cookies from a server that accepts nothing for a moment.
 
-    The lab's wires have no delay, so each handshake would end before the next one begins, and the server would need no
+    The lab's links have no delay, so each handshake would end before the next one begins, and the server would need no
     cookies. A firewall rule therefore holds back the last step of the handshakes until all have begun.
     """
     server = trial.server

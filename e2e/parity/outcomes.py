@@ -1,4 +1,4 @@
-"""What clients and servers can observe, which of two outcomes is better, and the differences that the manual admits."""
+"""Defines what clients and servers can observe, ranks the outcomes, and reads the differences from the manual."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ TABLE_HEAD = "| event | connections | HAProxy or nginx | gale | what to do |"
 
 
 class Outcome(NamedTuple):
-    """What became of a connection at each end. `server` is empty if no server was there to observe it."""
+    """An Outcome is what became of a connection at each end. `server` is empty if no server could observe it."""
 
     client: str
     server: str = ""
@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """One kind of connection, with or without the PROXY header. A scenario compares the products cell by cell."""
+    """A Cell is one kind of connection, with or without the PROXY header. The products are compared cell by cell."""
 
     kind: str
     header: bool
@@ -50,7 +50,7 @@ class Cell(NamedTuple):
 
 @dataclass(frozen=True)
 class Row:
-    """A difference that the manual admits. The kind "open" stands for all connections from before the event."""
+    """A Row is a difference that the manual documents. The kind "open" means all connections from before the event."""
 
     event: str
     kind: str

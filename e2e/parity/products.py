@@ -27,7 +27,7 @@ PLAIN, HEADER, DATABASE = range(3)
 
 @dataclass(frozen=True)
 class Settings:
-    """What the peer's file says about the services of one scenario."""
+    """Settings describe the services of one scenario in the peer's configuration file."""
 
     page: bool = True  # Checks ask the health page. Otherwise they connect to the service's port, or ping for UDP.
     lines: str = ""  # These are further lines for each proxy of HAProxy, or for nginx's server block.
@@ -43,7 +43,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Allocation:
-    """The name, the first server's address and the ports that belong to one scenario."""
+    """An Allocation is the name, the first server's address and the ports that are reserved for one scenario."""
 
     name: str
     address: str
@@ -67,7 +67,10 @@ def sends_header(service: int, settings: Settings) -> bool:
 
 
 class Peer:
-    """Each scenario has a process of its own, because a reload of HAProxy or nginx affects all its services."""
+    """A Peer is the HAProxy or nginx that gale is compared with.
+
+    Each scenario has its own process, because a reload affects all services of a process.
+    """
 
     def __init__(self, lab: Lab, folder: Path, allocation: Allocation, settings: Settings) -> None:
         self.folder, self.allocation = folder, allocation
@@ -98,6 +101,8 @@ class Peer:
 
 
 class HAProxy(Peer):
+    """HAProxy is the peer for the TCP scenarios."""
+
     def command(self) -> list[str]:
         return ["haproxy", "-W", "-f", str(self.to_import)]
 
@@ -126,7 +131,10 @@ class HAProxy(Peer):
 
 
 class NginxStream(Peer):
-    """gale-ctl does not import nginx.conf, so the same service is also written as a virtual server of keepalived."""
+    """NginxStream is the peer for the UDP scenarios.
+
+    gale-ctl does not import nginx.conf, so the same service is also written as a virtual server of keepalived.
+    """
 
     def command(self) -> list[str]:
         return ["nginx", "-p", str(self.folder), "-c", "stream.conf", "-e", "stderr"]
@@ -155,7 +163,7 @@ class NginxStream(Peer):
 
 
 class Gale:
-    """Three load balancers with a floating address. All that they serve comes from `gale-ctl import`."""
+    """Gale controls three load balancers with a floating address. All their services come from `gale-ctl import`."""
 
     def __init__(self, lab: Lab, folder: Path) -> None:
         self.lab, self.folder = lab, folder
@@ -211,7 +219,7 @@ class Gale:
         until(lambda: None if (shown := addresses()).count("up to date") == 2 else shown, STARTS_WITHIN_S, 1)
 
     def spare_is_not_ready(self) -> str | None:
-        """Name the services in which the spare server does not route yet. No client can tell that of a backup."""
+        """Name the services in which the spare server is not healthy yet. Clients cannot see this for a backup."""
         shown = self.ctl("node", "show", "spare", "--output", "json", codes=(0, 1))
         shares = json.loads(shown)["shares"] if shown else [{"service": "all", "phase": "unknown"}]
         return ", ".join(each["service"] for each in shares if each["phase"] != "routing") or None

@@ -1,4 +1,4 @@
-"""The scenarios. docs/contributing/TESTING.md says how to add one."""
+"""Lists the scenarios of the parity suite. docs/contributing/TESTING.md explains how to add one."""
 
 from functools import partial
 

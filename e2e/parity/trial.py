@@ -26,7 +26,7 @@ POLL_S = 1.0
 
 @dataclass(frozen=True)
 class Scenario:
-    """An event, and what the peer is known to do about it. If the peer does something else, the scenario fails."""
+    """A Scenario is an event and the peer's known reaction to it. It fails if the peer does something else."""
 
     name: str  # The table of differences in MIGRATING.md uses this name.
     event: Callable[["Trial"], None]
@@ -49,7 +49,8 @@ class Stage:
 
 
 class Trial:
-    """One run of a scenario. Events use `server`, `peer`, `gale`, `reconfigure`, `wait_for` and `connect`."""
+    """A Trial is one run of a scenario. Events use `server`, `peer`, `gale`, `reconfigure`, `wait_for` and
+    `connect`."""
 
     def __init__(self, stage: Stage, scenario: Scenario, number: int, rows: Iterable[Row]) -> None:
         self.stage, self.scenario, self.gale, self.settings = stage, scenario, stage.gale, scenario.settings

@@ -1,4 +1,4 @@
-"""Asks who has an address, again and again, and notes who answers."""
+"""Sends ARP requests for an address again and again, and records which machines reply."""
 
 import socket
 import struct
@@ -19,13 +19,13 @@ ARP = struct.Struct("!HHBBH6s4s6s4s")
 
 @dataclass(slots=True)
 class ArpReplies:
-    """`by_request`: the MAC addresses that answered each question. Questions differ in the sender's address."""
+    """ArpReplies holds the MAC addresses that replied to each request. Each request has its own sender address."""
 
     by_request: list[set[bytes]] = field(default_factory=list)
 
     @property
     def twice(self) -> int:
-        """Questions that two machines answered."""
+        """Count the requests to which more than one machine replied."""
         return sum(len(macs) > 1 for macs in self.by_request)
 
     @property
@@ -35,7 +35,7 @@ class ArpReplies:
 
 @contextmanager
 def sending_arp_requests(client: Instance, interface: str, address: str) -> Iterator[ArpReplies]:
-    """Ask from `client` until the block ends."""
+    """Send ARP requests from `client` until the block ends."""
     answers, ended = ArpReplies(), threading.Event()
     with netns.inside(client.namespace, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW)) as link:
         link.bind((interface, ETH_P_ARP))
@@ -46,7 +46,7 @@ def sending_arp_requests(client: Instance, interface: str, address: str) -> Iter
             while not ended.is_set():
                 number = len(answers.by_request)
                 answers.by_request.append(set())
-                # Senders in 127.0.0.0/8 keep no place in anybody's neighbour table.
+                # A sender address in 127.0.0.0/8 does not get an entry in any neighbour table.
                 sender = (0x7F000000 + number + 1).to_bytes(4, "big")
                 body = ARP.pack(1, 0x0800, 6, 4, REQUEST, own, sender, bytes(6), socket.inet_aton(address))
                 link.send(BROADCAST + own + struct.pack("!H", ETH_P_ARP) + body)

@@ -1,6 +1,6 @@
-"""Starts the clients of this folder in a lab, and reads what they report.
+"""Starts the client programs of this folder in a lab, and reads their reports.
 
-with run_operators(lab, ["node-1"]) as calls, keep_flows(lab, endpoint) as flows: ...
+For example: `with run_operators(lab, ["node-1"]) as calls, keep_flows(lab, endpoint) as flows: ...`
 """
 
 import sys
@@ -16,7 +16,7 @@ from gale.lab.topology import API_PORT, api_server
 
 
 class OperatorFeed(Feed):
-    """The calls of `operators.py`, in the order of their answers."""
+    """An OperatorFeed runs `operators.py`, and collects its calls in the order in which they ended."""
 
     def __init__(self, namespace: str, arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> None:
         self.all: list[operators.OperatorCall] = []
@@ -26,12 +26,12 @@ class OperatorFeed(Feed):
         self.all.append(operators.OperatorCall(**record))
 
     def done(self, began_s: float = 0.0) -> list[operators.OperatorCall]:
-        """Calls that began after a monotonic time and succeeded."""
+        """Return the successful calls that started after a given monotonic time."""
         return [call for call in self.all.copy() if call.error is None and call.began_s >= began_s]
 
 
 class FlowFeed(Feed):
-    """The rounds of `flows.py`."""
+    """A FlowFeed runs `flows.py`, and collects its rounds."""
 
     def __init__(self, namespace: str, arguments: Sequence[str], log: Path) -> None:
         self.rounds: list[flows.Round] = []
@@ -49,12 +49,12 @@ class FlowFeed(Feed):
         return [broken for round_ in self.rounds.copy() for broken in round_.broken]
 
     def has_round_since(self, at_s: float) -> bool:
-        """Whether every flow sent a request in a round that began after a monotonic time."""
+        """Return whether a round of requests has finished that started after a given monotonic time."""
         return self.last is not None and self.last.began_s >= at_s
 
 
 def script(file: str, *arguments: str) -> list[str]:
-    """The command line of a file in this interpreter. -P keeps the file's folder out of the import path."""
+    """Return the command line that runs a file with this interpreter. -P keeps its folder off the import path."""
     return [sys.executable, "-P", file, *arguments]
 
 
@@ -62,17 +62,24 @@ def run_operators(
     lab: Lab,
     nodes: Sequence[str],
     *,
-    names: Sequence[str] = (),  # the load balancers to call; default: all that were started
-    inside: str | None = None,  # call only this load balancer, from its own machine
+    names: Sequence[str] = (),
+    inside: str | None = None,
     clients: int = 1,
     interval_s: float = 0.02,
-    count: int = 0,  # calls of each client; 0: no limit
+    count: int = 0,
     kinds: Sequence[str] = ("drain", "undrain"),
-    reads: float = 0.0,  # the share of calls that only read the node's state
-    keep: bool = False,  # reuse connections
+    reads: float = 0.0,
+    keep: bool = False,
     seed: int = 1,
 ) -> OperatorFeed:
-    """Operators who drain and undrain these nodes again and again."""
+    """Start operators who drain and undrain these nodes again and again.
+
+    - `names` are the load balancers to call, by default all that were started.
+    - `inside` calls only that load balancer, from its own machine.
+    - `count` is the number of calls of each client, or 0 for no limit.
+    - `reads` is the share of calls that only read the node's state.
+    - `keep` reuses connections.
+    """
     namespace, servers = lab.topology.switch_namespace, lab.servers
     if names:
         servers = tuple(api_server(lab.topology.instance(name)) for name in names)
@@ -102,10 +109,13 @@ def keep_flows(
     interval_s: float = 0.3,
     sources: Sequence[str] = (),
     first_port: int = 0,
-    seed: str = "0",  # differs between groups of flows that run together
+    seed: str = "0",
     answer_within_s: float = flows.ANSWER_TIMEOUT_S,
 ) -> FlowFeed:
-    """Long-lived flows from a client, each with a request in every round."""
+    """Open long-lived flows from a client, and send a request on each in every round.
+
+    Groups of flows that run at the same time need different values of `seed`.
+    """
     settings = {"at": endpoint, "flows": count, "protocol": protocol, "interval": interval_s}
     settings["answer-within"] = answer_within_s
     arguments = [f"--{key}={value}" for key, value in settings.items()]
@@ -115,5 +125,5 @@ def keep_flows(
 
 
 def run_wrk(lab: Lab, endpoint: str, connections: int = CONNECTIONS, lua: Path | None = None) -> Wrk:
-    """wrk from the client to one load balancer: at full speed, or at the pace of its Lua script."""
+    """Run wrk from the client against one load balancer, at full speed or at the pace that a Lua script sets."""
     return Wrk(lab.command(lab.topology.usual_client.name, []), endpoint, connections, lua)

@@ -1,4 +1,4 @@
-"""gale's commands, typed in a lab."""
+"""Runs gale's commands in a lab, and checks their error messages."""
 
 import sys
 from collections.abc import Sequence
@@ -12,6 +12,7 @@ def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedPro
 
 
 def assert_one_line_error(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
+    """Check that a program exited with one of these codes and printed one error line that contains `words`."""
     assert result.returncode in codes, result
     lines = result.stderr.strip().splitlines()
     assert len(lines) == 1, result.stderr

@@ -1,4 +1,4 @@
-"""Small disks for a lab: one that can be full, and one whose power can be cut."""
+"""Provides small disks for a lab: one that can be filled up, and one whose power can be cut."""
 
 import errno
 import fcntl
@@ -21,12 +21,12 @@ POLL_S = 0.02
 
 
 def move_to_tmpfs(directory: Path, kilobytes: int) -> None:
-    """Move what is in a directory to a disk of that size that is mounted there. Nothing may have it open."""
+    """Mount a tmpfs of this size on a directory, keeping its content. No process may have the directory open."""
     _move_onto(directory, ["-t", "tmpfs", "-o", f"size={kilobytes}k,mode=755", "gale-lab"])
 
 
 def move_to_ext4(directory: Path, image: Path) -> None:
-    """Move what is in a directory to an ext4 of its own, kept in `image`, that is mounted there."""
+    """Mount a new ext4 file system on a directory, keeping its content. The file system is stored in `image`."""
     with image.open("wb") as file:
         file.truncate(IMAGE_BYTES)
     run_command(["mkfs.ext4", "-q", "-F", str(image)])
@@ -34,7 +34,7 @@ def move_to_ext4(directory: Path, image: Path) -> None:
 
 
 def fill(directory: Path) -> Path:
-    """Take all the space there is; removing the file that is returned gives it back."""
+    """Use up all free space, and return the file whose removal frees it again."""
     ballast = directory / "ballast"
     with ballast.open("wb", buffering=0) as file:
         for size in (1 << 16, 1 << 12, 1):
@@ -48,10 +48,10 @@ def fill(directory: Path) -> Path:
 
 
 def cut_power(directory: Path) -> None:
-    """From here on nothing reaches the disk that is mounted there, and what was not synced is lost.
+    """Simulate a power cut for the disk that is mounted on a directory. Data that was not synced is lost.
 
-    FS_IOC_SHUTDOWN without flushing the log keeps all later writes from the image. So it holds what a disk would hold
-    after a power failure.
+    FS_IOC_SHUTDOWN without a flush of the journal keeps all later writes from reaching the image. The image then holds
+    what a disk would hold after a power failure.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -63,13 +63,13 @@ def cut_power(directory: Path) -> None:
 
 
 def restore_power(directory: Path, image: Path) -> None:
-    """Mount it again, as after the boot of its machine."""
+    """Mount the disk again, as a reboot would."""
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
         try:
             run_command(["umount", str(directory)])
             break
-        except LabError:  # the last threads of a program that was killed may hold it for a moment
+        except LabError:  # The last threads of a killed program may keep it busy for a moment.
             if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_S)
@@ -77,7 +77,7 @@ def restore_power(directory: Path, image: Path) -> None:
 
 
 def can_mount() -> str | None:
-    """Why this machine does not let disks be mounted; None when it does."""
+    """Return None if this machine allows mounting disk images, and otherwise the reason why it does not."""
     with tempfile.TemporaryDirectory() as folder:
         try:
             move_to_ext4(Path(folder), Path(f"{folder}.image"))

@@ -1,12 +1,14 @@
-"""Downloads SIZE bytes from HOST PORT, 4 MB a second. Prints twice a second and at the end how many came, and
-the longest pause in seconds."""
+"""Downloads at 4 MB per second. Its arguments are HOST, PORT and SIZE.
+
+Twice a second and at the end, it prints the bytes received so far and the longest pause in seconds.
+"""
 
 import socket
 import sys
 import time
 
 PER_S = 4_000_000
-BUFFER = 1 << 17  # a pause on the way is one here, too
+BUFFER = 1 << 17  # The buffer is small, so that a pause in the network shows up here too.
 
 
 def main() -> None:
@@ -16,7 +18,7 @@ def main() -> None:
         connection.connect((host, port))
         connection.sendall(f"GET /bytes/{wanted} HTTP/1.1\r\nHost: gale\r\n\r\n".encode())
         header = b""
-        while not header.endswith(b"\r\n\r\n"):  # the server prepares the answer first
+        while not header.endswith(b"\r\n\r\n"):  # The server prepares the response first, which is not a pause.
             header += connection.recv(1) or sys.exit("no answer")
         size, longest_s, printed_s = 0, 0.0, 0.0
         last_s = time.monotonic()

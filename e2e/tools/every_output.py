@@ -23,7 +23,7 @@ from tests.timeouts import WAIT_S
 CERTIFICATES = {"operator": "operator", "lb": "lb-0", "reader": "reader", "node": "node-0"}
 PORTS = {api_pb2: 5555, node_pb2: 7070}
 NAME_FIELDS = ("name", "node", "service", "owner")
-AT_ONCE = 12  # below the limit of open calls from one address
+AT_ONCE = 12  # This is below the limit of open calls from one address.
 
 
 def requests(kind: Any, names: Sequence[str]) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""Faults that only tests and benchmarks use: packet loss, full disks, power cuts and wrong clocks."""
+"""Injects the faults that only tests and benchmarks use: packet loss, full disks, power cuts and wrong clocks."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,7 +11,7 @@ from gale.lab.faults import Faults
 
 
 class HostFaults(Faults):
-    """Adds to the faults of gale-lab. Disks and clocks stay until the lab is removed."""
+    """HostFaults adds to the faults of gale-lab. Its disks and clocks stay in place until the lab is removed."""
 
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab)
@@ -35,7 +35,7 @@ class HostFaults(Faults):
             losses.set_losses(self._lab.topology, notes.losses)
 
     def unplug(self, name: str, interface: str) -> None:
-        """Pull the cable of an interface, which loses its carrier."""
+        """Unplug the link of an interface, so that it loses its carrier."""
         self._unplugged.append((name, interface))
         switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
 
@@ -53,18 +53,18 @@ class HostFaults(Faults):
                 notes.losses.clear()
                 losses.set_losses(self._lab.topology, {})
 
-    # Disks and clocks: the load balancer must be stopped.
+    # A load balancer must be stopped before it gets another disk or clock.
 
     def use_small_disk(self, name: str, kilobytes: int) -> None:
-        """Keep its state on a disk of this size."""
+        """Keep a load balancer's state on a disk of this size."""
         disks.move_to_tmpfs(self._state_of_stopped(name), kilobytes)
 
     def fill_disk(self, name: str) -> Path:
-        """Returns the file that fills the disk. Remove it to free the space."""
+        """Fill a load balancer's disk, and return the file whose removal frees the space again."""
         return disks.fill(self._lab.store.state(name))
 
     def use_own_disk(self, name: str) -> None:
-        """Keep its state on an ext4 file system of its own, for `cut_power`."""
+        """Keep a load balancer's state on its own ext4 file system, which `cut_power` needs."""
         state = self._state_of_stopped(name)
         if not self._lab.store.disk(name).exists():
             disks.move_to_ext4(state, self._lab.store.disk(name))
@@ -79,7 +79,8 @@ class HostFaults(Faults):
             disks.restore_power(self._lab.store.state(name), self._lab.store.disk(name))
 
     def use_fake_clock(self, name: str) -> None:
-        """After its next start `shift_clock` sets its wall clock. Its monotonic clock is not changed."""
+        """Let `shift_clock` control a load balancer's wall clock after its next start. The monotonic clock stays
+        real."""
         self._state_of_stopped(name)
         libraries = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
         if not libraries:
@@ -94,13 +95,13 @@ class HostFaults(Faults):
             }
 
     def shift_clock(self, name: str, seconds: float) -> None:
-        """Set its wall clock to the host's plus `seconds`."""
+        """Set a load balancer's wall clock to the host's time plus `seconds`."""
         new = self._clock(name).with_suffix(".new")
         new.write_text(f"{seconds:+g}\n")
         new.replace(self._clock(name))
 
     def use_host_clock(self, name: str) -> None:
-        """After its next start it uses the host's clock again."""
+        """Let a load balancer use the host's clock again after its next start."""
         with self._lab.edit_record() as notes:
             notes.environments.pop(name, None)
 

@@ -1,4 +1,4 @@
-"""Keeps flows open and sends a request on each again and again. Prints one JSON line (Round) for each turn."""
+"""Keeps flows open and sends requests on them in rounds. It prints one JSON line, a Round, for each round."""
 
 import argparse
 import asyncio
@@ -20,18 +20,21 @@ import uvloop
 
 OPEN_TIMEOUT_S = 3.0
 ANSWER_TIMEOUT_S = 15.0
-"""TCP sends again after 0.2, 0.6, 1.4 and 3 seconds: what a node was asked as it died is still heard by another."""
+"""TCP retransmits after 0.2, 0.6, 1.4 and 3 seconds, so a request to a dying node can still reach another one."""
 OPENED_AT_ONCE = 200
-BIND_ADDRESS_NO_PORT = 24  # IP_BIND_ADDRESS_NO_PORT: an address now, a port when it is known whom it is for
+BIND_ADDRESS_NO_PORT = 24  # IP_BIND_ADDRESS_NO_PORT binds the address now, and chooses the port on connect.
 END_OF_HEADER = b"\r\n\r\n"
 
 
 class BrokenFlowError(Exception):
-    """Its text says how."""
+    """A flow has broken. The error's text says how."""
 
 
 class Broken(NamedTuple):
-    """`node`: whose flow it was; "" when none had answered yet. `at_s`: monotonic, when it was known."""
+    """Broken records that a flow broke, with the monotonic time at which that was noticed.
+
+    `node` is the flow's node, or "" if none had responded yet.
+    """
 
     at_s: float
     node: str
@@ -40,12 +43,13 @@ class Broken(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """One time that every flow was asked, each at a moment of its own. Counts are of flows.
+    """A Round is the result of sending one request on every flow, each at a different moment.
 
-    longest_s  from a request to its answer
-    broken   those that did since the round before
-    crossed  answers that bore another flow's word, since the beginning
-    moved    answers that bore another node's name than the one before, since the beginning
+    - `opened`, `alive` and `nodes` count flows.
+    - `longest_s` is the longest time from a request to its response.
+    - `broken` lists the flows that broke since the previous round.
+    - `crossed` counts the responses with another flow's token, since the start.
+    - `moved` counts the responses from another node than the one before, since the start.
     """
 
     began_s: float
@@ -65,9 +69,10 @@ class Round:
 
 
 class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
-    """`node`: who answered last, "" before. `broken`: how it broke, "" while it has not.
+    """A KeptFlow is one long-lived flow. It sends its own token, and the server returns its name and that token.
 
-    Each has a word of its own, and the server answers with its name and that word. A flow that fails stays broken.
+    `node` is the node that responded last, or "" before the first response. `broken` says how the flow broke, or is ""
+    while it works. A broken flow stays broken.
     """
 
     def __init__(self, token: str, tcp: bool, answer_within_s: float = ANSWER_TIMEOUT_S) -> None:
@@ -77,10 +82,10 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
         self.broken = ""
         self.crossed = 0
         self.moved = 0
-        self.took_s = 0.0  # its last answer
+        self.took_s = 0.0  # This is how long the last request took.
         self._tcp = tcp
         self._received = b""
-        self._send: Callable[[], None] | None = None  # asks, once there is something to ask through
+        self._send: Callable[[], None] | None = None  # This sends a request, once there is a transport.
         self._transport: asyncio.BaseTransport | None = None
         self._answer: asyncio.Future[bytes] | None = None
 
@@ -106,7 +111,7 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        # uvloop's transports are asyncio's in all but their class
+        # uvloop's transports have the interface of asyncio's, but do not inherit from them.
         if self._tcp:
             request = f"GET /{self.token} HTTP/1.1\r\nHost: lab\r\n\r\n".encode()
             self._send = partial(cast(asyncio.Transport, transport).write, request)
@@ -141,7 +146,7 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
             self.broken = self.broken or kind
 
     async def request(self) -> None:
-        """A question and its answer; what goes wrong is noted."""
+        """Send a request and wait for its response. Record any failure."""
         if self.broken or self._send is None or self._transport is None:
             return
         self._answer = asyncio.get_running_loop().create_future()
@@ -164,6 +169,8 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
 
 
 class KeptFlows:
+    """KeptFlows opens all flows, runs the rounds, and prints their results."""
+
     def __init__(self, options: argparse.Namespace) -> None:
         host, _, port = options.at.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
@@ -198,12 +205,12 @@ class KeptFlows:
         return self._ending.is_set()
 
     async def _request(self, flow: KeptFlow, number: int) -> None:
-        """Flows take turns through the interval: a veth interface drops what a thousand clients send at once."""
+        """Send a flow's request at its own moment in the interval. A veth would drop a thousand that come at once."""
         if not await self._ends_within(self._interval_s * number / len(self._flows)):
             await flow.request()
 
     async def _open(self, flow: KeptFlow, number: int, gate: asyncio.Semaphore) -> None:
-        """Flows take turns among the sources; with a first port each source counts up from it."""
+        """Open a flow from the next source address in turn. With a first port, each source counts up from that port."""
         source = self._sources[number % len(self._sources)]
         port = self._first_port + number // len(self._sources) if self._first_port else 0
         async with gate:

@@ -1,4 +1,4 @@
-"""Starts programs of gale as forks of this process, which has imported them: a slow guest imports for a minute."""
+"""Starts gale's programs as forks of this process, because importing them takes a minute in a slow guest."""
 
 import importlib
 import os
@@ -16,7 +16,7 @@ from gale.lab import netns, processes
 from gale.lab.processes import Process
 
 WANTED = "GALE_E2E_FORKS"
-"""The variable that makes e2e/tools/wireguard_lab.py do so."""
+"""This environment variable makes e2e/tools/wireguard_lab.py use forks."""
 IMPORTED = ("gale.lb.load_balancer", "gale.node.agent", "gale.lab.clients.server", "gale.rpc.client")
 POLL_S = 0.02
 
@@ -31,7 +31,7 @@ def import_all() -> None:
 
 
 def is_program(command: Sequence[str]) -> bool:
-    """Whether it is a command line of `gale.lab.clients.feed.python`."""
+    """Return whether a command line was built by `gale.lab.clients.feed.python`."""
     return list(command[:3]) == [sys.executable, "-P", "-m"]
 
 
@@ -44,7 +44,7 @@ def spawn(namespace: str, command: Sequence[str], log: Path) -> Process:
 def run(
     namespace: str, command: Sequence[str], environment: Mapping[str, str], within_s: float
 ) -> tuple[int, str, str]:
-    """Exit code, output and errors."""
+    """Run a program as a fork, and return its exit code, its standard output and its standard error."""
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
         number = _fork(namespace, command, output.fileno(), errors.fileno(), environment)
         deadline = time.monotonic() + within_s
@@ -57,6 +57,7 @@ def run(
 
 
 def _fork(namespace: str, command: Sequence[str], output: int, errors: int, environment: Mapping[str, str]) -> int:
+    """Fork a child that enters a network namespace and runs a module's `main`. Return its process ID."""
     if number := os.fork():
         return number
     code = 1

@@ -1,11 +1,11 @@
-"""TLS handshakes with the ports of a lab."""
+"""Tries TLS handshakes with the ports of a lab's load balancer."""
 
 import sys
 from pathlib import Path
 
 from gale.lab.cluster import Lab
 
-# Prints the version that a handshake comes to, once the server has taken the certificate and said its first word.
+# This script prints the negotiated version, once the server has accepted the certificate and sent its first byte.
 HANDSHAKE_SCRIPT = """
 import socket, ssl, sys
 host, port, ca, cert, key, version = sys.argv[1:]
@@ -21,7 +21,7 @@ with socket.create_connection((host, int(port)), 5) as connection:
 
 
 def handshake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", directory: Path | None = None) -> str:
-    """From lb-1, whose address Raft knows, to lb-0: the version, or how it failed."""
+    """Connect from lb-1, whose address Raft accepts, to a port of lb-0. Return the TLS version or the error."""
     directory = directory or lab.store.tls
     pair = [str(directory / f"{stem}.{kind}") if stem else "" for kind in ("crt", "key")]
     host = lab.topology.instance("lb-0").private or ""

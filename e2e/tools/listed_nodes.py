@@ -1,4 +1,4 @@
-"""For tests of listed nodes: their phases, edited files, and servers of other makers."""
+"""Helps tests of listed nodes to read phases, edit the configuration, and run third-party servers."""
 
 import json
 import os
@@ -21,11 +21,12 @@ def phases(lab: Lab) -> dict[str, str]:
 
 
 def mismatch(found: object, wanted: object) -> str | None:
+    """Return None if the values are equal, and otherwise a message for `until`."""
     return None if found == wanted else f"{wanted}: it is {found}"
 
 
 def edit(lab: Lab, change: Callable[[str], str]) -> None:
-    """Change the file of lb-0, and let it reload."""
+    """Change the configuration file of lb-0, and make it reload the file."""
     file = lab.store.config("lb-0")
     file.write_text(change(file.read_text()))
     os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
@@ -33,7 +34,7 @@ def edit(lab: Lab, change: Callable[[str], str]) -> None:
 
 @contextmanager
 def serving(lab: Lab, name: str, command: Sequence[str], log: Path) -> Iterator[None]:
-    """In a namespace of processes, so that its children end with it."""
+    """Run a server on a machine, in its own PID namespace so that its children end with it."""
     apart = ["unshare", "--pid", "--ipc", "--fork", "--mount-proc", "--kill-child", "sh", "-c", '"$@" & wait', "sh"]
     with (
         log.open("w") as output,

@@ -1,4 +1,4 @@
-"""Packet loss between instances of a lab: a rule for each direction, in the packet filter of the lab's switch."""
+"""Drops packets between a lab's machines, with one nftables rule for each direction on the lab's switch."""
 
 from collections.abc import Mapping
 from itertools import product
@@ -10,13 +10,13 @@ TABLE = "gale_lab"
 
 
 def set_losses(topology: Topology, losses: Mapping[tuple[str, str], int]) -> None:
-    """Drop these percentages of frames. `losses`: (source, target) -> percent; all other frames pass."""
+    """Drop a percentage of the frames for each (source, target) in `losses`. All other frames pass."""
     rules = ruleset({(topology.instance(a), topology.instance(b)): percent for (a, b), percent in losses.items()})
     run_command(namespace_command(topology.switch_namespace, ["nft", "-f", "-"]), rules)
 
 
 def ruleset(losses: Mapping[tuple[Instance, Instance], int]) -> str:
-    """The input of nft. It replaces the whole table, and with it the earlier rules."""
+    """Return the input for nft. It replaces the whole table, including all previous rules."""
     rules = [
         f"add rule bridge {TABLE} way ip saddr {one.address()} ip daddr {other.address()}"
         f" numgen random mod 100 <= {percent - 1} drop"

@@ -1,4 +1,4 @@
-"""Operators who drain and undrain nodes again and again. Prints one JSON line for each command."""
+"""Simulates operators who drain and undrain nodes again and again. It prints one JSON line for each call."""
 
 import argparse
 import asyncio
@@ -23,8 +23,10 @@ TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class OperatorCall:
-    """Times are monotonic. `drained` is what a read found. `error` is null if the command was done; otherwise its
-    result is unknown."""
+    """An OperatorCall is one command or read, with its monotonic start and end times.
+
+    `drained` is what a read found. `error` is None if the call succeeded. Otherwise, its result is unknown.
+    """
 
     client: int
     began_s: float
@@ -41,6 +43,8 @@ class OperatorCall:
 
 
 class OperatorClient:
+    """An OperatorClient sends random commands and reads to random servers, one at a time."""
+
     def __init__(self, number: int, options: argparse.Namespace) -> None:
         self._number = number
         self._servers = options.servers.split(",")
@@ -85,7 +89,7 @@ class OperatorClient:
 
 
 async def is_drained(link: OperatorLink, node: str) -> bool:
-    """Through the log: what was committed when the question arrived is in the answer."""
+    """Return whether a node is drained. The read goes through the log, so it sees every earlier commit."""
     status = await link.cluster_status(TIMEOUT_S, strong=True)
     return any(entry["id"] == node and entry["drained"] for entry in status["nodes"])
 

@@ -1,4 +1,4 @@
-"""Load balancers and nodes in gale's own WireGuard network. The nodes are behind a NAT."""
+"""Runs load balancers and nodes in a WireGuard network that gale manages. The nodes can be behind a NAT."""
 
 import json
 import os
@@ -57,7 +57,10 @@ add rule ip nat out oifname private masquerade
 
 
 class WireguardLab:
-    """`directory`: for configurations, keys, state and logs. `nat`: nodes are behind one."""
+    """A WireguardLab is a cluster whose private network is created by gale itself.
+
+    `directory` holds the configurations, keys, state and logs. `nat` puts the nodes behind a NAT.
+    """
 
     def __init__(
         self,
@@ -109,7 +112,7 @@ class WireguardLab:
         network.remove(namespaces)
 
     def invite(self, node: str) -> None:
-        """As its operator would. There is a quorum soon."""
+        """Invite a node and write its configuration, as an operator would. Retry until the cluster has a quorum."""
         said = ""
 
         def refused() -> str | None:
@@ -125,7 +128,7 @@ class WireguardLab:
         self._config(node).write_text(said + own)
 
     def key(self, lb: str) -> str:
-        """The public key of a load balancer, which is made if it has none."""
+        """Return a load balancer's public key, and create the key first if there is none."""
         return self.ctl(lb, "wireguard", "key", "--file", str(self.directory / lb / "wireguard.key")).strip()
 
     def start(self, name: str) -> None:
@@ -133,11 +136,11 @@ class WireguardLab:
         self._spawn(instance, f"gale.cli.{name.partition('-')[0]}", "--config", str(self._config(name)))
 
     def program(self, name: str, *words: str) -> list[str]:
-        """A command line of a gale program."""
+        """Return the command line of a gale program."""
         return python(f"gale.cli.{name}", *words)
 
     def kill(self, name: str) -> None:
-        """The program that was started last."""
+        """Kill the program that was started last on a machine."""
         processes.kill([self._processes[name].pop()])
 
     def log(self, name: str) -> str:
@@ -153,7 +156,7 @@ class WireguardLab:
         self._config(name).write_text(before.replace(old, new))
 
     def run(self, name: str, command: Sequence[str]) -> tuple[int, str, str]:
-        """Exit code, output and errors."""
+        """Run a command on a machine, and return its exit code, its standard output and its standard error."""
         namespace = self.topology.instance(name).namespace
         if forks.wanted() and forks.is_program(command):
             return forks.run(namespace, command, SERVER, RUNS_WITHIN_S)
@@ -168,7 +171,7 @@ class WireguardLab:
         return done.returncode, done.stdout, done.stderr
 
     def ctl(self, name: str, *words: str) -> str:
-        """The output of a gale-ctl that succeeds."""
+        """Run gale-ctl, which must succeed, and return its output."""
         code, output, errors = self.run(name, python("gale.cli.ctl", *words))
         assert code == 0, f"gale-ctl {' '.join(words)}: {errors.strip()}"
         return output
@@ -177,7 +180,7 @@ class WireguardLab:
         return {node["id"]: node["phase"] for node in json.loads(self.ctl(lb, "node", "list", "-o", "json"))}
 
     def missing(self, *nodes: str, at: Sequence[str] = ()) -> str | None:
-        """`at`: load balancers, if not all."""
+        """Return None once these nodes receive traffic from the load balancers in `at`, or else from all."""
         for lb in at or [each.name for each in self.topology.lbs]:
             try:
                 phases = self.phases(lb)
@@ -188,14 +191,14 @@ class WireguardLab:
         return None
 
     def answered_by(self, lb: str, count: int = 40, version: int = 4) -> set[str]:
-        """The nodes that answer requests."""
+        """Send requests through a load balancer, and return the nodes that responded."""
         target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}/n[1-{count}]"
         code, output, errors = self.run("client", ["curl", "-sS", "-m", "10", "-H", "Connection: close", target])
         assert code == 0, errors
         return {line.split()[0] for line in output.splitlines()}
 
     def transfers(self, lb: str, size: int, version: int = 4) -> tuple[int, int]:
-        """How many bytes came from a node, and to one."""
+        """Download and upload `size` bytes, and return how many bytes arrived in each direction."""
         target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}"
         words = ["curl", "-sS", "-m", "20"]
         down = self.run("client", [*words, "-o", "/dev/null", "-w", "%{size_download}", f"{target}/bytes/{size}"])[1]
@@ -205,7 +208,7 @@ class WireguardLab:
         return int(down), int((up.split() or ["0"])[-1])
 
     def upload(self, lb: str, size: int) -> int:
-        """How many bytes came to a node. As fast as a `download`."""
+        """Upload at the rate of `download`, and return how many bytes reached the node."""
         file = self.directory / "long"
         file.write_bytes(bytes(size))
         target = f"http://{self.topology.instance(lb).public}:{PORT}/up"
@@ -213,7 +216,7 @@ class WireguardLab:
         return int((self.run("client", words)[1].split() or ["0"])[-1])
 
     def peers(self, name: str) -> dict[str, str]:
-        """Of a load balancer's interface: public key -> endpoint."""
+        """Return the endpoint of each peer of a load balancer's interface, by the peer's public key."""
 
         def read() -> dict[str, str]:
             device = TunnelInterface(INTERFACE, self.directory / name / "wireguard").open()
@@ -223,7 +226,7 @@ class WireguardLab:
 
     @contextmanager
     def download(self, lb: str, version: int = 4, size: int = 1 << 28) -> Iterator["Download"]:
-        """One that tells its pauses. It takes a minute, if nothing is said."""
+        """Start a download that reports its progress and its pauses. With the default size, it takes a minute."""
         log = self.directory / f"download-{time.monotonic_ns()}.log"
         served = dict(self.topology.instance(lb).serves)[version]
         command = [sys.executable, download.__file__, served, str(PORT), str(size)]
@@ -243,12 +246,13 @@ class WireguardLab:
 
 
 class Download:
-    """`log`: a line for each half second: bytes so far, and the longest pause yet."""
+    """A Download follows the log of download.py, which gets a line every half second."""
 
     def __init__(self, log: Path) -> None:
         self._log = log
 
     def progress(self) -> tuple[int, float]:
+        """Return the bytes received so far, and the longest pause in seconds."""
         lines = self._log.read_text().splitlines() if self._log.exists() else []
         size, pause_s = lines[-1].split() if lines else ("0", "0")
         return int(size), float(pause_s)
@@ -258,7 +262,7 @@ class Download:
         until(lambda: None if self.progress()[0] > before + 1_000_000 else "more of the download", within_s)
 
     def is_stalled(self, for_s: float) -> bool:
-        """Nothing comes for so long."""
+        """Wait for this long, and return whether nothing arrived meanwhile."""
         before, _ = self.progress()
         time.sleep(for_s)
         return self.progress()[0] == before

@@ -1,4 +1,4 @@
-"""Watches the cables of machines for packets that should have gone through a tunnel."""
+"""Watches the links of machines for packets that should have gone through a tunnel."""
 
 import socket
 import threading
@@ -9,11 +9,11 @@ from e2e.waiting import until
 from gale.lab import netns
 from gale.lab.topology import Topology
 
-_SO_RCVBUFFORCE, _BUFFER = 33, 1 << 26  # asm-generic/socket.h
+_SO_RCVBUFFORCE, _BUFFER = 33, 1 << 26  # The option's number comes from asm-generic/socket.h.
 
 
 class Wiretap:
-    """Collects IP packets to or from these networks that machines send by their cables."""
+    """A Wiretap collects the unencrypted packets to or from these networks that machines send on their links."""
 
     def __init__(self, sniffer: socket.socket, ports: set[str], networks: tuple[bytes, ...]) -> None:
         self._sniffer, self._ports, self._networks = sniffer, ports, networks
@@ -42,11 +42,11 @@ class Wiretap:
 
     @staticmethod
     def _is_proof(packet: bytes, header: int) -> bool:
-        """A datagram with one line feed, to port 9. It may arrive long after it was sent."""
+        """Return whether this is a test datagram: one line feed to port 9. It may arrive long after it was sent."""
         return packet[header + 2 : header + 4] == (9).to_bytes(2) and packet[header + 8 :] == b"\n"
 
     def assert_detects_leaks(self, send: Callable[[], bool]) -> None:
-        """It sees what leaves in clear: a packet of the kernel's own, from `echo >/dev/udp/…/9`."""
+        """Prove that the tap sees unencrypted packets, by letting `send` emit one with `echo >/dev/udp/…/9`."""
         before = self._proofs
 
         def missing() -> str | None:
@@ -58,7 +58,7 @@ class Wiretap:
 
 @contextmanager
 def wiretap(topology: Topology, names: Collection[str], networks: tuple[bytes, ...]) -> Iterator[Wiretap]:
-    """`networks`: how the addresses begin that only tunnels may carry."""
+    """Watch the links of these machines. `networks` has the prefixes of addresses that only tunnels may carry."""
 
     def opened() -> socket.socket:
         return socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0003))

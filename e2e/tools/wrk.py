@@ -1,5 +1,7 @@
-"""wrk as a lab's heavy traffic: connections that are kept, as many requests as go through unless a script paces them,
-and every error counted."""
+"""Runs wrk to put a lab under heavy load, and counts every error.
+
+wrk uses persistent connections, and sends as many requests as it can unless a script sets the pace.
+"""
 
 import re
 import shutil
@@ -21,7 +23,7 @@ UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 @dataclass(frozen=True, slots=True)
 class WrkResult:
-    """`errors`: connects, reads, writes, timeouts and answers other than 2xx and 3xx, together."""
+    """A WrkResult is wrk's summary. `errors` adds up socket errors, timeouts, and statuses other than 2xx and 3xx."""
 
     requests: int
     seconds: float
@@ -33,7 +35,7 @@ class WrkResult:
 
 
 def parse(output: str) -> WrkResult:
-    """What wrk says at its end. Raises LabError when it says something else."""
+    """Parse the summary that wrk prints at its end. Raises LabError if the output has none."""
     summary = re.search(r"(\d+) requests in ([\d.]+)(us|ms|s|m|h)\b", output)
     if summary is None:
         raise LabError(f"wrk failed: {' '.join(output.split()) or 'it said nothing'}")
@@ -44,8 +46,10 @@ def parse(output: str) -> WrkResult:
 
 
 class Wrk:
-    """One wrk, from its start to `end`. `namespace_command` runs a command line where the client is; `script` is in
-    Lua."""
+    """A Wrk is one wrk process, which runs until `end` is called.
+
+    The first argument is a command prefix that enters the client's namespace. `script` is a Lua script for wrk.
+    """
 
     def __init__(
         self,
@@ -68,7 +72,7 @@ class Wrk:
         self.result: WrkResult | None = None
 
     def end(self) -> WrkResult:
-        """Interrupt it, which makes it say what it counted. Answers that are still out then are no errors."""
+        """Interrupt wrk, which makes it print its counts. Requests that are still in flight do not count as errors."""
         if self.result is None:
             self._process.send_signal(signal.SIGINT)
             try:

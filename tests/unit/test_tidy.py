@@ -1,4 +1,4 @@
-"""The house rules that a program can check, on every file that git knows."""
+"""Checks the project's conventions that can be automated, on every file that git tracks."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""The inventories and the containers name the machines of the Vagrantfile."""
+"""Tests that the inventories and the containers use the same machines as the Vagrantfile."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture
 def machines() -> dict[str, str]:
-    """Name -> private address."""
+    """Return the private address of each machine in the Vagrantfile."""
     return dict(re.findall(r'"([\w-]+)" => "([\d.]+)"', (ROOT / "Vagrantfile").read_text()))
 
 

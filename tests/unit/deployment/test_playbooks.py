@@ -1,4 +1,7 @@
-"""The playbooks' waits, run by Ansible, with a gale-ctl that has good news at one try only."""
+"""Runs parts of the playbooks with real Ansible: their retry loops, and their WireGuard configurations.
+
+For the retry loops, a fake gale-ctl succeeds on exactly one attempt.
+"""
 
 import json
 import os
@@ -18,7 +21,7 @@ WAITS = {
     "gale_lb": ("whole", {"load_balancers": [{"role": "follower"}, {"role": "leader"}]}, "The cluster is not whole"),
     "gale_node": ("routing", [{"id": "web-1", "phase": "routing"}], "Node web-1 gets no traffic"),
 }
-TRIES = 3  # the first, and two more
+TRIES = 3  # These are the first attempt and two retries.
 HOSTS = f"""
 [load_balancers]
 lb-0

@@ -1,4 +1,4 @@
-"""The units for systemd, as it reads them itself: known keys, few rights, a tight sandbox."""
+"""Checks that the systemd units have valid keys, few capabilities, and a tight sandbox."""
 
 import os
 import re
@@ -18,7 +18,10 @@ needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="
 
 
 def analysed(folder: Path, unit: str, *command: str) -> subprocess.CompletedProcess[str]:
-    """Of the unit with programs that are there wherever the tests run, and without its manual page."""
+    """Run systemd-analyze on a copy of a unit that starts /bin/true and names no manual page.
+
+    The copy is needed because gale may not be installed where the tests run.
+    """
     for file in (ROOT / "systemd").iterdir():
         text = re.sub(r"/usr/bin/(gale-\w+|wireguard-go)", "/bin/true", file.read_text())
         (folder / file.name).write_text(re.sub(r"^Documentation=.*$", "", text, flags=re.M))

@@ -1,4 +1,4 @@
-"""What gale is tried on under qemu: how the cards of each case are wired, and what is expected of them."""
+"""Tests the cases for the driver tests under qemu: how their NICs are connected, and what results are expected."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The judge of what operators were told is itself judged: it accepts what can be explained and nothing else."""
+"""Tests that the linearizability checker accepts every history that can be explained, and no other."""
 
 import itertools
 import random
@@ -31,7 +31,7 @@ def read(began_s: float, ended_s: float, drained: bool) -> OperatorCall:
         ([call("undrain", 0, 1), call("drain", 2, 3, error="lost"), read(4, 5, False), read(6, 7, True)], True),
         ([call("undrain", 0, 1), read(2, 3, True), call("drain", 4, 5, error="lost")], False),
         (
-            # the order that was lost happened once: it cannot undo the later one as well
+            # The command with the unknown result took effect once, so it cannot also undo the later command.
             [
                 call("undrain", 0, 1),
                 call("drain", 2, 3, error="lost"),

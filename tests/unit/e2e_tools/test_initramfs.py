@@ -1,4 +1,4 @@
-"""The archive that another kernel starts from, unpacked by a program that knows the format."""
+"""Tests the format of the initramfs, and the order in which its kernel modules are loaded."""
 
 import lzma
 import shutil

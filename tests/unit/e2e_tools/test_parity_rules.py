@@ -1,4 +1,4 @@
-"""The parity suite fails on a difference that the manual lacks, and on a row of the manual that is not true."""
+"""Tests that the parity suite fails on an undocumented difference, and on a row of the manual that is not true."""
 
 import pytest
 
