@@ -45,6 +45,11 @@ static __always_inline __u32 socket_state(void *ctx, const struct packet_meta *m
 _Static_assert(__builtin_offsetof(struct packet_meta, destination_port) == 34,
                "the metadata must start like an IPv6 tuple");
 
+/* Return true if a floating address is its own SNAT address, so that nodes reply to the listener's address. */
+static __always_inline bool is_own_source(const struct listener *listener) {
+    return WITH_FLOATING && address_equal(&listener->source, &listener->address);
+}
+
 /*
  * Return true if a datagram for a service must not open a flow. That is so if it is a reply to this machine or, when
  * both sides share an interface, a node's reply in a client's flow.
@@ -54,13 +59,13 @@ long is_host_datagram(struct call call) {
     const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
     struct reply_flow reply;
 
-    if (!listener || listener->floating)
+    if (!listener || (listener->floating && !is_own_source(listener)))
         return false;
-    if (is_own_address(&meta->destination, meta->version) &&
+    if ((listener->floating || is_own_address(&meta->destination, meta->version)) &&
         find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, meta->protocol,
                         meta->version, &reply))
         return true;
-    return socket_state(call.ctx, meta) == BPF_TCP_ESTABLISHED;
+    return !listener->floating && socket_state(call.ctx, meta) == BPF_TCP_ESTABLISHED;
 }
 
 /* Return true if a socket in this state has a connection. */

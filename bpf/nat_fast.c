@@ -278,7 +278,8 @@ static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct pac
         return UNDECIDED;
     if (known)
         verdict = version == 4 ? CALL_ON(track_plain4, ctx, &args) : CALL_ON(track_plain6, ctx, &args);
-    else if (packet->protocol == IPPROTO_UDP && !listener->floating && CALL_ON(is_host_plain, ctx, &args))
+    else if (packet->protocol == IPPROTO_UDP && (!listener->floating || is_own_source(listener)) &&
+             CALL_ON(is_host_plain, ctx, &args))
         return UNDECIDED;
     else
         verdict = version == 4 ? CALL_ON(open_plain4, ctx, &args) : CALL_ON(open_plain6, ctx, &args);

@@ -82,7 +82,11 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_m
     bool retried = meta->protocol == IPPROTO_TCP && can_open_flow(meta) && CALL(retry_silent, meta);
 
     meta->verdict = verdict = retried ? NO_FLOW : CALL_ON(nat_track, ctx, meta);
-    if (verdict == NO_FLOW && meta->protocol == IPPROTO_UDP && CALL_ON(is_host_datagram, ctx, meta))
+    /* At a floating address, a node's segment that was mistaken for a client's would derive a flow. */
+    if (verdict == NO_FLOW &&
+        (meta->protocol == IPPROTO_UDP ||
+         (WITH_FLOATING && meta->tcp_flags & TCP_ACK && listener_at(meta->listener)->floating)) &&
+        CALL_ON(is_host_datagram, ctx, meta))
         return NO_FLOW;
     if (verdict == NO_FLOW || verdict == NODE_GONE)
         verdict = nat_open(ctx, meta);

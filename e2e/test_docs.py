@@ -32,6 +32,8 @@ VALUE = re.compile(
 """These values differ from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses and states."""
 IN_THE_LAB = {
     "web-1": "node-1",
+    "web-3": "node-1",
+    "192.168.1.50:80": "10.77.1.10:8080",
     "--service web": "--service default",
     "198.51.100.7": "10.77.1.1",
     "203.0.113.10:443": "10.77.1.10:8080",

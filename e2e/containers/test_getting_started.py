@@ -1,34 +1,42 @@
-"""docs/GETTING-STARTED.md and the keepalived of docs/HIGH-AVAILABILITY.md, typed block by block on machines with their
-very names
-and addresses, with the package built for their release. Then gale-lb stops where keepalived has put the address."""
+"""Types docs/GETTING-STARTED.md, and the keepalived example of docs/HIGH-AVAILABILITY.md, on booted containers.
+
+The machines have the names and addresses of those pages, and install the package that was built for their release.
+"""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from e2e.containers.base import make_base
-from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, blocks
+from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
 from e2e.containers.machines import Machine, in_network, network
 from e2e.waiting import until
+from gale.files import write_durably
+from gale.net.certificates import Pair, recertify
+from gale.net.tls import read_certificates
 
 pytestmark = pytest.mark.timeout(5400)
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}
-NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "admin": 9, "web-1": 11}
+NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22, "web-3": 23}
+SERVERS = ("web-1", "web-2", "web-3")
 LOAD_BALANCERS = ("lb-0", "lb-1", "lb-2")
 BUILT = "admin, in the clone"
 """By the fixture `package`."""
-WEB_SERVER = "echo web-1 >/srv/index.html; systemd-run --quiet --unit=web python3 -m http.server 80 --directory /srv"
+WEB_SERVER = "hostname >/srv/index.html; systemd-run --quiet --unit=web python3 -m http.server 80 --directory /srv"
 SERVES_WITHIN_S = 90.0
 STATUS = "sudo gale-ctl cluster status\n"
 ADDRESS = "203.0.113.20"
+VIDEO = '\n[[service]]\nname = "video"\nport = 80\nmode = "l3"\n'
 
 
 @pytest.fixture
@@ -48,9 +56,9 @@ def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
             made |= {name: Machine(name, number, installed, NETWORKS) for name, number in NUMBERS.items()}
             for machine in made.values():
                 machine.make()
-            _know_each_other(made)
             list(pool.map(Machine.boot, made.values()))
-            made["web-1"].run(WEB_SERVER)
+            for name in SERVERS:
+                made[name].run(WEB_SERVER)
             yield made
         finally:
             list(pool.map(Machine.destroy, made.values()))
@@ -65,23 +73,6 @@ def typed(machine: Machine, text: str) -> str:
         raise
 
 
-def _know_each_other(machines: dict[str, Machine]) -> None:
-    """`admin` may log in everywhere as root."""
-    admin = machines["admin"]
-    keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "/root/.ssh/id_ed25519"]
-    subprocess.run(
-        ["chroot", admin.root, "/bin/sh", "-ec", f"mkdir -p -m 700 /root/.ssh; {_shell(keygen)}"], check=True
-    )
-    admin.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\n")
-    key = (admin.root / "root/.ssh/id_ed25519.pub").read_text()
-    for machine in machines.values():
-        machine.write("/root/.ssh/authorized_keys", key)
-
-
-def _shell(words: list[str]) -> str:
-    return " ".join(f"'{word}'" for word in words)
-
-
 def asked(text: str) -> "subprocess.CompletedProcess[str]":
     """By a client on the public network."""
     curl = text.replace("curl ", "curl --silent --show-error --fail --max-time 2 ")
@@ -91,55 +82,95 @@ def asked(text: str) -> "subprocess.CompletedProcess[str]":
 def unanswered(text: str) -> str | None:
     done = asked(text)
     answers = done.stdout.split()
-    return None if answers and set(answers) == {"web-1"} and not done.returncode else done.stdout + done.stderr
+    return None if answers and set(answers) <= set(SERVERS) and not done.returncode else done.stdout + done.stderr
+
+
+class Typist:
+    """A Typist types blocks on machines, and fills in the token that was printed last."""
+
+    def __init__(self, machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]) -> None:
+        self._machines = machines
+        self._capfd = capfd
+        self._token = ""
+        self._began = time.monotonic()
+
+    def type(self, block: Block) -> None:
+        """Type a block, and print how long after the first one it has succeeded."""
+        if block.where == ("a client",):
+            until(partial(unanswered, block.text), SERVES_WITHIN_S)
+        elif block.text == STATUS:
+            until(partial(_lacking, self._machines["lb-0"]), SERVES_WITHIN_S)
+        else:
+            text = block.text.replace("--token TOKEN", f"--token {self._token}")
+            printed = "".join(typed(self._machines[name], text) for name in block.where)
+            assert "warning: on this machine" not in printed
+            if token := re.search(r"--token (\S+)", printed):
+                self._token = token[1]
+        with self._capfd.disabled():
+            heading = f"{', '.join(block.where)}: {block.text.splitlines()[0]}"
+            sys.stdout.write(f"\n{time.monotonic() - self._began:4.0f} s  {heading[:100]}")
+            sys.stdout.flush()
 
 
 def test_every_block_does_what_the_page_says(machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]) -> None:
-    began = time.monotonic()
+    typist = Typist(machines, capfd)
+    for block in blocks(GETTING_STARTED):
+        if block.where not in (("all",), (BUILT,)):
+            typist.type(block)
 
-    for block in (*blocks(GETTING_STARTED), *blocks(CLIENTS)):
-        if block == next(blocks(CLIENTS)):
-            _moves_with_its_holder(machines)
-            _give_video_an_address(machines)
-        if block.where in (("all",), (BUILT,)):
-            continue
-        with capfd.disabled():
-            heading = f"{', '.join(block.where)}: {block.text.splitlines()[0]}"
-            sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {heading[:100]}")
-            sys.stdout.flush()
-        if block.where == ("a client",):
-            until(partial(unanswered, block.text), SERVES_WITHIN_S)
-            continue
-        if block.text == STATUS:  # the third one has just been started
-            until(partial(_lacking, machines["lb-0"]), SERVES_WITHIN_S)
-            continue
-        with ThreadPoolExecutor() as pool:
-            answers = list(pool.map(partial(typed, text=block.text), map(machines.__getitem__, block.where)))
-        assert "warning: on this machine" not in "".join(answers)
+    request = "curl http://192.168.1.50/"
+    until(lambda: None if asked(request).stdout.strip() == "web-3" else "an answer of web-3", SERVES_WITHIN_S)
+    _moves_with_its_holder(machines, request)
+    for name, role in (("lb-1", "lb"), ("web-3", "node")):
+        _renews_in_its_sandbox(machines[name], role, machines["lb-2"])
 
+
+def test_two_interfaces_with_direct_return_and_keepalived(
+    machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]
+) -> None:
+    typist = Typist(machines, capfd)
+    for where, text in (
+        ("lb-0", "gale-ctl cluster init --address 203.0.113.10 --source 192.168.1.110"),
+        ("lb-1 lb-2", "gale-ctl cluster join 192.168.1.2 --token TOKEN"),
+        ("lb-0", "gale-ctl cluster token create --role node"),
+        ("web-1", "gale-ctl node join 192.168.1.3 --token TOKEN"),
+        ("lb-0", "gale-ctl service set web --port 8080 --node web-1:80"),
+        ("lb-0", f"cat >>/etc/gale/lb.toml <<'END'\n{VIDEO}END\nsystemctl reload gale-lb"),
+    ):
+        typist.type(Block(tuple(where.split()), text))
+    for request in ("curl http://203.0.113.10:8080/", "curl http://203.0.113.10/"):
+        typist.type(Block(("a client",), request))
+    _moves_with_its_holder(machines, "curl http://203.0.113.10:8080/")
+
+    machines["lb-0"].run(f"echo 'addresses = [\"{ADDRESS}\"]' >>/etc/gale/lb.toml && systemctl reload gale-lb")
+    for block in blocks(CLIENTS):
+        typist.type(block)
     _outlives_its_holder(machines)
 
 
 def _lacking(machine: Machine) -> str | None:
-    """A status that is not what the page promises, or the error of a gale-lb that still starts."""
+    """Return the status if it is not what the page promises."""
     status = machine.run(f"{STATUS.strip()} 2>&1 || true")
-    return None if status.count("follower") == 2 and "0 of 0 nodes route" in status else status
+    return None if status.count("follower") == 2 and "2 of 2 nodes route" in status else status
 
 
-def _moves_with_its_holder(machines: dict[str, Machine]) -> None:
-    """The floating address."""
-    lb = machines["lb-0"]
-    (address,) = json.loads(lb.run("gale-ctl address list -o json"))
+def _moves_with_its_holder(machines: dict[str, Machine], request: str) -> None:
+    """Stop the holder of the floating address, and require that every request is still answered."""
+    (address,) = json.loads(machines["lb-0"].run("gale-ctl address list -o json"))
     holder = next(name for name in LOAD_BALANCERS if address["holder"].startswith(f"192.168.1.{NUMBERS[name]}:"))
     machines[holder].run("systemctl stop gale-lb")
     for _ in range(20):
-        assert unanswered("curl http://203.0.113.10:8080/") is None
+        assert unanswered(request) is None
     machines[holder].run("systemctl start gale-lb")
 
 
-def _give_video_an_address(machines: dict[str, Machine]) -> None:
-    """Serve it at the address that keepalived moves. The tutorial has made it the last table of lb-0's lb.toml."""
-    machines["lb-0"].run(f"echo 'addresses = [\"{ADDRESS}\"]' >>/etc/gale/lb.toml && systemctl reload gale-lb")
+def _renews_in_its_sandbox(machine: Machine, role: str, issuer: Machine) -> None:
+    """Give a daemon a certificate that is 300 days old, and wait until it has replaced it."""
+    ca = Pair(*((issuer.root / "etc/gale/tls/lb" / name).read_bytes() for name in ("ca.crt", "ca.key")))
+    certificate = machine.root / "etc/gale/tls" / role / "machine.crt"
+    old = recertify(ca, read_certificates(certificate)[0], datetime.now(UTC) - timedelta(days=300))
+    write_durably(certificate, old, 0o644)
+    until(lambda: f"a new {certificate}" if certificate.read_bytes() == old else None, SERVES_WITHIN_S)
 
 
 def _outlives_its_holder(machines: dict[str, Machine]) -> None:

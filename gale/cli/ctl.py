@@ -10,6 +10,9 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 COMPLETED_BY = "_GALE_CTL_COMPLETE"
 
 CLUSTER = {
+    "init": LazyCommand("joining:init", "Make this machine the first load balancer of a new cluster."),
+    "join": LazyCommand("joining:join", "Add this machine to a cluster as a load balancer."),
+    "token": LazyCommand("tokens:token", "Create, list and revoke the tokens with which machines join."),
     "status": LazyCommand("status:status", "Show the load balancers, the nodes and the quorum."),
     "transfer": LazyCommand("node:transfer", "Make another load balancer the Raft leader."),
     "drain": LazyCommand("address:drain", "Move a load balancer's floating addresses to the others."),
@@ -27,6 +30,7 @@ NODE = {
     "unban": LazyCommand("node:unban", "Lift a node's ban."),
     "weight": LazyCommand("node:weight", "Set a node's weight, its relative share of new flows."),
     "remove": LazyCommand("member:node_remove", "Remove a node that is gone for good."),
+    "join": LazyCommand("joining:node_join", "Add this machine to a cluster as a node that runs gale-node."),
     "invite": LazyCommand("wireguard:invite", "Invite a machine to join gale's WireGuard network as a node."),
     "expel": LazyCommand("wireguard:expel", "Remove a node from gale's WireGuard network."),
     "rekey": LazyCommand("wireguard:rekey", "Make a node change its WireGuard key."),
@@ -87,7 +91,7 @@ def main() -> None:
 
 @main.group(cls=LazyGroup, lazy=CLUSTER)
 def cluster() -> None:
-    """Show the cluster's status, change its leader, or drain a load balancer."""
+    """Create a cluster, show its status, and add, drain or remove load balancers."""
 
 
 @main.group(cls=LazyGroup, lazy=NODE)

@@ -92,6 +92,7 @@ class StateAssembler:
             secret=head.secret,
             mesh={node.node: s.MeshNode(node.key, node.address, node.next_key) for node in head.mesh},
             birth=head.birth,
+            join_tokens={token.id: from_message(s.JoinToken, token) for token in head.join_tokens},
             bans=BanTable(self._bans),
             owners={owner: joined(changes).shared for owner, changes in self._owned.items()},
             history=tuple(
@@ -161,6 +162,7 @@ def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Sn
         secret=state.secret,
         mesh=[to_message(member, pb.MeshNode, node=name) for name, member in state.mesh.items()],
         birth=state.birth,
+        join_tokens=[to_message(token, pb.JoinToken, id=id_) for id_, token in state.join_tokens.items()],
         files=state.files,
         roster=to_message(state.roster, pb.Roster) if state.roster.version else None,
         revoked=sorted(state.revoked),

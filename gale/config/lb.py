@@ -13,6 +13,7 @@ import msgspec
 
 from gale.config.effective import own_keys
 from gale.config.reading import (
+    JOIN_PORT,
     Duration,
     HostName,
     InterfaceName,
@@ -128,10 +129,13 @@ class Api(Table, frozen=True):
 class LbTls(TlsFiles, frozen=True):
     """This is a load balancer's table [tls].
 
-    With `optional` it also admits callers without TLS, which is needed while a running cluster turns TLS on.
+    With `optional` it also admits callers without TLS, which is needed while a running cluster turns TLS on. With
+    `ca_key` it renews certificates, and admits new machines at `join_port`.
     """
 
     optional: bool = False
+    ca_key: Path | None = None
+    join_port: Port = JOIN_PORT
 
 
 class LbFile(Table, frozen=True):
@@ -251,6 +255,8 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     }
     if file.web.address != "off":
         ports["web.port"] = file.web.port
+    if file.tls and file.tls.ca_key:
+        ports["tls.join_port"] = file.tls.join_port
     for key, port in ports.items():
         same_port = [other for other, number in ports.items() if number == port and other != key]
         refuse_unless(not same_port, path, key, port, f"is {''.join(same_port[:1])} as well; choose another port")
@@ -361,13 +367,14 @@ def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoin
     """
     private = file.private_interface or PrivateInterface()
     web = [file.web.port] if file.web.address not in ("off", "loopback") else []
+    joining = [file.tls.join_port] if file.tls and file.tls.ca_key else []
     one_arm = private.net_interface_private in (None, *file.public_interface.names)
     if one_arm and not quorum:
-        for port in (*([private.node_port, private.api_port] if file.private_interface else []), *web):
+        for port in (*([private.node_port, private.api_port] if file.private_interface else []), *web, *joining):
             yield OWN, port, "tcp"
     for entry in quorum:
         ip, _, raft_port = entry.rpartition(":")
-        for port in (private.node_port, private.api_port, int(raft_port), *web):
+        for port in (private.node_port, private.api_port, int(raft_port), *web, *joining):
             yield ip, port, "tcp"
             if one_arm:
                 yield OWN, port, "tcp"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 
 from gale.config.reading import (
+    JOIN_PORT,
     SERVICES_MAX,
     Duration,
     HostName,
@@ -85,6 +86,13 @@ class NodeWeb(Table, frozen=True):
     names: tuple[HostName, ...] = ()
 
 
+class NodeTls(TlsFiles, frozen=True):
+    """This is a node's table [tls]. With `renew`, the node gets new certificates at the load balancers' `join_port`."""
+
+    renew: bool = False
+    join_port: Port = JOIN_PORT
+
+
 class NodeFile(Table, frozen=True):
     """A NodeFile is the whole of node.toml."""
 
@@ -92,7 +100,7 @@ class NodeFile(Table, frozen=True):
     node: NodeEntry = NodeEntry()
     health: Health = Health()
     web: NodeWeb = NodeWeb()
-    tls: TlsFiles | None = None
+    tls: NodeTls | None = None
     wireguard: NodeWireGuardTable | None = None
 
 
@@ -114,7 +122,7 @@ class NodeConfig:
     probe: Check | None = None
     probe_interval_s: float = 1.0
     probe_timeout_s: float = 1.0
-    tls: TlsFiles | None = None
+    tls: NodeTls | None = None
     web_address: str = "off"
     web_port: int = 5557
     web_names: tuple[str, ...] = ()

@@ -64,6 +64,9 @@ class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Table is the base class of all tables in the files. It refuses unknown keys."""
 
 
+JOIN_PORT = 5554
+
+
 class TlsFiles(Table, frozen=True):
     """This is the table [tls], which names the PEM files of the authority, this program's certificate and its key."""
 

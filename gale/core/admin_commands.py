@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from gale.core.access.bans import ban_clients
 from gale.core.commands import (
+    AddJoinToken,
     AdminCommand,
     Admit,
     AuditInfo,
@@ -26,10 +27,12 @@ from gale.core.commands import (
     Rekey,
     RemoveNode,
     Restore,
+    RevokeJoinToken,
     SetRoster,
     SetWeight,
     Unban,
 )
+from gale.core.join_tokens import apply_token_command
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.roster_changes import set_roster
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
@@ -41,6 +44,7 @@ from gale.core.versions import (
     BAN_OWNERS_SINCE,
     CLIENT_BANS_SINCE,
     FLOATING_SINCE,
+    JOIN_TOKENS_SINCE,
     LEAVING_SINCE,
     REMOVE_NODE_SINCE,
     ROSTER_SINCE,
@@ -58,6 +62,7 @@ SINCE: Mapping[type[AdminCommand], Version] = {
     **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ADMIN_COMMANDS_SINCE),
     **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
     **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
+    **dict.fromkeys((AddJoinToken, RevokeJoinToken), JOIN_TOKENS_SINCE),
     BanClients: CLIENT_BANS_SINCE,
     RemoveNode: REMOVE_NODE_SINCE,
     SetRoster: ROSTER_SINCE,
@@ -123,6 +128,8 @@ def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
             error = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
         case Admit() | Rekey() | Expel():
             error = apply_wireguard_command(draft, command)
+        case AddJoinToken() | RevokeJoinToken():
+            error = apply_token_command(draft, command)
         case SetRoster():
             error = set_roster(draft, command)
         case RemoveNode():

@@ -23,6 +23,7 @@ from gale.core.admin_commands import apply_admin_command, operator_name
 from gale.core.backup import Unpack, restoring
 from gale.core.commands import (
     REASON_MAX,
+    AddJoinToken,
     Admit,
     Announce,
     Assign,
@@ -49,6 +50,7 @@ from gale.core.commands import (
     Report,
     ReportMembers,
     Restore,
+    RevokeJoinToken,
     SetAlive,
     SetRoster,
     SetWeight,
@@ -134,6 +136,8 @@ def apply_in_steps(
         case Drain() | Ban() | Unban() | SetWeight() | HandOver() | Noted() | MoveAddress() | DrainLoadBalancer():
             outcome = apply_admin_command(draft, command)
         case Admit() | Rekey() | Expel() | BanClients() | RemoveNode():
+            outcome = apply_admin_command(draft, command)
+        case AddJoinToken() | RevokeJoinToken():
             outcome = apply_admin_command(draft, command)
         case SetRoster():
             outcome = _apply_roster(draft, command)

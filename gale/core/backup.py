@@ -35,6 +35,8 @@ LEFT_OUT = frozenset(
         *("generation", "reference", "addresses", "tables", "failed", "floating"),
         # Open flows depend on the secret of the running cluster.
         "secret",
+        # A restore must not bring back a token that was revoked.
+        "join_tokens",
         # These are unfinished changes.
         *("staged", "restoring"),
         # This is the lb.toml that each machine has now. With the record of an earlier file, the present one would look

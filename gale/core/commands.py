@@ -315,6 +315,27 @@ class Expel:
 
 
 @dataclass(frozen=True, slots=True)
+class AddJoinToken:
+    """Let machines join with a token for some time (join_tokens.py)."""
+
+    time_ms: int
+    id: str
+    role: str  # "lb" or "node"
+    digest: bytes = field(repr=False)  # the hash of the token's secret
+    for_ms: int
+    audit: AuditInfo = AuditInfo()
+
+
+@dataclass(frozen=True, slots=True)
+class RevokeJoinToken:
+    """End a token before it expires. Machines that have joined with it stay."""
+
+    time_ms: int
+    id: str
+    audit: AuditInfo = AuditInfo()
+
+
+@dataclass(frozen=True, slots=True)
 class Configure:
     """Change the shared configuration (services/owners.py). A large change comes in parts, and the last one commits."""
 
@@ -376,7 +397,18 @@ class ReportMembers:
 NodeCommand = Drain | Ban | Unban | SetWeight
 AddressCommand = MoveAddress | DrainLoadBalancer
 WireGuardCommand = Admit | Rekey | Expel
-AdminCommand = NodeCommand | AddressCommand | WireGuardCommand | HandOver | Noted | BanClients | RemoveNode | SetRoster
+TokenCommand = AddJoinToken | RevokeJoinToken
+AdminCommand = (
+    NodeCommand
+    | AddressCommand
+    | WireGuardCommand
+    | TokenCommand
+    | HandOver
+    | Noted
+    | BanClients
+    | RemoveNode
+    | SetRoster
+)
 Command = (
     Report
     | Announce

@@ -248,6 +248,15 @@ class MeshNode:
 
 
 @dataclass(frozen=True, slots=True)
+class JoinToken:
+    """A JoinToken lets machines of one role join the cluster until it expires (join_tokens.py)."""
+
+    role: str  # "lb" or "node"
+    digest: bytes = field(repr=False)  # the hash of its secret
+    expires_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Transition:
     """A Transition is an event: one change of the state, as `gale-ctl events` shows it."""
 
@@ -287,6 +296,7 @@ class ClusterState:
     secret: bytes = field(default=b"", repr=False)
     mesh: Mapping[str, MeshNode] = field(default_factory=dict)  # the WireGuard nodes, by name
     bans: BanTable = field(default_factory=BanTable)  # the bans of clients
+    join_tokens: Mapping[str, JoinToken] = field(default_factory=dict)  # by id
     # each owner's part of the configuration (services/owners.py)
     owners: Mapping[str, SharedConfig] = field(default_factory=dict)
     history: tuple[Revision, ...] = ()

@@ -64,6 +64,7 @@ class StateBuilder:
         self.secret = state.secret
         self.mesh = state.mesh
         self.bans = state.bans
+        self.join_tokens = state.join_tokens
         self.owners = state.owners
         self.history = state.history
         self.files = state.files

@@ -192,7 +192,16 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
 
 
 def require_unassigned(floating: Sequence[FloatingAddress], *interfaces: str) -> None:
-    """Raise HostError if one of these interfaces has a floating address, which the kernel would always answer for."""
+    """Raise HostError if one of these interfaces has a floating address, which the kernel would always answer for.
+
+    It is also raised if the interfaces differ, and an address is meant for both sides.
+    """
+    for address in (address for floating_address in floating for address in floating_address.own_sources):
+        if len(set(interfaces)) > 1:
+            raise HostError(
+                f"floating_address: {address} is both public and source, which needs one interface for both sides:"
+                f" choose an unused source in the network of {interfaces[-1]}"
+            )
     wanted = [
         address for floating_address in floating for address in (*floating_address.public, *floating_address.source)
     ]

@@ -17,7 +17,7 @@ from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
-from gale.core.versions import CONFIGURATION_SINCE, parse_version
+from gale.core.versions import ADDRESS_AS_SOURCE_SINCE, CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -120,6 +120,8 @@ class Configurator(Feature):
         for piece in parts(change, limited=len(self._controller.me.members) > 1):
             if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
+                if any(floating.own_sources for floating in piece.floating):
+                    since = max(since, ADDRESS_AS_SOURCE_SINCE)
                 reason = state.why_unsupported(since, "one of these keys")
                 require(not reason, change.owner, None, reason)
             pieces.append(piece)

@@ -9,8 +9,9 @@ import resource
 import signal
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 
 import structlog
@@ -51,6 +52,7 @@ from gale.lb.addresses import (
     source_addresses,
     watch_address,
 )
+from gale.lb.authority import Authority
 from gale.lb.backups import StateBackups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
@@ -63,6 +65,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.founding import end_founding, may_found
 from gale.lb.identity import own_credentials
+from gale.lb.joining import JoinPort
 from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.findings import validate_placement
@@ -148,6 +151,11 @@ class LoadBalancerDaemon:
         self._quorum = config.quorum or (self._address,)
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
+        self._authority = Authority(config.tls, config.tls.ca_key) if config.tls and config.tls.ca_key else None
+        if self._authority:
+            # The certificate may have expired while the machine was off. The JoinPort reports a failure later.
+            with suppress(HostError):
+                self._authority.renew_if_due(datetime.now(UTC))
         self._credentials = own_credentials(config, self._ip)
         if not config.wireguard:
             # Lock last, so that errors in the file are reported even while another gale-lb runs.
@@ -175,6 +183,11 @@ class LoadBalancerDaemon:
             *await access.listen(api_addresses, api_limits, self._refusals["api"], operators),
             *await listen_on_socket(config.api_socket, api_limits, self._refusals["api"]),
         ]
+        self._join_port = None
+        if self._authority and self._credentials and config.tls:
+            address = f"{ip}:{config.tls.join_port}"
+            self._join_port = JoinPort(address, config, self._authority, self._credentials, self._refusals["api"])
+            self._cleanup.callback(self._join_port.close)
         web_addresses = resolve_web_addresses(config.web_address, ip)
         self._web_listeners = list(
             create_listeners(web_addresses, config.web_port, self._refusals["web"], self._credentials)
@@ -274,6 +287,8 @@ class LoadBalancerDaemon:
         )
         if self._wireguard:
             controller.features.append(self._wireguard)
+        if self._join_port:
+            controller.features.append(self._join_port)
 
     def build_api(self) -> None:
         """Connect the gRPC services for nodes and operators with the controller."""
@@ -300,6 +315,7 @@ class LoadBalancerDaemon:
             self._configurator,
             describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
             unheld=lambda: self._unassigned_addresses.found,
+            join_point=self._join_port.point if self._join_port else None,
             backups=StateBackups(
                 self._controller, self._config.state_directory, self._config.reserved, self._require_possible
             ),
@@ -370,6 +386,8 @@ class LoadBalancerDaemon:
         tasks = [stopping, controlling, reporting, checking, measuring]
         tasks.append(asyncio.create_task(retire_delisted_nodes(self._controller, self._count_flows)))
         tasks.append(asyncio.create_task(self._reload_at(hangup)))
+        if self._join_port:
+            tasks.append(asyncio.create_task(self._join_port.run(self._operations)))
         if self._wireguard:
             tasks.append(asyncio.create_task(self._wireguard.run(self._operations)))
         if self._config.managed and self._credentials:

@@ -5,28 +5,33 @@ Only load balancers' certificates are valid for servers, so the certificate of a
 
 import ipaddress
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
+    PublicFormat,
     load_pem_private_key,
+    load_pem_public_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gale.files import write_durably
-from gale.net.tls import Identity, Role
+from gale.net.tls import Identity, Role, identity, key_id
 
 CA_DAYS = 3650
 DAYS = 365
 # A new certificate is valid from this much earlier, for machines whose clocks are behind.
 CLOCK_SKEW = timedelta(minutes=10)
+_WRONG_KEY = "the authority's key is not the key of its certificate"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,28 +42,62 @@ class Pair:
     key: bytes
 
 
+def make_key() -> bytes:
+    """Return a new private key in PEM form."""
+    return ec.generate_private_key(ec.SECP256R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def public_key_of(key: bytes) -> bytes:
+    """Return the public half of a private key. Both are in PEM form. Raises ValueError or TypeError."""
+    return load_pem_private_key(key, None).public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+
+
+def fingerprint(certificate: x509.Certificate) -> str:
+    """Return 128 bits of the SHA-256 hash of a certificate's public key. A renewal does not change them."""
+    return key_id(certificate.public_key())[:32]
+
+
 def make_ca(now: datetime) -> Pair:
     """Create a self-signed certificate authority that is valid for CA_DAYS."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = _common_name("gale ca")
-    builder = _builder(name, name, key, now, now + timedelta(days=CA_DAYS))
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    builder = builder.add_extension(_key_usage(ca=True), critical=True)
-    return _pair(builder.sign(key, hashes.SHA256()), key)
+    key = make_key()
+    return Pair(_self_signed(_common_name("gale ca"), _private_key(key), now), key)
+
+
+def extend_ca(ca: Pair, now: datetime) -> bytes:
+    """Return a new certificate for an authority. Its name and key stay, so all that it has issued stays valid."""
+    authority, key = require_authority(ca)
+    return _self_signed(authority.subject, key, now)
+
+
+def require_authority(ca: Pair) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Parse an authority's certificate and key. Raises ValueError if they do not belong together."""
+    authority, key = x509.load_pem_x509_certificate(ca.certificate), _private_key(ca.key)
+    if key.public_key() != authority.public_key():
+        raise ValueError(_WRONG_KEY)
+    return authority, key
 
 
 def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: Sequence[str] = ()) -> Pair:
-    """Issue a certificate that expires no later than the authority.
+    """Create a key, and issue a certificate for it. Raises ValueError as `certify` does."""
+    key = make_key()
+    return Pair(certify(ca, who, public_key_of(key), now, days, hostnames), key)
 
-    Raises ValueError if `ca` is not an authority with its matching key, or if a host name is invalid.
+
+def certify(
+    ca: Pair, who: Identity, public_key: bytes, now: datetime, days: int = DAYS, hostnames: Sequence[str] = ()
+) -> bytes:
+    """Issue a certificate for a public key in PEM form. It expires no later than the authority.
+
+    Raises ValueError if `ca` is not an authority with its matching key, or if a host name or the key is invalid.
     """
-    authority = x509.load_pem_x509_certificate(ca.certificate)
-    ca_key = load_pem_private_key(ca.key, None)
-    if not isinstance(ca_key, ec.EllipticCurvePrivateKey) or ca_key.public_key() != authority.public_key():
-        raise ValueError("the authority's key is not the key of its certificate")
+    authority, ca_key = require_authority(ca)
     if authority.not_valid_after_utc <= now:
         raise ValueError(f"the authority expired on {authority.not_valid_after_utc:%Y-%m-%d}: make a new one")
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = None
+    with suppress(ValueError, UnsupportedAlgorithm):
+        key = load_pem_public_key(public_key)
+    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
+        raise ValueError("the key to be certified is not an EC P-256 key")
     end = min(now + timedelta(days=days), authority.not_valid_after_utc)
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(who.uri)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -73,7 +112,16 @@ def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: S
     builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
     builder = builder.add_extension(identifier, critical=False)
-    return _pair(builder.sign(ca_key, hashes.SHA256()), key)
+    return builder.sign(ca_key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def recertify(ca: Pair, certificate: x509.Certificate, now: datetime) -> bytes:
+    """Issue a certificate with the same holder, host names and key as an earlier one. Raises ValueError."""
+    who = identity(certificate.public_bytes(Encoding.DER))
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    hostnames = [name for name in names.get_values_for_type(x509.DNSName) if name != "localhost"]
+    key = certificate.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    return certify(ca, who, key, now, hostnames=hostnames)
 
 
 def write(directory: Path, stem: str, pair: Pair) -> tuple[Path, Path]:
@@ -89,18 +137,18 @@ def _common_name(text: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, end: datetime
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime, end: datetime
 ) -> x509.CertificateBuilder:
     """Start a certificate with the fields that authorities and leaf certificates have in common."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(end)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
@@ -118,6 +166,15 @@ def _key_usage(ca: bool) -> x509.KeyUsage:
     )
 
 
-def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pair:
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return Pair(certificate.public_bytes(Encoding.PEM), secret)
+def _private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+    key = load_pem_private_key(pem, None)
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ValueError(_WRONG_KEY)
+    return key
+
+
+def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime) -> bytes:
+    builder = _builder(name, name, key.public_key(), now, now + timedelta(days=CA_DAYS))
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    builder = builder.add_extension(_key_usage(ca=True), critical=True)
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)

@@ -46,6 +46,7 @@ class LimitedListener:
         context: Callable[[], ssl.SSLContext] | None = None,
         refuses: Callable[[str], str] = lambda source: "",
         tls_optional: bool = False,
+        handshake_s: float | None = None,
     ) -> None:
         self._listener = listener
         self._listener.setblocking(False)
@@ -54,6 +55,7 @@ class LimitedListener:
         self._context = context
         self._refuses = refuses
         self._tls_optional = tls_optional
+        self._handshake_s = handshake_s
         self._open: dict[str, int] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -100,7 +102,7 @@ class LimitedListener:
         tls_options: dict[str, Any] = {}
         try:
             if self._context and (not self._tls_optional or await _begins_with_tls(connection)):
-                tls_options = {"ssl": self._context(), "ssl_handshake_timeout": HANDSHAKE_S}
+                tls_options = {"ssl": self._context(), "ssl_handshake_timeout": self._handshake_s or HANDSHAKE_S}
             transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **tls_options)
             # Python 3.13 warns if the writer is collected before the transport closes.
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)

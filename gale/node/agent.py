@@ -8,19 +8,23 @@ import signal
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from datetime import datetime
 
 import structlog
 
 import gale
+from gale.conditions import ConditionTracker
 from gale.config import NodeConfig
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.log import Refusals
+from gale.net.renewal import NOT_RENEWED, keep_renewed
 from gale.net.tls import Credentials, Role, credentials
 from gale.node.drain import wait_until_drained
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
+from gale.node.renewal import renew_if_due
 from gale.node.session import GOODBYE_S, LoadBalancerSession
 from gale.node.weight_command import WeightCommand
 from gale.node.wireguard import NodeWireGuard
@@ -43,6 +47,7 @@ class NodeAgent:
         self._leaving = asyncio.Event()  # Once this is set, the node drains and wants no new flows.
         self._stop = asyncio.Event()  # Once this is set, the sessions say goodbye and end.
         self._cleanup = ExitStack()
+        self._conditions = ConditionTracker()
 
     async def run(self) -> None:
         """Send checks until SIGTERM or SIGINT arrives, then drain and say goodbye.
@@ -119,6 +124,7 @@ class NodeAgent:
             asyncio.create_task(self._prober.run()),
             asyncio.create_task(self._weight_command.run()),
             asyncio.create_task(self._preparation.keep()),
+            asyncio.create_task(keep_renewed(self._renew_if_due, self._conditions)),
             *([asyncio.create_task(self._wireguard.keep())] if self._wireguard else []),
         ]
         self._session_tasks = [asyncio.create_task(session.run()) for session in self._sessions]
@@ -130,9 +136,7 @@ class NodeAgent:
     async def work_until_stopped(self) -> None:
         """Wait for the first signal to stop."""
         leaving = asyncio.create_task(self._leaving.wait())
-        reporting = asyncio.create_task(
-            self._service_manager.report(loop_turned, lambda: service_status(self._config.name, self._sessions))
-        )
+        reporting = asyncio.create_task(self._service_manager.report(loop_turned, self._status_line))
         tasks = [leaving, reporting, *self._background, *self._session_tasks]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
@@ -158,6 +162,15 @@ class NodeAgent:
             log.info("gale-node stops, the load balancers know")
         else:
             log.warning("gale-node stops, and no load balancer has committed its goodbye: they will miss its checks")
+
+    async def _renew_if_due(self, now: datetime) -> None:
+        tls = self._config.tls
+        if tls and tls.renew and self._credentials:
+            await renew_if_due(tls, self._credentials, [session.server for session in self._sessions], now)
+
+    def _status_line(self) -> str:
+        parts = service_status(self._config.name, self._sessions), self._conditions.text_of(NOT_RENEWED)
+        return "; ".join(filter(None, parts))
 
     def _stop_or_hurry(self) -> None:
         """Handle a signal to stop. The first one starts the drain, and the second one cuts it short."""

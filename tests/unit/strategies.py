@@ -4,6 +4,7 @@ from hypothesis import strategies as st
 
 from gale.core.apply import apply
 from gale.core.commands import (
+    AddJoinToken,
     Admit,
     Announce,
     Assign,
@@ -30,6 +31,7 @@ from gale.core.commands import (
     Release,
     RemoveNode,
     Report,
+    RevokeJoinToken,
     SetAlive,
     SetWeight,
     ShareSecret,
@@ -86,6 +88,7 @@ announcements = st.builds(
 reports = st.builds(Report, times, load_balancers, st.lists(observations, max_size=4).map(tuple))
 keys = st.sampled_from(["A" * 43 + "=", "B" * 43 + "=", "no key"])
 clients = st.sampled_from([("192.0.2.7",), ("192.0.2.7", "2001:db8::/32"), ("nobody",)])
+token_ids = st.sampled_from(["0000000a", "0000000b"])
 given_by = st.sampled_from([AuditInfo(), AuditInfo("operator anna", "new disks")])
 orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Drain, times, nodes, st.booleans(), given_by),
@@ -100,6 +103,8 @@ orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Admit, times, nodes, keys, st.sampled_from(["10.1.0.1", "10.1.0.2"]), given_by),
     st.builds(Rekey, times, nodes, keys, st.booleans(), given_by),
     st.builds(Expel, times, nodes, given_by),
+    st.builds(AddJoinToken, times, token_ids, st.sampled_from(["lb", "node"]), st.just(bytes(32)), times, given_by),
+    st.builds(RevokeJoinToken, times, token_ids, given_by),
     st.builds(RemoveNode, times, nodes, given_by),
 )
 commands: st.SearchStrategy[Command] = st.one_of(

@@ -387,6 +387,11 @@ class FloatingAddress:
     def name(self) -> str:
         return self.identifying_addresses[0] if self.identifying_addresses else ""
 
+    @property
+    def own_sources(self) -> tuple[str, ...]:
+        """Return the public addresses that are also sources, which is possible if both sides share an interface."""
+        return tuple(address for address in self.source if address in self.public)
+
     def same(self, other: "FloatingAddress") -> bool:
         """Return whether both stand for the same addresses on the network, regardless of `prefer`."""
         own = self.public, self.source, self.routed, self.ranges

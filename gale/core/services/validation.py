@@ -115,7 +115,7 @@ def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
 
 def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callable[[SharedEntry], str]) -> None:
     """Check that no two floating addresses share an IP address, and that each has the sources that l4 needs."""
-    uses = Counter(address for floating in shared.floating for address in (*floating.public, *floating.source))
+    uses = Counter(address for floating in shared.floating for address in {*floating.public, *floating.source})
     translated = {
         address: service.name for service in shared.services if service.mode == "l4" for address in service.addresses
     }
@@ -129,6 +129,7 @@ def _require_floating(shared: SharedConfig, reserved: Reserved, describe: Callab
     for position, floating in enumerate(shared.floating):
         with within(describe(floating)):
             _require_unused(floating, uses, reserved.load_balancers)
+            _require_own_sources_usable(floating, shared)
             if floating.ranges:
                 rule = 'does not work with announce = "route": write a [[floating_address]] for each public address'
                 require(not floating.routed, "ranges", floating.ranges, rule)
@@ -158,6 +159,19 @@ def _require_unused(floating: FloatingAddress, uses: Counter[str], load_balancer
     if load_balancers is not None:
         known = f"must be one of load_balancer_quorum.addresses: {', '.join(load_balancers)}"
         require(floating.prefer in ("", *load_balancers), "prefer", floating.prefer, known)
+
+
+def _require_own_sources_usable(floating: FloatingAddress, shared: SharedConfig) -> None:
+    """Check that the nodes' replies can reach the holder of a public address that is also the source."""
+    for address in floating.own_sources:
+        rule = 'is the public address too, which does not work with announce = "route": choose another source'
+        require(not floating.routed, "source", address, rule)
+        for service in shared.services:
+            rule = (
+                f"is the public address too, and service {service.name} is {service.mode}, so its nodes would take that"
+                " address and keep their l4 replies: set source to another unused address in lb.toml, and reload"
+            )
+            require(service.mode == "l4" or address not in service.addresses, "source", address, rule)
 
 
 def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> None:

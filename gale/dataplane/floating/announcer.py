@@ -223,8 +223,9 @@ class AddressAnnouncer:
             # Load balancers probe for the holder at one address. Without `public`, that is the lowest one in use.
             probed = _answered(floating) or ranged[number][:1]
             others_in_ranges = ranged[number] if floating.public else ranged[number][1:]
+            only_sources = [source for source in floating.source if source not in floating.own_sources]
             for port, addresses, identifies_holder, is_ranged in (
-                (self._private, floating.source, not probed, False),
+                (self._private, only_sources, not probed, False),
                 (self._public, probed, True, False),
                 (self._public, others_in_ranges, False, True),
             ):
@@ -327,10 +328,11 @@ def _now_ms() -> int:
 def _address_entries(settings: DataplaneSettings) -> dict[bytes, bytes]:
     """Return the entries of the map `floating_addresses`.
 
-    Each has the number of the floating address, the side (0 is public), and whether a claim identifies the holder.
+    Each has the number of the floating address, the side (0 is public), and whether a claim identifies the holder. A
+    public address that is also the source counts as private, and the TC program then handles its ARP for both sides.
     """
     return {
-        packed(address): bytes((number, side, floating.routed or side == 0))
+        packed(address): bytes((number, side, floating.routed or address in floating.public))
         for number, floating in enumerate(settings.floating, 1)
         for side, addresses in enumerate((_answered(floating), floating.source))
         for address in addresses

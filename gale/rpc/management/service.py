@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 from gale.config import EffectiveConfig
 from gale.contracts import Backups, ConfigChanges, Operator
 from gale.core.hosts import Host
+from gale.net.joining import JoinPoint
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
@@ -17,6 +18,7 @@ from gale.rpc.management.editing import EditingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
 from gale.rpc.management.hosts import HostMethods
+from gale.rpc.management.join_tokens import JoinTokenMethods
 from gale.rpc.management.pages import Pages
 from gale.rpc.management.queries import QueryMethods
 from gale.rpc.management.roster import RosterMethods
@@ -42,6 +44,7 @@ class ManagementApi(services.ManagementServiceServicer):
         describe_host: Callable[[bool], Host] = lambda _: Host(""),
         unheld: Callable[[], Mapping[str, str]] = dict,
         backups: Backups | None = None,
+        join_point: Callable[[], JoinPoint] | None = None,
     ) -> None:
         """Create the service.
 
@@ -59,6 +62,7 @@ class ManagementApi(services.ManagementServiceServicer):
             CommandMethods(operator, fanout),
             RosterMethods(operator, fanout),
             ClientMethods(operator),
+            JoinTokenMethods(operator, join_point),
             FlowMethods(operator, fanout),
             FlowSharingMethods(operator, fanout),
             AddressMethods(operator, fanout),

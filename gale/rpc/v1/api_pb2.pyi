@@ -69,6 +69,13 @@ from gale.rpc.v1.orders_pb2 import SetBanRequest as SetBanRequest
 from gale.rpc.v1.orders_pb2 import SetDrainRequest as SetDrainRequest
 from gale.rpc.v1.orders_pb2 import SetDrainResponse as SetDrainResponse
 from gale.rpc.v1.orders_pb2 import SetWeightRequest as SetWeightRequest
+from gale.rpc.v1.tokens_pb2 import CreateJoinTokenRequest as CreateJoinTokenRequest
+from gale.rpc.v1.tokens_pb2 import CreateJoinTokenResponse as CreateJoinTokenResponse
+from gale.rpc.v1.tokens_pb2 import GetJoinTokensRequest as GetJoinTokensRequest
+from gale.rpc.v1.tokens_pb2 import GetJoinTokensResponse as GetJoinTokensResponse
+from gale.rpc.v1.tokens_pb2 import JoinTokenStatus as JoinTokenStatus
+from gale.rpc.v1.tokens_pb2 import RevokeJoinTokenRequest as RevokeJoinTokenRequest
+from gale.rpc.v1.tokens_pb2 import RevokeJoinTokenResponse as RevokeJoinTokenResponse
 from gale.rpc.v1.wireguard_pb2 import ExpelNodeRequest as ExpelNodeRequest
 from gale.rpc.v1.wireguard_pb2 import ExpelNodeResponse as ExpelNodeResponse
 from gale.rpc.v1.wireguard_pb2 import GetWireGuardPeersRequest as GetWireGuardPeersRequest

@@ -9,6 +9,7 @@ from gale.rpc.v1 import clients_pb2 as gale_dot_v1_dot_clients__pb2
 from gale.rpc.v1 import config_pb2 as gale_dot_v1_dot_config__pb2
 from gale.rpc.v1 import flows_pb2 as gale_dot_v1_dot_flows__pb2
 from gale.rpc.v1 import orders_pb2 as gale_dot_v1_dot_orders__pb2
+from gale.rpc.v1 import tokens_pb2 as gale_dot_v1_dot_tokens__pb2
 from gale.rpc.v1 import wireguard_pb2 as gale_dot_v1_dot_wireguard__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -221,6 +222,21 @@ class ManagementServiceStub:
                 '/gale.v1.ManagementService/FollowFlows',
                 request_serializer=gale_dot_v1_dot_flows__pb2.FollowFlowsRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_flows__pb2.FlowBatch.FromString,
+                _registered_method=True)
+        self.CreateJoinToken = channel.unary_unary(
+                '/gale.v1.ManagementService/CreateJoinToken',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.CreateJoinTokenRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.CreateJoinTokenResponse.FromString,
+                _registered_method=True)
+        self.GetJoinTokens = channel.unary_unary(
+                '/gale.v1.ManagementService/GetJoinTokens',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.GetJoinTokensRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.GetJoinTokensResponse.FromString,
+                _registered_method=True)
+        self.RevokeJoinToken = channel.unary_unary(
+                '/gale.v1.ManagementService/RevokeJoinToken',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.FromString,
                 _registered_method=True)
         self.InviteNode = channel.unary_unary(
                 '/gale.v1.ManagementService/InviteNode',
@@ -509,6 +525,26 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateJoinToken(self, request, context):
+        """These create, list and revoke the tokens with which load balancers and nodes join. Creating one fails with
+        FAILED_PRECONDITION if the load balancer has no `tls.ca_key`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetJoinTokens(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeJoinToken(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def InviteNode(self, request, context):
         """These invite, expel and rekey a node of gale's WireGuard network, and list the tunnels. They fail with
         FAILED_PRECONDITION if gale does not manage a WireGuard network.
@@ -715,6 +751,21 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.FollowFlows,
                     request_deserializer=gale_dot_v1_dot_flows__pb2.FollowFlowsRequest.FromString,
                     response_serializer=gale_dot_v1_dot_flows__pb2.FlowBatch.SerializeToString,
+            ),
+            'CreateJoinToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateJoinToken,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.CreateJoinTokenRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.CreateJoinTokenResponse.SerializeToString,
+            ),
+            'GetJoinTokens': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetJoinTokens,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.GetJoinTokensRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.GetJoinTokensResponse.SerializeToString,
+            ),
+            'RevokeJoinToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeJoinToken,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.SerializeToString,
             ),
             'InviteNode': grpc.unary_unary_rpc_method_handler(
                     servicer.InviteNode,
@@ -1672,6 +1723,87 @@ class ManagementService:
             '/gale.v1.ManagementService/FollowFlows',
             gale_dot_v1_dot_flows__pb2.FollowFlowsRequest.SerializeToString,
             gale_dot_v1_dot_flows__pb2.FlowBatch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateJoinToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/CreateJoinToken',
+            gale_dot_v1_dot_tokens__pb2.CreateJoinTokenRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.CreateJoinTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetJoinTokens(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetJoinTokens',
+            gale_dot_v1_dot_tokens__pb2.GetJoinTokensRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.GetJoinTokensResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeJoinToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/RevokeJoinToken',
+            gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -81,6 +81,8 @@ class Command(_message.Message):
     BAN_CLIENTS_FIELD_NUMBER: _builtins.int
     REMOVE_NODE_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    ADD_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
+    REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     SET_ROSTER_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
@@ -135,6 +137,10 @@ class Command(_message.Message):
     @_builtins.property
     def restore(self) -> Global___Restore: ...
     @_builtins.property
+    def add_join_token(self) -> Global___AddJoinToken: ...
+    @_builtins.property
+    def revoke_join_token(self) -> Global___RevokeJoinToken: ...
+    @_builtins.property
     def set_roster(self) -> Global___SetRoster: ...
     @_builtins.property
     def given(self) -> Global___Given:
@@ -169,18 +175,98 @@ class Command(_message.Message):
         ban_clients: Global___BanClients | None = ...,
         remove_node: Global___RemoveNode | None = ...,
         restore: Global___Restore | None = ...,
+        add_join_token: Global___AddJoinToken | None = ...,
+        revoke_join_token: Global___RevokeJoinToken | None = ...,
         set_roster: Global___SetRoster | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "set_roster"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class AddJoinToken(_message.Message):
+    """AddJoinToken lets machines of one role, "lb" or "node", join for some time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    FOR_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    role: _builtins.str
+    digest: _builtins.bytes
+    """This is the SHA-256 hash of the token's secret."""
+    for_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        role: _builtins.str = ...,
+        digest: _builtins.bytes = ...,
+        for_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "for_ms", b"for_ms", "id", b"id", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddJoinToken: _TypeAlias = AddJoinToken  # noqa: Y015
+
+@_typing.final
+class RevokeJoinToken(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeJoinToken: _TypeAlias = RevokeJoinToken  # noqa: Y015
+
+@_typing.final
+class JoinToken(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    role: _builtins.str
+    digest: _builtins.bytes
+    expires_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        role: _builtins.str = ...,
+        digest: _builtins.bytes = ...,
+        expires_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_ms", b"expires_ms", "id", b"id", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JoinToken: _TypeAlias = JoinToken  # noqa: Y015
 
 @_typing.final
 class Restore(_message.Message):
@@ -2199,6 +2285,7 @@ class SnapshotHead(_message.Message):
     DRAINED_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     MESH_FIELD_NUMBER: _builtins.int
+    JOIN_TOKENS_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     ROSTER_FIELD_NUMBER: _builtins.int
@@ -2233,6 +2320,8 @@ class SnapshotHead(_message.Message):
     @_builtins.property
     def mesh(self) -> _containers.RepeatedCompositeFieldContainer[Global___MeshNode]: ...
     @_builtins.property
+    def join_tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___JoinToken]: ...
+    @_builtins.property
     def files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This has the digest of each load balancer's file."""
 
@@ -2260,6 +2349,7 @@ class SnapshotHead(_message.Message):
         drained: _abc.Iterable[_builtins.str] | None = ...,
         secret: _builtins.bytes = ...,
         mesh: _abc.Iterable[Global___MeshNode] | None = ...,
+        join_tokens: _abc.Iterable[Global___JoinToken] | None = ...,
         birth: _builtins.str = ...,
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         roster: Global___Roster | None = ...,
@@ -2267,7 +2357,7 @@ class SnapshotHead(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference", "roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "join_tokens", b"join_tokens", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reference: _TypeAlias = _typing.Literal["reference"]  # noqa: Y015
     _WhichOneofArgType__reference: _TypeAlias = _typing.Literal["_reference", b"_reference"]  # noqa: Y015

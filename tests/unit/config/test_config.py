@@ -83,6 +83,7 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
         "state.directory": "/var/lib/gale",
         "tls.ca": "/ca.crt",
         "tls.cert": "/lb.crt",
+        "tls.join_port": "5554",
         "tls.optional": "false",
         "web.address": "loopback",
         "web.names": "",

@@ -1,0 +1,5 @@
+"""Sets this machine up as a load balancer or a node, for `gale-ctl cluster init`, `cluster join` and `node join`.
+
+`network` finds the interfaces, `files` writes the keys and the configuration without ever overwriting one, and `unit`
+starts the daemon under systemd. The commands themselves are in subcommands/joining.py.
+"""

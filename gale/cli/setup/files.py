@@ -1,0 +1,165 @@
+"""Writes the keys, certificates and configuration file of a machine that founds or joins a cluster."""
+
+import json
+import os
+import pwd
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gale.cli.preflight import USER
+from gale.config.lb import PrivateInterface
+from gale.config.reading import JOIN_PORT
+from gale.config.writing import to_toml
+from gale.errors import HostError
+from gale.files import make_directory, write_durably
+
+ETC = Path("/etc/gale")
+
+
+@dataclass(frozen=True, slots=True)
+class MachineFiles:
+    """MachineFiles are the paths of one daemon's configuration and certificates. `role` is "lb" or "node"."""
+
+    role: str
+
+    @property
+    def config(self) -> Path:
+        return ETC / f"{self.role}.toml"
+
+    @property
+    def directory(self) -> Path:
+        """Return the directory of the certificates. It belongs to the daemon, which renews them."""
+        return ETC / "tls" / self.role
+
+    @property
+    def ca(self) -> Path:
+        return self.directory / "ca.crt"
+
+    @property
+    def ca_key(self) -> Path:
+        return self.directory / "ca.key"
+
+    @property
+    def cert(self) -> Path:
+        return self.directory / "machine.crt"
+
+    @property
+    def key(self) -> Path:
+        return self.directory / "machine.key"
+
+    def write(self, path: Path, content: bytes, *, replace: bool = False) -> None:
+        """Write one of the files. One that exists is kept unless `replace` is set. Raises HostError."""
+        with _writing(path):
+            for directory, mode in ((ETC, 0o755), (self.directory.parent, 0o755), (self.directory, 0o700)):
+                if not directory.exists():
+                    make_directory(directory, mode)
+                    directory.chmod(mode)  # Root's umask may be stricter.
+            with suppress(FileExistsError):
+                write_durably(path, content, 0o644 if path.suffix == ".crt" else 0o600, replace=replace)
+
+    def hand_to_daemon(self) -> None:
+        """Let the user of the systemd units read the configuration and own the certificates, if that user exists.
+
+        Others cannot read the configuration, because health checks may contain passwords. Raises HostError.
+        """
+        with suppress(KeyError), _writing(self.directory):
+            user = pwd.getpwnam(USER)
+            if self.config.stat().st_mode & 0o777 == 0o600:
+                os.chown(self.config, 0, user.pw_gid)
+                self.config.chmod(0o640)
+            for path in (self.ca, self.ca_key, self.cert, self.key, self.directory):
+                with suppress(FileNotFoundError):
+                    os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HostError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+LB, NODE = MachineFiles("lb"), MachineFiles("node")
+
+
+def lb_toml(
+    public: str,
+    private: str,
+    load_balancers: Sequence[str],
+    shared: Mapping[str, Any],
+    ports: Mapping[str, int],
+    join_port: int = JOIN_PORT,
+) -> str:
+    """Return the text of lb.toml. `shared` has the tables that all load balancers have in common."""
+    defaults = PrivateInterface()
+    other_ports = "".join(f"{key} = {port}\n" for key, port in ports.items() if port != getattr(defaults, key, port))
+    tables = dict(shared)
+    announce = "".join(f"{key} = {json.dumps(value)}\n" for key, value in tables.pop("public_interface", {}).items())
+    return f"""\
+# gale-ctl has written this file, and will not change it again. /etc/gale/lb.toml.sample and the manual have all keys.
+
+# Clients arrive here. Add services with gale-ctl service set, or as [[service]] below.
+[public_interface]
+net_interface_public = {json.dumps(public)}
+clients_port = false
+{announce}
+# Nodes and the other load balancers are reached through this interface.
+[private_interface]
+net_interface_private = {json.dumps(private)}
+{other_ports}
+# The cluster keeps the list of load balancers itself. These addresses are only for the first contact.
+[load_balancer_quorum]
+managed = true
+addresses = {_entries(load_balancers, ports.get("load_balancer_port", defaults.load_balancer_port))}
+
+# With the authority's key, gale-lb admits machines that have a token, and renews certificates.
+[tls]
+ca = "{LB.ca}"
+cert = "{LB.cert}"
+key = "{LB.key}"
+ca_key = "{LB.ca_key}"
+{_join_port(join_port)}
+# One load balancer at a time answers for a floating address. Clients connect to `public`, and nodes see `source`.
+{to_toml(tables)}"""
+
+
+def node_toml(name: str, load_balancers: Sequence[str], node_port: int, join_port: int) -> str:
+    """Return the text of node.toml. `load_balancers` has the "IP:PORT" of their Raft ports."""
+    addresses = [f"{address.rpartition(':')[0]}:{node_port}" for address in load_balancers]
+    return f"""\
+# gale-ctl has written this file, and will not change it again. /etc/gale/node.toml.sample and the manual have all keys.
+
+# These addresses are only for the first contact. gale-node learns of other load balancers by itself.
+[load_balancer]
+addresses = {_entries(addresses, PrivateInterface().node_port)}
+
+[node]
+name = {json.dumps(name)}
+
+[tls]
+ca = "{NODE.ca}"
+cert = "{NODE.cert}"
+key = "{NODE.key}"
+renew = true
+{_join_port(join_port)}
+# Say how to check the server on this machine, and run systemctl reload gale-node.
+# [health]
+# http = "http://127.0.0.1:80/"
+"""
+
+
+def _entries(addresses: Sequence[str], usual_port: int) -> str:
+    """Write each "IP:PORT" as an entry of a TOML array, without the port if that is the usual one."""
+    entries = []
+    for address in addresses:
+        ip, _, port = address.rpartition(":")
+        entries.append(json.dumps(ip) if int(port) == usual_port else f"{{ ip = {json.dumps(ip)}, port = {port} }}")
+    return f"[{', '.join(entries)}]"
+
+
+def _join_port(port: int) -> str:
+    return "" if port == JOIN_PORT else f"join_port = {port}\n"

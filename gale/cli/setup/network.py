@@ -1,0 +1,92 @@
+"""Finds out where this machine is in its networks, and whether an address is free."""
+
+import socket
+import time
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface
+
+from gale.dataplane.packets import probe
+from gale.errors import ConfigError, HostError
+from gale.linux.netlink import dumps
+
+_ETH_P_ARP = 0x0806
+_ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)  # These are positions in the frame.
+PROBES, PROBE_WAIT_S = 2, 0.25
+
+
+def own_addresses() -> list[tuple[str, IPv4Interface]]:
+    """Return each IPv4 address of this machine with the name of its interface, except those of the loopback one."""
+    links = dumps.interfaces()
+    return [
+        (links[entry.interface].name, IPv4Interface(f"{entry.address}/{entry.prefix}"))
+        for entry in dumps.addresses()
+        if entry.version == 4 and entry.interface in links and links[entry.interface].name != "lo"
+    ]
+
+
+def place_of(address: str, interface: str | None, option: str) -> tuple[str, str]:
+    """Return the interface whose network has an address, and this machine's own address on it. Raises ConfigError.
+
+    If the operator has named an `interface` with `option`, its network need not have the address.
+    """
+    present = own_addresses()
+    candidates = [(name, own) for name, own in present if interface in (None, name)]
+    in_network = [(name, own) for name, own in candidates if IPv4Address(address) in own.network]
+    for _, own in in_network:
+        if own.network.prefixlen < 31 and IPv4Address(address) in (own.network[0], own.network[-1]):
+            raise ConfigError(f"{address} is the first or last address of {own.network}, which no machine can have")
+    names = sorted({name for name, _ in in_network})
+    if len(names) > 1:
+        raise ConfigError(f"{address} is in the network of {' and '.join(names)}: choose one with {option}")
+    if in_network or (interface and candidates):
+        name, own = (in_network or candidates)[0]
+        return name, str(own.ip)
+    has = ", ".join(f"{own} on {name}" for name, own in present) or "no IPv4 address"
+    if interface:
+        raise ConfigError(f"{option} {interface}: no such interface has an IPv4 address; this machine has {has}")
+    raise ConfigError(f"{address} is in no network of this machine, which has {has}: check it, or give {option}")
+
+
+def place_towards(ip: str) -> tuple[str, str]:
+    """Return the interface and the address from which this machine reaches another one. Raises GaleError."""
+    with socket.socket(type=socket.SOCK_DGRAM) as route:
+        try:
+            route.connect((ip, 1))  # This sends nothing. The kernel only looks up the route.
+        except OSError as error:
+            raise HostError(f"{ip}: cannot be reached: {error.strerror}") from error
+        source = route.getsockname()[0]
+    for name, own in own_addresses():
+        if str(own.ip) == source != ip:
+            return name, source
+    raise ConfigError(f"{ip} is this machine: give the address of another load balancer of the cluster")
+
+
+def require_unused(address: str, interface: str) -> None:
+    """Raise HostError if this machine has an address, or if another one answers ARP for it.
+
+    gale would announce the address as its own, and so take it away from that machine.
+    """
+    if any(str(own.ip) == address for _, own in own_addresses()):
+        raise HostError(f"{address} is this machine's own address: choose one that no machine has, so that it can move")
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ARP)) as link:
+        try:
+            link.bind((interface, _ETH_P_ARP))
+            mac = link.getsockname()[4]
+            for _ in range(PROBES if len(mac) == 6 else 0):
+                link.send(probe(mac, address)[0])
+                if holder := _await_claim(link, address):
+                    raise HostError(f"{address} is in use by the machine with the MAC address {holder}: choose another")
+        except OSError as error:
+            raise HostError(f"{interface}: cannot send: {error.strerror}") from error
+
+
+def _await_claim(link: socket.socket, address: str) -> str:
+    """Return the MAC address of a machine that sends ARP from this address, or an empty string after a short wait."""
+    end_s = time.monotonic() + PROBE_WAIT_S
+    with suppress(TimeoutError):
+        while (left_s := end_s - time.monotonic()) > 0:
+            link.settimeout(left_s)
+            frame = link.recv(64)
+            if frame[_ARP_SENDER] == IPv4Address(address).packed:
+                return frame[_ARP_SENDER_MAC].hex(":")
+    return ""

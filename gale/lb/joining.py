@@ -1,0 +1,156 @@
+"""Serves the join port, which admits new machines and renews nodes' certificates. net/joining.py has the protocol."""
+
+import asyncio
+import socket
+from collections.abc import Iterable
+from datetime import UTC, datetime
+
+import msgspec
+import structlog
+from cryptography import x509
+
+from gale.conditions import ConditionTracker
+from gale.config import LbConfig
+from gale.contracts import Operator
+from gale.core.commands import AuditInfo, Noted
+from gale.core.conditions import Condition
+from gale.core.join_tokens import why_not_admitted
+from gale.errors import ConsensusError, HostError
+from gale.lb.authority import Authority
+from gale.lb.feature import Feature
+from gale.log import Refusals
+from gale.net.certificates import fingerprint
+from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinPoint, JoinRequest, Reply, Request
+from gale.net.listener import Bounds, LimitedListener
+from gale.net.renewal import keep_renewed
+from gale.net.tls import Credentials, Identity, Role, identity, key_id
+from gale.rpc.management.roster import add_load_balancer
+
+log = structlog.get_logger()
+
+BOUNDS = Bounds(connections=64, per_source=4, read_ahead=REQUEST_MAX)
+REFUSED_AFTER_S = 1.0
+"""A refused request keeps its connection for this long. With BOUNDS, an address can try four tokens a second."""
+REQUEST_WITHIN_S = 3.0
+READ_WITHIN_S = 10.0
+HANDSHAKE_S = 3.0
+JOIN_AGAIN = "stop gale-lb, delete /etc/gale/lb.toml, /etc/gale/tls/lb and /var/lib/gale, and join again"
+
+
+class JoinPort(Feature):
+    """The JoinPort exchanges tokens for certificates, and keeps this load balancer's own certificate valid.
+
+    Creating it binds the "IP:PORT" `address`, and raises HostError if that is in use.
+    """
+
+    name = "certificate"
+
+    def __init__(
+        self, address: str, config: LbConfig, authority: Authority, credentials: Credentials, refusals: Refusals
+    ) -> None:
+        self._address = address
+        self._config = config
+        self._authority = authority
+        self._credentials = credentials
+        self._refusals = refusals
+        self._conditions = ConditionTracker()
+        ip, _, port = address.rpartition(":")
+        try:
+            bound = socket.create_server((ip, int(port)))
+        except OSError as error:
+            raise HostError(f"tls.join_port: cannot listen on {address}: is another program using it?") from error
+        self._listener = LimitedListener(
+            bound, BOUNDS, refusals, credentials.optional_client_auth_context, handshake_s=HANDSHAKE_S
+        )
+
+    def point(self) -> JoinPoint:
+        return JoinPoint(self._address, fingerprint(x509.load_pem_x509_certificate(self._credentials.pem()[0])))
+
+    async def run(self, operator: Operator) -> None:
+        """Answer requests and renew the certificate, until this is cancelled."""
+        self._operator = operator
+        self._listener.open(self._serve)
+        await keep_renewed(lambda now: asyncio.to_thread(self._authority.renew_if_due, now), self._conditions)
+
+    def conditions(self) -> Iterable[Condition]:
+        return self._conditions
+
+    def close(self) -> None:
+        self._listener.close()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+        line = await asyncio.wait_for(reader.readline(), REQUEST_WITHIN_S)
+        try:
+            request: Request = msgspec.json.decode(line, type=Request)
+            if isinstance(request, AuthorityRequest):
+                reply = Reply(authority=self._credentials.pem()[0].decode())
+            elif isinstance(request, JoinRequest):
+                reply = await self._join(request, source)
+            else:
+                reply = self._renew(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+        except (msgspec.DecodeError, RecursionError):
+            reply = Reply(refusal="the request is not understood: do both machines run the same version of gale?")
+        except ConsensusError as error:
+            reply = Reply(refusal=f"the cluster cannot be changed now ({error}): see gale-ctl status, and try again")
+        except (ValueError, HostError) as error:
+            reply = Reply(refusal=str(error))
+        if reply.refusal:
+            self._refusals.note(event="join refused", source=source, reason=reply.refusal)
+            await asyncio.sleep(REFUSED_AFTER_S)
+        if not writer.transport.is_closing():
+            writer.write(msgspec.json.encode(reply) + b"\n")
+            # The listener aborts the connection afterwards, so wait until the client has the reply and closes it.
+            await asyncio.wait_for(reader.read(1), READ_WITHIN_S)
+
+    async def _join(self, request: JoinRequest, source: str) -> Reply:
+        """Admit a machine. Raises ValueError with the reason for a refusal, ConsensusError or HostError."""
+        self._require_token(request)  # This comes first, so that only the holder of a token causes a log entry.
+        await self._operator.barrier()
+        self._require_token(request)  # It may have been revoked at another load balancer a moment ago.
+        who = Identity(Role(request.role), request.name)
+        self._require_free_name(who, source)
+        certificate = self._authority.certify(who, request.public_key.encode(), datetime.now(UTC))
+        config, authority = self._config, self._authority.pair()
+        is_load_balancer = who.role is Role.LOAD_BALANCER
+        audit = AuditInfo(f"token {request.token_id}")
+        if is_load_balancer:
+            key = key_id(x509.load_pem_x509_certificate(certificate).public_key())
+            if key in self._operator.state.revoked:
+                raise ValueError(f"{who.name} was removed from the cluster, and its key is revoked: {JOIN_AGAIN}")
+            await add_load_balancer(self._operator, f"{who.name}:{config.raft_port}", key, audit)
+        await self._operator.commit_command(
+            Noted(0, audit.who, "valid", "used", f"{who} at {source} gets a certificate", audit)
+        )
+        state = self._operator.state
+        return Reply(
+            authority=authority.certificate.decode(),
+            certificate=certificate.decode(),
+            authority_key=authority.key.decode() if is_load_balancer else "",
+            load_balancers=state.roster.addresses or (self._operator.address,),
+            ports={"node_port": config.node_port, "api_port": config.api_port, "load_balancer_port": config.raft_port},
+            one_interface=config.public_interface == config.private_interface,
+            shared=state.file.tables() if is_load_balancer else {},
+        )
+
+    def _require_token(self, request: JoinRequest) -> None:
+        now_ms = int(datetime.now(UTC).timestamp() * 1_000)
+        if reason := why_not_admitted(self._operator.state, request.token_id, request.secret, request.role, now_ms):
+            raise ValueError(reason)
+
+    def _require_free_name(self, who: Identity, source: str) -> None:
+        """Raise ValueError if a certificate with this name would let the caller pose as another machine."""
+        if who.role is Role.LOAD_BALANCER:
+            if who.name != source:
+                raise ValueError(f"{who.name} connects from {source}: load balancers must reach each other without NAT")
+            return
+        node = self._operator.state.nodes.get(who.name)
+        if node and node.phase.forwards and node.info.address != source:
+            raise ValueError(f"node {who.name} runs at {node.info.address}: choose another --name, or stop it first")
+
+    def _renew(self, der: bytes | None) -> Reply:
+        """Renew the certificate that the handshake has verified. This needs no quorum. Raises ValueError, HostError."""
+        if not der or (who := identity(der)).role is not Role.NODE:
+            raise ValueError("only a node can renew its certificate here, and it must connect with that certificate")
+        certificate = self._authority.recertify(x509.load_der_x509_certificate(der), datetime.now(UTC))
+        log.info("certificate issued", certificate=str(who))
+        return Reply(authority=self._credentials.pem()[0].decode(), certificate=certificate.decode())

@@ -1,0 +1,187 @@
+"""Tests tokens, the join port and the renewal of certificates, with real TLS on loopback."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from gale.config.lb import LbTls, parse_lb
+from gale.config.node import NodeTls
+from gale.core.commands import AddJoinToken, RevokeJoinToken
+from gale.core.join_tokens import TOKENS_MAX, digest_of
+from gale.core.outcome import Rejected
+from gale.errors import HostError, RefusedError, RemoteError
+from gale.lb import joining
+from gale.lb.authority import Authority
+from gale.lb.joining import JoinPort
+from gale.log import Refusals
+from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, write
+from gale.net.joining import JoinRequest, RenewalRequest, Reply, Token, ask, pinned_context
+from gale.net.tls import Credentials, Identity, Role, read_certificates
+from gale.node.renewal import renew_if_due
+from tests.rpc.box import Box, ctl, load_balancer
+from tests.timeouts import WAIT_S
+
+LB, WEB = Identity(Role.LOAD_BALANCER, "127.0.0.1"), Identity(Role.NODE, "web-1")
+HOUR_MS = 3_600_000
+
+
+def ago(days: int) -> datetime:
+    return datetime.now(UTC) - timedelta(days=days)
+
+
+def tls_files(folder: Path, ca: Pair, issued: datetime) -> LbTls:
+    (ca_cert, ca_key), (cert, key) = write(folder, "ca", ca), write(folder, "lb", issue(ca, LB, issued))
+    return LbTls(ca_cert, cert, key, ca_key=ca_key)
+
+
+@dataclass
+class Cluster:
+    """A Cluster is one load balancer with its join port."""
+
+    box: Box
+    port: JoinPort
+    ca: Pair
+    refusals: Refusals
+
+    async def token(self, role: str = "node", for_ms: int = HOUR_MS) -> Token:
+        token = replace(Token.generate(), authority=self.port.point().authority)
+        await self.box.operator.commit_command(AddJoinToken(0, token.id, role, digest_of(token.secret), for_ms))
+        return token
+
+    async def join(self, token: Token, role: str = "node", name: str = "web-1", key: bytes = b"") -> Reply:
+        address = self.port.point().address
+        request = JoinRequest(role, name, token.id, token.secret, (key or public_key_of(make_key())).decode())
+        return await ask(address, await pinned_context(address, token), request)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr(joining, "REFUSED_AFTER_S", 0.0)
+    monkeypatch.setattr(joining, "HANDSHAKE_S", WAIT_S)
+    monkeypatch.setattr(joining, "REQUEST_WITHIN_S", WAIT_S)
+    ca, refusals = make_ca(ago(400)), Refusals("refused")
+    tls = tls_files(tmp_path, ca, ago(0))
+    config = parse_lb(tmp_path, '[public_interface]\nnet_interface_public = "eth0"')
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    port = JoinPort(
+        address, config, Authority(tls, tmp_path / "ca.key"), Credentials(tls.ca, tls.cert, tls.key), refusals
+    )
+    async with load_balancer() as box:
+        running = asyncio.create_task(port.run(box.operator))
+        yield Cluster(box, port, ca, refusals)
+        running.cancel()
+        port.close()
+
+
+async def test_a_node_gets_a_certificate_for_its_own_key_and_no_secret(cluster: Cluster, tmp_path: Path) -> None:
+    token, key = await cluster.token(), make_key()
+    reply = await cluster.join(Token.parse(token.text), key=public_key_of(key))
+    files = write(tmp_path, "web", Pair(reply.certificate.encode(), key))
+    assert Credentials(tmp_path / "ca.crt", *files).who == WEB
+    assert (reply.authority_key, reply.shared) == ("", {})
+    state = cluster.box.operator.state
+    assert state.transitions[-1].cause == "node web-1 at 127.0.0.1 gets a certificate"
+    assert token.secret not in repr(state)
+
+
+async def test_each_refusal_says_why(cluster: Cluster) -> None:
+    revoked = await cluster.token()
+    token, for_lbs, expired = await cluster.token(), await cluster.token("lb"), await cluster.token(for_ms=1)
+    await cluster.box.operator.commit_command(RevokeJoinToken(0, revoked.id))
+    await asyncio.sleep(0.002)
+    attempts = {
+        "the token is wrong": lambda: cluster.join(replace(token, secret="0" * 32)),
+        "was revoked": lambda: cluster.join(revoked),
+        "the token has expired": lambda: cluster.join(expired),
+        "admits only nodes: .* create on": lambda: cluster.join(token, "lb", "127.0.0.1"),
+        "admits only nodes": lambda: cluster.join(token, "operator", "anna"),
+        "admits only load balancers": lambda: cluster.join(for_lbs),
+        "connects from 127.0.0.1": lambda: cluster.join(for_lbs, "lb", "192.0.2.7"),
+        "a name has 1 to 64": lambda: cluster.join(token, name="web 1"),
+        "not an EC P-256 key": lambda: cluster.join(token, key=b"no key"),
+    }
+    for reason, attempt in attempts.items():
+        with pytest.raises(RefusedError, match=reason):
+            await attempt()
+    assert cluster.refusals.count == len(attempts)
+    assert not [event for event in cluster.box.operator.state.transitions if event.after == "used"]
+
+
+async def test_the_secret_is_not_sent_to_another_authority(cluster: Cluster) -> None:
+    other = fingerprint(x509.load_pem_x509_certificate(make_ca(ago(0)).certificate))
+    with pytest.raises(RemoteError, match="the token was not sent"):
+        await cluster.join(replace(await cluster.token(), authority=other))
+
+
+async def test_a_refused_address_has_to_wait(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    token, address = await cluster.token(), cluster.port.point().address
+    context = await pinned_context(address, token)
+    monkeypatch.setattr(joining, "REFUSED_AFTER_S", 10 * WAIT_S)
+    guess = JoinRequest("node", "web-1", token.id, "0" * 32, "")
+    guesses = [asyncio.create_task(ask(address, context, guess)) for _ in range(joining.BOUNDS.per_source + 1)]
+    done, waiting = await asyncio.wait(guesses, return_when=asyncio.FIRST_COMPLETED)
+    for task in waiting:
+        task.cancel()
+    assert all("only a few attempts at once" in str(task.exception()) for task in done)
+
+
+async def test_the_number_of_tokens_is_limited(cluster: Cluster) -> None:
+    for _ in range(TOKENS_MAX):
+        await cluster.token()
+    outcome = await cluster.box.operator.commit_command(AddJoinToken(0, "0" * 8, "lb", bytes(32), HOUR_MS))
+    assert isinstance(outcome, Rejected)
+    assert "which is the limit" in outcome.reason
+
+
+async def test_tokens_need_an_authority() -> None:
+    async with load_balancer() as box:
+        assert "has no tls.ca_key" in await ctl(box.api, "cluster", "token", "create", code=1)
+
+
+async def test_a_node_renews_at_the_first_load_balancer_that_answers(cluster: Cluster, tmp_path: Path) -> None:
+    cert, key = write(tmp_path, "web", issue(cluster.ca, WEB, ago(250)))
+    port = int(cluster.port.point().address.rpartition(":")[2])
+    tls = NodeTls(tmp_path / "ca.crt", cert, key, renew=True, join_port=port)
+    own, before = Credentials(tls.ca, cert, key, reload_interval_s=0), cert.read_bytes()
+    await renew_if_due(tls, own, ["127.0.0.1:7070"], ago(10))
+    assert cert.read_bytes() == before
+    with pytest.raises(RemoteError, match=r"it expires on .* no load balancer renews it: 127\.0\.0\.2"):
+        await renew_if_due(tls, own, ["127.0.0.2:7070"], ago(0))
+    await renew_if_due(tls, own, ["127.0.0.2:7070", "127.0.0.1:7070"], ago(0))
+    assert own.valid_until > ago(-360)
+
+
+async def test_only_nodes_renew_at_the_join_port(cluster: Cluster, tmp_path: Path) -> None:
+    address = cluster.port.point().address
+    files = write(tmp_path, "anna", issue(cluster.ca, Identity(Role.OPERATOR, "anna"), ago(0)))
+    operator = Credentials(tmp_path / "ca.crt", *files).client_context()
+    for context in (operator, await pinned_context(address, await cluster.token())):
+        with pytest.raises(RefusedError, match="only a node can renew"):
+            await ask(address, context, RenewalRequest())
+
+
+def test_a_load_balancer_renews_its_expired_certificate_and_an_old_authority(tmp_path: Path) -> None:
+    ca = make_ca(ago(3_000))
+    tls = tls_files(tmp_path, ca, ago(400))
+    node = write(tmp_path, "web", issue(ca, WEB, ago(1)))
+    pinned = fingerprint(read_certificates(tls.ca)[0])
+    Authority(tls, tmp_path / "ca.key").renew_if_due(ago(0))
+    (authority,) = read_certificates(tls.ca)
+    assert (authority.not_valid_after_utc > ago(-3_600), fingerprint(authority)) == (True, pinned)
+    assert Credentials(tls.ca, tls.cert, tls.key).valid_until > ago(-360)
+    assert Credentials(tls.ca, *node).who == WEB, "earlier certificates stay valid"
+    (old_authority, _) = write(tmp_path, "old", ca)
+    assert Credentials(old_authority, tls.cert, tls.key).who == LB, "machines with the old authority accept new ones"
+
+
+def test_a_wrong_key_of_the_authority_is_reported_before_it_is_needed(tmp_path: Path) -> None:
+    tls = tls_files(tmp_path, make_ca(ago(0)), ago(0))
+    with pytest.raises(HostError, match="is not the key of the first certificate"):
+        Authority(tls, tls.key).renew_if_due(ago(0))

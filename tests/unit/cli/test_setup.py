@@ -1,0 +1,97 @@
+"""Tests the files and units that `gale-ctl cluster init`, `cluster join` and `node join` write."""
+
+import sys
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+import pytest
+
+from gale.cli.setup import files, network, unit
+from gale.cli.setup.files import LB, lb_toml, node_toml
+from gale.config import load_node
+from gale.config.lb import parse_lb
+from gale.dataplane.services import require_unassigned
+from gale.errors import ConfigError, HostError
+from gale.net.joining import Token
+
+ADDRESS = "192.168.1.50"
+ONE_ADDRESS = {"floating_address": [{"public": [ADDRESS], "source": [ADDRESS]}]}
+FIRST = lb_toml("eth0", "eth0", ["192.168.1.2:9090"], ONE_ADDRESS, {})
+
+
+def test_the_first_file_is_short_and_has_no_service() -> None:
+    config = parse_lb(LB.config, FIRST)
+    assert (config.managed, config.shared.services, config.warnings) == (True, (), ())
+    assert len([line for line in FIRST.splitlines() if line and not line.startswith("#")]) <= 16
+
+
+def test_a_new_load_balancer_gets_the_shared_tables_and_the_ports() -> None:
+    more = '[[service]]\nname = "db"\nport = 5432\nnodes = ["192.168.1.21"]\ncheck = { command = ["ok", "a\\"b"] }\n'
+    shared = parse_lb(LB.config, FIRST + more).shared
+    ports = {"node_port": 7071, "api_port": 5555, "load_balancer_port": 9191}
+    text = lb_toml("eth0", "eth0", ["192.168.1.2:9191", "192.168.1.3:9191"], shared.tables(), ports, 6000)
+    config = parse_lb(LB.config, text)
+    assert config.shared.digest == shared.digest
+    assert (config.node_port, config.quorum) == (7071, ("192.168.1.2:9191", "192.168.1.3:9191"))
+    assert config.tls
+    assert config.tls.join_port == 6000
+
+
+def test_a_nodes_file_names_the_port_for_checks(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text(node_toml("web-1", ["192.168.1.2:9090"], 7071, 5554))
+    config = load_node(tmp_path / "node.toml")
+    assert (config.name, config.load_balancers) == ("web-1", ("192.168.1.2:7071",))
+    assert config.tls
+    assert config.tls.renew
+
+
+def test_an_address_is_its_own_source_only_for_l4_on_one_interface() -> None:
+    with pytest.raises(ConfigError, match="service video is l3, so its nodes would take that address"):
+        parse_lb(LB.config, FIRST + '[[service]]\nname = "video"\nport = 80\nmode = "l3"\n')
+    with pytest.raises(ConfigError, match='does not work with announce = "route"'):
+        parse_lb(LB.config, FIRST.replace("clients_port", 'announce = "route"\nclients_port'))
+    with pytest.raises(HostError, match="needs one interface for both sides"):
+        require_unassigned(parse_lb(LB.config, FIRST).shared.floating, "eth1", "eth0")
+
+
+def test_a_key_is_private_and_never_overwritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "ETC", tmp_path / "gale")
+    LB.write(LB.key, b"first")
+    LB.write(LB.key, b"second")
+    assert LB.key.read_bytes() == b"first"
+    assert [path.stat().st_mode & 0o777 for path in (LB.key, LB.directory)] == [0o600, 0o700]
+
+
+def test_the_interface_follows_from_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    present = [("eth0", IPv4Interface("192.168.1.2/24")), ("eth1", IPv4Interface("203.0.113.2/24"))]
+    monkeypatch.setattr(network, "own_addresses", lambda: present)
+    assert network.place_of("203.0.113.10", None, "--interface") == ("eth1", "203.0.113.2")
+    assert network.place_of("198.51.100.1", "eth1", "--interface") == ("eth1", "203.0.113.2")
+    for address, interface, reason in (
+        ("198.51.100.1", None, "in no network of this machine, which has 192.168.1.2/24 on eth0"),
+        ("192.168.1.255", None, "first or last address"),
+        (ADDRESS, "eth7", "no such interface"),
+    ):
+        with pytest.raises(ConfigError, match=reason):
+            network.place_of(address, interface, "--interface")
+
+
+def test_a_cut_token_is_refused_without_being_shown() -> None:
+    token = Token("0" * 8, "1" * 32, "2" * 32)
+    assert (Token.parse(f" {token.text}\n"), len(token.text)) == (token, 74)
+    with pytest.raises(ConfigError, match="not a whole token") as refusal:
+        Token.parse(token.text[:-1])
+    assert token.secret not in str(refusal.value)
+
+
+@pytest.mark.parametrize("role", ["lb", "node"])
+def test_a_unit_finds_an_installation_in_a_home_directory(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    venv = "/home/anna/100% pipx/gale"
+    monkeypatch.setattr(sys, "prefix", venv)
+    monkeypatch.setattr(sys, "executable", f"{venv}/bin/python")
+    lines = unit.for_this_installation((unit.UNITS / f"gale-{role}.service").read_text(), role).splitlines()
+    python = '"/home/anna/100%% pipx/gale/bin/python"'
+    assert f"ExecStart={python} -I -m gale.cli.{role} --config /etc/gale/{role}.toml" in lines
+    assert "ProtectHome=tmpfs" in lines
+    assert any(line.startswith("BindReadOnlyPaths=") and '"/home/anna/100%% pipx/gale"' in line for line in lines)
+    assert not [line for line in lines if "/usr/bin/gale" in line]
