@@ -1,6 +1,6 @@
-"""Certificates of a lab with [tls]: an authority of its own, one for each instance, and an operator's.
+"""Issues the certificates of a lab with TLS: a CA, one certificate per load balancer and node, and an operator's.
 
-Files are named like instances: lb-0.crt, node-0.crt, …, operator.crt.
+The files are named after the instances: lb-0.crt, node-0.crt and so on, and operator.crt.
 """
 
 import os
@@ -16,6 +16,7 @@ OPERATOR = "operator"
 
 
 def issue_all(directory: Path, topology: Topology) -> None:
+    """Create a CA in `directory`, and issue the certificates of the operator, the load balancers and the nodes."""
     now = datetime.now(UTC)
     ca = make_ca(now)
     write(directory, "ca", ca)
@@ -28,21 +29,22 @@ def issue_all(directory: Path, topology: Topology) -> None:
 
 
 def files(directory: Path, stem: str) -> dict[str, str]:
-    """The keys of [tls], and the options of who asks."""
+    """Return the paths of one certificate, its key and the CA, under the keys that the [tls] table uses."""
     return {"ca": f"{directory}/ca.crt", "cert": f"{directory}/{stem}.crt", "key": f"{directory}/{stem}.key"}
 
 
 def toml(directory: Path, stem: str) -> str:
+    """Return the [tls] table for the configuration file of the instance named `stem`."""
     lines = "".join(f'{key} = "{path}"\n' for key, path in files(directory, stem).items())
     return f"\n[tls]\n{lines}"
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """What makes gale-ctl an operator's."""
+    """Return the environment variables that make gale-ctl use the operator's certificate."""
     return {f"GALE_{key.upper()}": path for key, path in files(directory, OPERATOR).items()}
 
 
 def own_credentials() -> Credentials | None:
-    """Of a program of the lab that was given such an environment."""
+    """Return the credentials that this process's environment names, or None if it names none."""
     ca, cert, key = (os.environ.get(name) for name in ("GALE_CA", "GALE_CERT", "GALE_KEY"))
     return Credentials(Path(ca), Path(cert), Path(key)) if ca and cert and key else None

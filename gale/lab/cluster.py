@@ -25,13 +25,15 @@ from gale.lab.topology import API_PORT, Instance, InstanceRole, Topology, api_se
 from gale.node.drain import NO_NEW_FLOWS
 
 STOP_WITHIN_S = 10.0
-REMOVAL_GRACE_S = 0.3  # from the node's goodbye until the load balancers have taken it out
+REMOVAL_GRACE_S = 0.3  # The load balancers get this long to remove a node that has announced its drain.
 POLL_S = 0.05
 SWEEPS_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceStatus:
+    """An InstanceStatus is one row of `gale-lab status`. Its field names are the keys of the JSON output."""
+
     name: str
     role: InstanceRole
     namespace: str
@@ -41,14 +43,16 @@ class InstanceStatus:
 
 
 class Lab:
-    """All that it knows is on disk (store.py), so any process can go on with a lab that another one built.
+    """A Lab is a handle for the lab with a given prefix.
 
-    lab = Lab("gale-e2e")
-    lab.up(LabOptions(nodes=2))
-    lab.wait_routing(within_s=20)
-    with lab.traffic(rate=100) as traffic: ...
-    lab.kill("node-0")
-    lab.down()
+    All of its state is on disk (store.py), so any process can continue with a lab that another one built:
+
+      lab = Lab("gale-e2e")
+      lab.up(LabOptions(nodes=2))
+      lab.wait_routing(within_s=20)
+      with lab.traffic(rate=100) as traffic: ...
+      lab.kill("node-0")
+      lab.down()
     """
 
     def __init__(self, prefix: str = "gale") -> None:
@@ -56,11 +60,11 @@ class Lab:
         self.prefix = prefix
         self.store = Store(prefix)
 
-    # What is there
+    # Inspecting the lab
 
     @property
     def options(self) -> LabOptions:
-        """Raises LabError when there is no lab."""
+        """Return the options that the lab was built with. Raises LabError if there is no lab."""
         return self._record().options
 
     @property
@@ -69,45 +73,56 @@ class Lab:
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """Where gale-ctl asks: the load balancers that were started at some time."""
+        """Return the API addresses of the load balancers that have been started at least once."""
         record = self._record()
         lbs = record.options.topology(self.prefix).lbs
         return tuple(api_server(lb) for lb in lbs if lb.name in record.processes)
 
     def leftovers(self) -> bool:
-        """Whether anything of a lab is there, whole or not."""
+        """Return whether any part of a lab exists, even of one that is only half built or half removed."""
         return self.store.exists() or bool(self.store.namespaces())
 
     def status(self) -> list[InstanceStatus]:
         record = self._record()
         return [
-            InstanceStatus(i.name, i.role, i.namespace, self._is_running(record, i), i.public, i.private)
-            for i in record.options.topology(self.prefix).instances
+            InstanceStatus(
+                instance.name,
+                instance.role,
+                instance.namespace,
+                self._is_running(record, instance),
+                instance.public,
+                instance.private,
+            )
+            for instance in record.options.topology(self.prefix).instances
         ]
 
     def log(self, name: str) -> str:
-        """What an instance's programs have written so far."""
+        """Return everything that an instance's programs have logged so far."""
         self.topology.instance(name)
         logs = [self.store.log(stem) for stem in (f"{name}-server", name)]
         return "".join(log.read_text(errors="replace") for log in logs if log.exists())
 
     def check_running(self, *names: str) -> None:
-        """Raise LabError with the last words of an instance whose programs have ended; of all that were started."""
+        """Raise LabError, with the last line of its log, if the programs of one of the named instances have exited.
+
+        Without names, every instance that was started is checked.
+        """
         record = self._record()
         for instance in record.options.topology(self.prefix).instances:
             if instance.name in (names or record.processes) and not self._is_running(record, instance):
-                words = self.log(instance.name).strip().splitlines()
-                raise LabError(f"{instance.name} has ended: {words[-1] if words else 'it wrote nothing'}")
+                lines = self.log(instance.name).strip().splitlines()
+                last_line = lines[-1] if lines else "it wrote nothing"
+                raise LabError(f"{instance.name} has ended: {last_line}")
 
     # Building and removing
 
     def up(self, options: LabOptions | None = None) -> None:
-        """Build the network and start every program; they are not waited for. What fails is removed again."""
+        """Build the network and start all programs, without waiting for them. On failure, everything is removed."""
         options = options or LabOptions()
         topology = options.topology(self.prefix)
         with self.store.locked():
             if self.leftovers():
-                raise LabError("a lab is there already: gale-lab down")
+                raise LabError("a lab already exists; remove it with gale-lab down")
             check_names_are_free(topology.namespaces)
             record = LabRecord(options)
             try:
@@ -130,7 +145,10 @@ class Lab:
                 raise
 
     def wait_routing(self, within_s: float, check: Callable[[], None] = lambda: None) -> None:
-        """Wait until each node routes on every load balancer that was started. `check`, called often, may raise."""
+        """Wait until every started load balancer sends traffic to every node, and any floating address has a holder.
+
+        `check` is called often, and may raise an exception to abort the wait.
+        """
         topology, servers = self.topology, self.servers
         deadline = time.monotonic() + within_s
         with self.watch() as watch:
@@ -139,28 +157,28 @@ class Lab:
                 nodes = [node.name for node in (*topology.node_instances, *topology.lbs[: self.options.colocated])]
                 missing = view.missing_for_routing(watch.latest, servers, nodes)
                 if missing is None and topology.layout.floating and not view.holder(list(watch.latest.values())):
-                    missing = "nobody holds the floating address"
+                    missing = "no load balancer holds the floating address"
                 if missing is None:
                     return
                 self.check_running()
                 if time.monotonic() > deadline:
-                    raise LabError(f"not every node routes after {within_s:.0f} s: {missing}")
+                    raise LabError(f"not every node receives traffic after {within_s:.0f} s: {missing}")
                 time.sleep(POLL_S)
 
     def down(self) -> bool:
-        """Remove everything that a lab of this prefix made, however far. Returns whether there was anything."""
+        """Remove the lab with this prefix, even if it is incomplete. Return whether there was anything to remove."""
         with self.store.locked():
             anything = self.leftovers()
             self._remove()
             return anything
 
-    # One instance
+    # Controlling one instance
 
     def configure(self, name: str, members: Sequence[str] = (), **changed: Any) -> None:
-        """Write an instance's configuration anew, as it is read at its next start.
+        """Rewrite an instance's configuration file, which it reads at its next start.
 
-        It is what the lab was asked for, but for the fields of LabOptions that are given here, and for the configured
-        list when `members` names the load balancers in it.
+        The file follows the lab's options, except for the fields of LabOptions that are given in `changed`. If
+        `members` names load balancers, they replace the configured list of load balancers.
         """
         record = self._record()
         topology = record.options.topology(self.prefix)
@@ -168,16 +186,19 @@ class Lab:
         self._configure(topology, replace(record.options, **changed), self._program_instance(record, name), listed)
 
     def started(self, name: str) -> bool:
-        """Whether an instance's programs were ever started: that of a load balancer that waits were not."""
+        """Return whether an instance was ever started. Load balancers that wait to become members were not."""
         return name in self._record().processes
 
     def running(self, name: str) -> dict[str, Process]:
-        """What runs of a load balancer ("lb") or a node ("agent", "server", and more where there is iperf3)."""
+        """Return the running processes of an instance, by kind.
+
+        A load balancer has "lb". A node has "agent", "server", and one process for each iperf3 service.
+        """
         record = self._record()
         return self._running(record, self._program_instance(record, name))
 
     def start(self, name: str) -> None:
-        """Start what does not run of a load balancer or a node, or a site's router."""
+        """Start those programs of a load balancer or node that are not running, or bring a site's router back."""
         if self._set_router(name, works=True):
             return
         with self.store.locked():
@@ -185,15 +206,19 @@ class Lab:
             self._start(record, self._program_instance(record, name))
 
     def stop(self, name: str) -> None:
-        """End a load balancer's or a node's programs in good order: a node's server when it gets no new flows, and its
-        agent when those that it had have ended."""
+        """Stop the programs of a load balancer or node gracefully, or take a site's router down.
+
+        A node's agent gets SIGTERM first, which starts a drain. The server is stopped once the node gets no new flows,
+        and the agent exits when the remaining flows have ended.
+        """
         if self._set_router(name, works=False):
             return
         with self.store.locked():
             record = self._record()
             instance = self._program_instance(record, name)
             running = self._running(record, instance)
-            previous_drains, end_s = self.log(name).count(NO_NEW_FLOWS), time.monotonic() + STOP_WITHIN_S
+            previous_drains = self.log(name).count(NO_NEW_FLOWS)
+            end_s = time.monotonic() + STOP_WITHIN_S
             if agent := running.pop("agent", None):
                 processes.send(agent, signal.SIGTERM)
                 while self.log(name).count(NO_NEW_FLOWS) == previous_drains and processes.alive(agent):
@@ -205,7 +230,7 @@ class Lab:
             processes.kill(processes.wait_gone([agent] if agent else [], STOP_WITHIN_S))
 
     def kill(self, name: str) -> None:
-        """SIGKILL: a load balancer's or a node's programs are gone at once, and nobody is told."""
+        """Kill the programs of a load balancer or node with SIGKILL, or take a site's router down."""
         if self._set_router(name, works=False):
             return
         with self.store.locked():
@@ -213,21 +238,25 @@ class Lab:
             instance = self._program_instance(record, name)
             processes.kill(list(self._running(record, instance).values()))
 
-    # Commands and programs inside
+    # Running commands and clients inside the lab
 
     def command(self, name: str, command: Sequence[str]) -> list[str]:
-        """The command line that runs `command` in an instance's namespace."""
+        """Return the command line that runs `command` in an instance's namespace."""
         return processes.namespace_command(self.topology.instance(name).namespace, command)
 
     @property
     def environment(self) -> dict[str, str]:
-        """What makes a gale-ctl that is run inside ask there, and not at the socket of a gale-lb of this machine, which
-        namespaces do not hide; and an operator's, in a lab with certificates."""
-        proof = certificates.environment(self.store.tls) if self._record().options.tls else {}
-        return {"GALE_SERVER": f"127.0.0.1:{API_PORT}", **proof}
+        """Return the environment variables that gale-ctl needs inside the lab.
+
+        They point it at the instance's own API port. Otherwise it would find the Unix socket of a gale-lb that is
+        installed on this machine, because network namespaces do not hide files. In a lab with TLS, they also name the
+        operator's certificate.
+        """
+        credentials = certificates.environment(self.store.tls) if self._record().options.tls else {}
+        return {"GALE_SERVER": f"127.0.0.1:{API_PORT}", **credentials}
 
     def run(self, name: str, command: Sequence[str], timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end in an instance's namespace, with its output caught."""
+        """Run a command to completion in an instance's namespace, and capture its output."""
         return subprocess.run(
             self.command(name, command),
             capture_output=True,
@@ -249,8 +278,11 @@ class Lab:
         answer_timeout_s: float = ANSWER_TIMEOUT_S,
         client: str = "",
     ) -> TrafficFeed:
-        """Requests from a client, to every load balancer unless told; counts are per endpoint, rate 0 is no limit.
-        `keep`: connections are used again."""
+        """Start sending requests from a client, by default to every load balancer.
+
+        `concurrency` and `rate` apply to each endpoint, and a rate of 0 means no limit. With `keep`, connections are
+        reused.
+        """
         topology = self.topology
         plan = TrafficPlan(
             tuple(endpoints or topology.endpoints), concurrency, rate, interval_s, duration_s, keep, answer_timeout_s
@@ -259,38 +291,41 @@ class Lab:
         return TrafficFeed(sender.namespace, plan, self.store.log("traffic"))
 
     def watch(self, interval_s: float = 0.1, *, inside: str | None = None, local: bool = False) -> StatusFeed:
-        """Every load balancer's view of the cluster, asked again and again from the private side.
+        """Start polling every load balancer for its view of the cluster, from the private network.
 
-        inside  only this one's, asked on its own machine: also when nobody reaches it
-        local   what each says of itself alone, at once
+        With `inside`, only that load balancer is polled, from its own namespace, which also works while it is cut off.
+        With `local`, each load balancer reports only its own status, without waiting for its peers.
         """
-        place, servers = self.topology.switch_namespace, self.servers
-        if inside is not None:
-            place, servers = self.topology.instance(inside).namespace, (f"127.0.0.1:{API_PORT}",)
-        return StatusFeed(place, servers, self.store.log("watch"), interval_s, local, self.environment)
+        if inside is None:
+            namespace = self.topology.switch_namespace
+            servers = self.servers
+        else:
+            namespace = self.topology.instance(inside).namespace
+            servers = (f"127.0.0.1:{API_PORT}",)
+        return StatusFeed(namespace, servers, self.store.log("watch"), interval_s, local, self.environment)
 
     def disconnect(self, name: str) -> None:
         """Remove an instance's WireGuard interface."""
         wireguard.disconnect(self.topology.instance(name).namespace)
 
     def connect(self, name: str) -> None:
-        """Make an instance's WireGuard interface again."""
+        """Create an instance's WireGuard interface again."""
         wireguard.connect(self.topology, self.store.directory / "wireguard", name)
 
     def enable_kernel_routing(self, name: str) -> None:
-        """Plain kernel routing client → load balancer → node, without gale: what gale is measured against."""
+        """Let a load balancer's kernel route between the client and the nodes. This is the benchmarks' baseline."""
         topology = self.topology
         network.enable_kernel_routing(topology, topology.instance(name))
 
     @contextmanager
     def edit_record(self) -> Iterator[LabRecord]:
-        """The lab's notes, to be changed: kept when the work is done."""
+        """Yield the lab's record under the lock, and save it if the block succeeds."""
         with self.store.locked():
             record = self._record()
             yield record
             self.store.write(record)
 
-    # Inside
+    # Private helpers
 
     def _record(self) -> LabRecord:
         record = self.store.read()
@@ -299,13 +334,14 @@ class Lab:
         return record
 
     def _program_instance(self, record: LabRecord, name: str) -> Instance:
+        """Return the load balancer or node with this name. Raises LabError for any other kind of instance."""
         instance = record.options.topology(self.prefix).instance(name)
         if instance.role not in ROLES_WITH_PROGRAMS:
-            raise LabError(f"{name} runs no program: only load balancers and nodes start and stop")
+            raise LabError(f"{name} runs no program: only load balancers and nodes can be started and stopped")
         return instance
 
     def _set_router(self, name: str, *, works: bool) -> bool:
-        """Returns whether `name` is a router of a site."""
+        """Bring `name` up or take it down if it is a router of a site, and return whether it is one."""
         topology = self.topology
         instance = topology.instance(name)
         if instance in topology.routers:
@@ -320,6 +356,7 @@ class Lab:
         return {kind: process for kind, process in started.items() if processes.alive(process)}
 
     def _is_running(self, record: LabRecord, instance: Instance) -> bool:
+        """Return whether all of an instance's programs run. One without programs only has to exist or be connected."""
         topology = record.options.topology(self.prefix)
         if instance in topology.routers:
             return routing.is_working(topology, instance)
@@ -330,7 +367,7 @@ class Lab:
     def _configure(
         self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()
     ) -> None:
-        """Raises ConfigError for what the instance would refuse."""
+        """Write an instance's configuration file and load it. Raises ConfigError if the instance would refuse it."""
         file = self.store.config(instance.name)
         if instance.role is InstanceRole.LOAD_BALANCER:
             text = lb_toml(topology, options, self.store.state(instance.name), members)
@@ -341,6 +378,7 @@ class Lab:
             load_node(file)
 
     def _start(self, record: LabRecord, instance: Instance) -> None:
+        """Start the programs of an instance that are not running, and save the record after each one."""
         running = self._running(record, instance)
         for kind, command in programs(self.store, record.options, instance).items():
             if kind not in running:
@@ -352,14 +390,15 @@ class Lab:
                 self.store.write(record)
 
     def _remove(self) -> None:
+        """Kill the lab's processes, and remove its pinned maps, namespaces and directory."""
         namespaces = self.store.namespaces()
         try:
             record = self.store.read()
         except LabError:
-            record = None  # unreadable notes must not keep a lab from being removed
+            record = None  # An unreadable record must not prevent the removal of a lab.
         recorded = [process for kinds in record.processes.values() for process in kinds.values()] if record else []
         processes.kill(recorded)
-        for _ in range(SWEEPS_MAX):  # what is killed may have started something meanwhile
+        for _ in range(SWEEPS_MAX):  # A process may have started another one before it was killed.
             if not (left := processes.in_namespaces(namespaces)):
                 break
             processes.kill(left)

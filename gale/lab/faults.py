@@ -1,4 +1,4 @@
-"""Faults of a lab: disconnected interfaces, paused programs, moved addresses."""
+"""Injects faults into a lab: it disconnects interfaces, pauses programs and moves addresses."""
 
 import signal
 import time
@@ -13,7 +13,7 @@ STOPPED_WITHIN_S = 5.0
 
 
 class Faults:
-    """Call `repair` in the end."""
+    """Faults injects faults into one lab and remembers them. Call `repair` at the end to undo them all."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -22,12 +22,13 @@ class Faults:
         self._moved: set[str] = set()
 
     def cut(self, name: str, interface: str = "private") -> None:
-        """Stop all traffic of an interface. Its link stays up."""
+        """Stop all traffic of an interface, while its link stays up."""
         topology = self._lab.topology
         self._cut.add((name, interface))
         switch_ports.set_port(topology, topology.instance(name), interface, carries=False)
 
     def heal(self, name: str, interface: str = "private") -> None:
+        """Let an interface that was cut carry traffic again."""
         topology = self._lab.topology
         switch_ports.set_port(topology, topology.instance(name), interface, carries=True)
         self._cut.discard((name, interface))
@@ -42,7 +43,7 @@ class Faults:
             self.resume(name)
 
     def isolate(self, name: str) -> None:
-        """Cut all its interfaces: to the others its machine looks dead."""
+        """Cut all interfaces of an instance, so that it looks dead to the others."""
         for link in self._lab.topology.instance(name).links:
             self.cut(name, link.interface)
 
@@ -51,12 +52,12 @@ class Faults:
         topology = self._lab.topology
         if not topology.layout.virtual:
             raise LabError("the lab has no virtual addresses: gale-lab up --virtual")
-        lb, taker = topology.instance(name), topology.instance(through)
-        if {lb.role, taker.role} != {InstanceRole.LOAD_BALANCER}:
-            raise LabError(f"{name} or {through} is no load balancer: only these have addresses that move")
-        routes = [topology.virtual_route(lb, taker, version) for version in topology.layout.versions]
-        for place in topology.senders:
-            netns.inside(place.namespace, partial(network.set_routes, routes))
+        lb, new_owner = topology.instance(name), topology.instance(through)
+        if {lb.role, new_owner.role} != {InstanceRole.LOAD_BALANCER}:
+            raise LabError(f"{name} or {through} is not a load balancer: addresses move only between load balancers")
+        routes = [topology.virtual_route(lb, new_owner, version) for version in topology.layout.versions]
+        for sender in topology.senders:
+            netns.inside(sender.namespace, partial(network.set_routes, routes))
         self._moved.discard(name)
         if name != through:
             self._moved.add(name)
@@ -70,10 +71,11 @@ class Faults:
         deadline = time.monotonic() + STOPPED_WITHIN_S
         while any(processes.state(process) not in ("T", None) for process in running):
             if time.monotonic() > deadline:
-                raise LabError(f"{name} does not stop for SIGSTOP")
+                raise LabError(f"{name} did not stop after SIGSTOP")
             time.sleep(processes.POLL_S)
 
     def resume(self, name: str) -> None:
+        """Let the programs of a paused instance continue."""
         for process in self._lab.running(name).values():
             processes.send(process, signal.SIGCONT)
         self._paused.discard(name)

@@ -1,4 +1,4 @@
-"""Network namespaces: made, entered and removed."""
+"""Creates, enters and removes network namespaces."""
 
 import ctypes
 import errno
@@ -26,21 +26,21 @@ def existing() -> list[str]:
 
 
 def create(namespace: str) -> None:
-    """Make an empty namespace, listed as `ip netns` does."""
+    """Create an empty namespace under a name that `ip netns` lists. Raises LabError if it already exists."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def unshare() -> None:
         if libc.unshare(CLONE_NEWNET) != 0:
-            raise LabError(f"cannot make a network namespace: {os.strerror(ctypes.get_errno())}")
+            raise LabError(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}")
         netns.attach(namespace, "thread-self")
 
     if path(namespace).exists():
-        raise LabError(f"the namespace {namespace} is there already")
+        raise LabError(f"the namespace {namespace} already exists")
     _in_thread(unshare)
 
 
 def remove(namespace: str) -> None:
-    """Forget a namespace; the kernel takes it apart once no process is in it. Does nothing when it is not there."""
+    """Remove a namespace's name, if it exists. The kernel destroys the namespace once no process is left in it."""
     try:
         netns.remove(namespace)
     except OSError as error:
@@ -49,13 +49,13 @@ def remove(namespace: str) -> None:
 
 
 def inside(namespace: str, work: Callable[[], T]) -> T:
-    """What `work` returns or raises when it runs in `namespace`."""
+    """Call `work` inside a namespace, and return its result or raise its exception."""
 
     def enter_and_work() -> T:
         try:
             descriptor = os.open(path(namespace), os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
-            raise LabError(f"the namespace {namespace} is not there") from None
+            raise LabError(f"the namespace {namespace} does not exist") from None
         try:
             netns.setns(descriptor)
         finally:
@@ -66,6 +66,6 @@ def inside(namespace: str, work: Callable[[], T]) -> T:
 
 
 def _in_thread(work: Callable[[], T]) -> T:
-    """Threads have a namespace each. This one ends with the work, so the caller's never changes."""
+    """Call `work` in a temporary thread. Each thread has its own namespace, so the caller's never changes."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(work).result()

@@ -1,4 +1,4 @@
-"""The network of a lab: bridges in the switch's namespace, and a veth pair to each interface of a machine."""
+"""Builds a lab's network: bridges in the switch's namespace, and a veth pair for each interface of an instance."""
 
 import array
 import fcntl
@@ -39,9 +39,9 @@ FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
 def build(topology: Topology, make: Callable[[str], None] = netns.create, tunnels: Path = TUNNELS) -> None:
-    """Make every namespace, by `make`, and wire of the lab. What a failure leaves behind, `remove` removes.
+    """Create all namespaces of a lab, by calling `make`, and connect them.
 
-    `tunnels`: a folder for those of WireGuard.
+    `tunnels` is the directory for the files of the WireGuard tunnels. After a failure, call `remove` to clean up.
     """
     try:
         for namespace in topology.namespaces:
@@ -53,7 +53,7 @@ def build(topology: Topology, make: Callable[[str], None] = netns.create, tunnel
         for instance in topology.instances:
             netns.inside(instance.namespace, partial(_configure, topology, instance))
     except (NetlinkError, OSError) as error:
-        raise LabError(f"this machine does not let a network be built: {error}") from error
+        raise LabError(f"cannot build the lab's network on this machine: {error}") from error
 
 
 def remove(namespaces: list[str]) -> None:
@@ -62,7 +62,7 @@ def remove(namespaces: list[str]) -> None:
 
 
 def enable_kernel_routing(topology: Topology, lb: Instance) -> None:
-    """Let the kernel of `lb` route between client and nodes without gale: what gale is measured against."""
+    """Let the kernel of `lb` route between the client and the nodes. This is the benchmarks' baseline."""
     public, private = network(Segment.PUBLIC.number), network(Segment.PRIVATE.number)
     netns.inside(lb.namespace, lambda: _sysctl("ipv4/ip_forward", "1"))
     netns.inside(topology.client.namespace, lambda: set_routes([Route(private, str(lb.public))]))
@@ -71,7 +71,7 @@ def enable_kernel_routing(topology: Topology, lb: Instance) -> None:
 
 
 def set_routes(routes: Iterable[Route]) -> None:
-    """Give these routes to the namespace we are in, in the place of others to the same network."""
+    """Add routes to the current namespace, replacing any others to the same networks."""
     with IPRoute() as kernel:
         for route in routes:
             metrics = {"metrics": {"advmss": route.advmss}} if route.advmss else {}
@@ -80,7 +80,10 @@ def set_routes(routes: Iterable[Route]) -> None:
 
 
 def _prepare(layout: NetworkLayout) -> None:
-    """Before any link is there: IPv6 only where it is wanted, its addresses good at once, and no filter on bridges."""
+    """Prepare a new namespace before it gets any link.
+
+    IPv6 is enabled only if the lab uses it, and its addresses are usable at once. Bridges do not call the firewall.
+    """
     for scope in ("all", "default"):
         _sysctl(f"ipv6/conf/{scope}/disable_ipv6", "0" if layout.ipv6 else "1")
         _sysctl(f"ipv6/conf/{scope}/accept_dad", "0")
@@ -91,6 +94,7 @@ def _prepare(layout: NetworkLayout) -> None:
 
 
 def _build_switch(topology: Topology) -> None:
+    """Create the bridges in the current namespace, and a veth pair from them to every interface of every instance."""
     layout = topology.layout
     with IPRoute() as route:
         bridges = {}
@@ -112,16 +116,18 @@ def _build_switch(topology: Topology) -> None:
                     master = bridges[link.segment]
                     route.link("add", ifname=port, kind="veth", master=master, mtu=mtu, state="up", peer=peer)
                     if instance.role is InstanceRole.LOAD_BALANCER:
-                        # A frame that XDP redirects into a veth is lost unless the other end polls, which GRO turns on.
+                        # A frame that XDP redirects into a veth is lost unless the other end uses NAPI, which GRO
+                        # enables.
                         _ethtool(port, ETHTOOL_SGRO, 1)
                         if link.segment is layout.front:
-                            # Every machine can be a client, and XDP needs whole checksums, as a cable delivers them.
+                            # Any machine can be a client, and XDP needs complete checksums, as on a physical link.
                             _ethtool(port, ETHTOOL_STXCSUM, 0)
             finally:
                 os.close(target)
 
 
 def _configure(topology: Topology, instance: Instance) -> None:
+    """Set the addresses, routes and sysctls of an instance. This runs inside the instance's namespace."""
     if instance.role is InstanceRole.ROUTER:
         _sysctl("ipv4/ip_forward", "1")
         _sysctl("ipv4/conf/all/rp_filter", "0")
@@ -132,20 +138,20 @@ def _configure(topology: Topology, instance: Instance) -> None:
                 continue
             index = route.link_lookup(ifname=link.interface)[0]
             for version in topology.layout.versions:
-                # Only its own routing table leads to the management interface.
+                # The management interface is reached only through its own routing table.
                 flags = IFA_F_NOPREFIXROUTE if link.interface == MANAGEMENT else 0
                 _add_address(route, index, link.segment, link.host, version, flags)
             route.link("set", index=index, state="up")
         if topology.layout.virtual and instance.role is InstanceRole.LOAD_BALANCER:
             for version, served in (entry for lb in topology.lbs for entry in lb.serves):
-                whole = 32 if version == 4 else 128
-                route.addr("add", index=1, family=FAMILIES[version], address=served, prefixlen=whole)
+                host_prefix_length = 32 if version == 4 else 128
+                route.addr("add", index=1, family=FAMILIES[version], address=served, prefixlen=host_prefix_length)
     set_routes(topology.routes(instance))
     if instance.role is InstanceRole.CLIENT:
-        # Clients compute their checksums themselves: an XDP redirect forgets that the card was to do it.
+        # Clients compute checksums in software, because an XDP redirect loses the request to offload them.
         for link in instance.links:
             _ethtool(link.interface, ETHTOOL_STXCSUM, 0)
-        # One connection per request uses up ports: take them all, and take them again soon.
+        # One connection per request exhausts the ports, so use the whole range and reuse ports early.
         _sysctl("ipv4/ip_local_port_range", "1024 65535")
         _sysctl("ipv4/tcp_tw_reuse", "1")
 
@@ -158,13 +164,13 @@ def _add_address(route: IPRoute, index: int, segment: Segment, host: int, versio
 
 
 def _sysctl(name: str, value: str) -> None:
-    """Set it where the kernel has it: without IPv6 or bridge filters there is nothing to turn off."""
+    """Set a sysctl if the kernel has it. A kernel without IPv6 or bridge filters has nothing to turn off."""
     with suppress(FileNotFoundError):
         (SYSCTL / name).write_text(value)
 
 
 def _ethtool(interface: str, command: int, value: int) -> None:
-    """One of the ethtool ioctls that take a number."""
+    """Issue one of the ethtool ioctls whose argument is a single number."""
     argument = array.array("I", [command, value])
     request = struct.pack("16sP16x", interface.encode(), argument.buffer_info()[0])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:

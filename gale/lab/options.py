@@ -1,4 +1,4 @@
-"""What a lab can be asked for, and the configuration files that follow from it: pure values and texts."""
+"""Defines the options of a lab, and generates the configuration files that follow from them. It does no I/O."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -12,13 +12,17 @@ MODES = ("l2", "l3", "l4")
 TUNNELS = ("ipv4", "ipv6")
 IPERF_PORT = 5200
 IPERF = "iperf-"
-IPERF_NODE = "node-0"  # a run of iperf3 is many connections, and all must end at one node
+IPERF_NODE = "node-0"  # One iperf3 test uses several connections, and they must all reach the same node.
 MTU_MIN = 1280
 
 
 @dataclass(frozen=True, slots=True)
 class LabService:
-    """`target_port`: on the nodes; the same as `port` where the node is asked by the client's own packets."""
+    """A LabService is one service of a lab.
+
+    `target_port` is the port on the nodes. It equals `port` in l2 and l3, where nodes get the client's packets
+    unchanged.
+    """
 
     name: str
     mode: str
@@ -28,21 +32,25 @@ class LabService:
 
 @dataclass(frozen=True, slots=True)
 class LabOptions:
-    """Durations are written as in gale's configuration: "500ms", "5s", "5m".
+    """LabOptions describes the lab to build. Its field names are stored in lab.json, so they must not change.
 
-    modes       of one service each, all over the same nodes; the first one's port is the one that clients use
-    tunnel      what carries the packets of l3: "ipv4" or "ipv6"
-    iperf       one more service for each mode, at node-0 only, with iperf3 behind it
-    flows       how many flows gale-lb's tables have room for; 0: as many as usual
-    learning_time  for how long a slot that has moved learns, in l2 and l3: less than usual, so that tests need not wait
-    members     so many load balancers, the first ones, are in the configured list and run; the machines of the others
-                are there and wait to become members. None: all.
-    agentless   nodes run no gale-node: load balancers check them
-    site        with routers, firewalls and a strict switch (site/); implies ipv6
-    colocated   so many load balancers, the first ones, also run a server and are listed nodes of the l4 service
-    prefer      the load balancer that holds the floating address when it can
+    Durations are written as in gale's configuration: "500ms", "5s", "5m".
 
-    The wiring's options are explained in topology.py.
+    - `modes`: The lab has one service per mode, all on the same nodes. The first one has the clients' usual port.
+    - `tunnel`: The outer IP version of l3's tunnel, "ipv4" or "ipv6".
+    - `iperf`: Each mode gets one more service, which is served by iperf3 on node-0 only.
+    - `flows`: The capacity of gale-lb's flow tables. 0 selects the default.
+    - `learning_time`: How long a moved slot learns its connections in l2 and l3. It is shorter than gale's default, so
+      that tests need not wait.
+    - `members`: Only this many load balancers, the first ones, are in the configured list and are started. The machines
+      of the others exist and wait to become members. None means all.
+    - `agentless`: The nodes run no gale-node, so the load balancers check them actively.
+    - `site`: The lab gets routers, firewalls and a strict switch (see site/). This implies `ipv6`.
+    - `colocated`: This many load balancers, the first ones, also run a server and are listed as nodes of the l4
+      service.
+    - `prefer`: The load balancer that holds the floating address whenever it can.
+
+    The options for the network are explained at NetworkLayout in topology.py.
     """
 
     load_balancers: int = 3
@@ -76,6 +84,7 @@ class LabOptions:
     colocated: int = 0
 
     def __post_init__(self) -> None:
+        """Raise ConfigError for a combination of options that cannot be built."""
         if self.site:
             object.__setattr__(self, "ipv6", True)
         if self.members is not None and not 1 <= self.members <= self.load_balancers:
@@ -86,21 +95,22 @@ class LabOptions:
             if mode not in MODES or self.modes.count(mode) > 1:
                 raise ConfigError(f"mode {mode!r}: write each of {', '.join(MODES)} at most once")
         if not 0 <= self.colocated <= (self.load_balancers if "l4" in self.modes else 0):
-            raise ConfigError(f"{self.colocated} colocated: they need mode l4, and a load balancer each")
+            raise ConfigError(f"{self.colocated} colocated servers: they need mode l4, and one load balancer each")
         if not self.modes:
             raise ConfigError(f"no mode: write at least one of {', '.join(MODES)}")
         if self.tunnel not in TUNNELS or (self.tunnel == "ipv6" and not self.ipv6):
             raise ConfigError(f"tunnel {self.tunnel!r}: write one of {', '.join(TUNNELS)}; the latter needs IPv6")
         if self.subnets and "l2" in self.modes:
-            raise ConfigError("mode 'l2' with nodes behind a router: l2 reaches the nodes of its own wire only")
+            raise ConfigError("mode 'l2' with nodes behind a router: l2 only reaches nodes on the same link")
         if self.one_arm and self.layout().direct and not (self.virtual or self.floating):
             raise ConfigError(
-                "modes l2 and l3 on one arm: nodes would have the addresses that they report to; use virtual ones"
+                "modes l2 and l3 on one arm need virtual or floating addresses, because the nodes would otherwise"
+                " take over the addresses that they report to"
             )
         if self.virtual + self.floating + self.routed > 1:
             raise ConfigError(
-                "virtual and floating: clients use either a virtual address of each load balancer, or one"
-                " floating address, or one that is routed to all"
+                "choose only one of virtual, floating and routed: clients use a virtual address for each load"
+                " balancer, or one floating address, or one address that is routed to all"
             )
         if self.wireguard and ("l2" in self.modes or self.one_arm or self.subnets or self.floating):
             raise ConfigError(
@@ -108,7 +118,7 @@ class LabOptions:
             )
         for mtu in (self.far_mtu or MTU, self.nodes_mtu):
             if not MTU_MIN <= mtu <= MTU:
-                raise ConfigError(f"MTU {mtu}: write {MTU_MIN}, which IPv6 needs, to {MTU}")
+                raise ConfigError(f"MTU {mtu}: choose a value from {MTU_MIN} (the minimum for IPv6) to {MTU}")
 
     def layout(self) -> NetworkLayout:
         direct = any(mode != "l4" for mode in self.modes)
@@ -142,25 +152,31 @@ class LabOptions:
 
     @property
     def services(self) -> tuple[LabService, ...]:
-        """The first is the one in [forwarding]."""
+        """Return all services of the lab. The first one is configured in the [forwarding] table."""
         web = [_web(mode, first=mode == self.modes[0]) for mode in self.modes]
         return (*web, *(_iperf(mode) for mode in self.modes if self.iperf))
 
     def service(self, mode: str) -> LabService:
-        """The one that answers requests in this mode."""
+        """Return the HTTP service that uses this mode."""
         return next(service for service in self.services if service.mode == mode)
 
 
 def server_arguments(options: LabOptions) -> list[str]:
-    """What the server of each node is told."""
+    """Return the command-line arguments for the HTTP server of a node."""
     ports = {service.target_port for service in options.services if not service.name.startswith(IPERF)}
-    words = [word for port in sorted({NODE_HTTP_PORT, *ports}) for word in ("--port", str(port))]
-    return [*words, *(["--udp"] if options.udp else []), *(["--ipv6"] if options.ipv6 else [])]
+    arguments = []
+    for port in sorted({NODE_HTTP_PORT, *ports}):
+        arguments += ["--port", str(port)]
+    if options.udp:
+        arguments.append("--udp")
+    if options.ipv6:
+        arguments.append("--ipv6")
+    return arguments
 
 
 def iperf_ports(options: LabOptions) -> dict[str, int]:
-    """By the service's name."""
-    return {s.name: s.target_port for s in options.services if s.name.startswith(IPERF)}
+    """Return the port that iperf3 listens on for each iperf service, by the service's name."""
+    return {service.name: service.target_port for service in options.services if service.name.startswith(IPERF)}
 
 
 def _web(mode: str, *, first: bool) -> LabService:
@@ -177,13 +193,13 @@ WEB = """
 [web]
 address = "private"
 """
-"""Of load balancers and of nodes: in a lab nobody else is there."""
+"""Load balancers and nodes serve their status pages on the private network, which is safe inside a lab."""
 
 
 def lb_toml(topology: Topology, options: LabOptions, state_directory: Path, members: Sequence[Instance] = ()) -> str:
-    """The configuration of a load balancer; they differ in their state directories alone.
+    """Return the configuration file of a load balancer. Those of one lab differ only in their state directories.
 
-    `members`: the configured list; none: the first ones, as the options have it.
+    `members` is the configured list of load balancers. By default it follows from `options.members`.
     """
     quorum = _addresses(members or topology.lbs[: options.members])
     first, *more = options.services
@@ -227,7 +243,7 @@ def _service_toml(topology: Topology, options: LabOptions, service: LabService) 
 
 
 def _forwarding(options: LabOptions, service: LabService) -> str:
-    """What a service says of its packets; a key is left out where it would say what holds anyway."""
+    """Return a service's forwarding keys. Apart from the mode, keys that would have their default are left out."""
     lines = [f'mode = "{service.mode}"']
     if service.target_port != service.port:
         lines.append(f"target_port = {service.target_port}")
@@ -239,7 +255,10 @@ def _forwarding(options: LabOptions, service: LabService) -> str:
 
 
 def _virtual(topology: Topology, key: str) -> str:
-    """The addresses that clients use; they go without saying when they are each load balancer's own ones of IPv4."""
+    """Return the line that sets `key` to the clients' addresses.
+
+    It is empty if the addresses are floating or routed, or if they are just the load balancers' own IPv4 addresses.
+    """
     if topology.layout.floating or topology.layout.routed or not (topology.layout.virtual or topology.layout.ipv6):
         return ""
     return f"{key} = {_list([address for lb in topology.lbs for _, address in lb.serves])}\n"
@@ -249,6 +268,7 @@ ROUTED = 'announce = "route"\n'
 
 
 def _floating(topology: Topology, prefer: str) -> str:
+    """Return the [[floating_address]] tables of a lab with a floating or routed address."""
     if topology.layout.routed:
         sources = [f"source = {_list(topology.source(number))}\n" for number in range(len(topology.lbs))]
         clients_use = f"public = {_list([address for _, address in topology.lbs[0].serves])}\n"
@@ -261,12 +281,14 @@ def _floating(topology: Topology, prefer: str) -> str:
 
 
 def _nodes(topology: Topology) -> str:
+    """Return the [[node]] tables that list the nodes of an agentless lab."""
     return "".join(
         f'\n[[node]]\nname = "{node.name}"\naddress = "{node.private}"\n' for node in topology.node_instances
     )
 
 
 def _colocated(topology: Topology, options: LabOptions) -> str:
+    """Return the [[node]] tables for the load balancers that also run a server."""
     return "".join(
         f'\n[[node]]\nname = "{lb.name}"\naddress = "{lb.private}"\nservices = ["{options.service("l4").name}"]\n'
         + (f'address6 = "{lb.address("private", 6)}"\n' if options.ipv6 else "")
@@ -275,6 +297,7 @@ def _colocated(topology: Topology, options: LabOptions) -> str:
 
 
 def node_toml(topology: Topology, options: LabOptions, name: str, members: Sequence[Instance] = ()) -> str:
+    """Return the configuration file of a node. `members` are the load balancers that it reports to."""
     addresses = _addresses(members or topology.lbs[: options.members])
     names = [service.name for service in options.services if not service.name.startswith(IPERF)]
     services = "" if name == IPERF_NODE or not options.iperf else f"services = {_list(names)}\n"

@@ -1,4 +1,7 @@
-"""The network namespaces that a lab has made. gale-lab removes only these, and ends only what runs in them."""
+"""Records which network namespaces a lab has created.
+
+gale-lab removes only these namespaces, and kills only the processes in them.
+"""
 
 import json
 from collections.abc import Iterable
@@ -12,32 +15,35 @@ _NOT_CREATED_YET = 0
 
 
 class OwnedNamespaces:
-    """`file`: namespace -> its cookie, a number that the kernel gives only once."""
+    """OwnedNamespaces is a JSON file that maps each namespace of a lab to its cookie.
+
+    A cookie is a number that the kernel never gives to another namespace.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
 
     @property
     def has_record(self) -> bool:
-        """False for a lab that an earlier version built."""
+        """Return whether the file exists. Labs that an older version of gale built do not have it."""
         return self._file.exists()
 
     def initialize(self) -> None:
-        """None are made yet."""
+        """Write the file for a lab that has no namespaces yet."""
         self._file.write_text("{}")
 
     def make(self, namespace: str) -> None:
-        """Raises LabError for one that is there already."""
+        """Create a namespace and record it. Raises LabError if it already exists."""
         check_names_are_free([namespace])
         self._record_cookie(
             namespace, _NOT_CREATED_YET
-        )  # first, so that a lab that is killed now leaves nothing behind
+        )  # Record it first, so that it is cleaned up even if gale-lab is killed now.
         netns.create(namespace)
-        # From now on, somebody else's namespace of the same name is not taken for the lab's.
+        # With the cookie, another program's namespace of the same name is not mistaken for the lab's.
         self._record_cookie(namespace, netns.inside(namespace, cookie))
 
     def existing(self) -> list[str]:
-        """Those that still exist."""
+        """Return the recorded namespaces that still exist."""
         return [
             name for name, number in self._read().items() if netns.path(name).exists() and _has_cookie(name, number)
         ]
@@ -55,7 +61,10 @@ class OwnedNamespaces:
 
 
 def _has_cookie(namespace: str, number: int) -> bool:
-    """One that was never entered, or cannot be any more, goes by its name."""
+    """Return whether a namespace is the recorded one.
+
+    The name alone decides if no cookie was recorded, or if the namespace can no longer be entered.
+    """
     try:
         return number in (_NOT_CREATED_YET, netns.inside(namespace, cookie))
     except (LabError, OSError):
@@ -63,7 +72,7 @@ def _has_cookie(namespace: str, number: int) -> bool:
 
 
 def check_names_are_free(namespaces: Iterable[str]) -> None:
-    """Raise LabError when one of them is there."""
+    """Raise LabError if one of these namespaces already exists."""
     for namespace in namespaces:
         if netns.path(namespace).exists():
             raise LabError(

@@ -1,4 +1,4 @@
-"""Removes what killed programs of a lab leave outside of its folder: pinned BPF maps, and gale-node's undo logs."""
+"""Removes what a lab's killed programs leave outside its directory: pinned BPF maps and gale-node's undo logs."""
 
 import shutil
 from collections.abc import Iterable
@@ -14,7 +14,10 @@ PINS = Path("/sys/fs/bpf/gale")
 
 
 def folders(namespaces: Iterable[str], root: Path = PINS) -> list[Path]:
-    """Pins of load balancers in these namespaces. The name of such a folder ends with the namespace's number."""
+    """Return the pin directories of the load balancers in these namespaces.
+
+    The name of such a directory ends with the inode number of the namespace.
+    """
     numbers = set()
     for namespace in namespaces:
         with suppress(FileNotFoundError):
@@ -24,11 +27,12 @@ def folders(namespaces: Iterable[str], root: Path = PINS) -> list[Path]:
 
 
 def undo_log_path(namespace: str) -> Path:
-    """The undo log of a gale-node in this namespace. Raises LabError when the namespace is not there."""
+    """Return the undo log of the gale-node in a namespace. Raises LabError if the namespace does not exist."""
     return RUN / f"{netns.inside(namespace, cookie)}.json"
 
 
 def remove(namespaces: Iterable[str]) -> None:
+    """Remove the pinned maps and undo logs of these namespaces, which must still exist."""
     namespaces = list(namespaces)
     for folder in folders(namespaces):
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,6 +1,6 @@
 """Starts, finds and signals the processes of a lab.
 
-A process is known by its pid and start time, because pids are reused.
+A process is identified by its pid together with its start time, because pids are reused.
 """
 
 import os
@@ -22,21 +22,21 @@ COMMAND_TIMEOUT_S = 20
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """`start` is field 22 of /proc/PID/stat, clock ticks since boot."""
+    """A Process identifies one process. `start` is field 22 of /proc/PID/stat, in clock ticks since boot."""
 
     pid: int
     start: int
 
 
 def namespace_command(namespace: str, command: Sequence[str]) -> list[str]:
-    """The command line that runs `command` in a namespace; /sys and its bpffs stay those of the machine."""
+    """Return the command line that runs `command` in a network namespace. It still sees the host's /sys and bpffs."""
     return ["/usr/bin/nsenter", f"--net={netns.path(namespace)}", "--", *command]
 
 
 def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None) -> Process:
-    """Start `command` in `namespace`, in a session of its own, with its output appended to `log`.
+    """Start `command` in a namespace, in a session of its own, and append its output to `log`.
 
-    `environment` is added to our own.
+    `environment` is added to the environment of this process.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions = [(os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0)]
@@ -45,18 +45,21 @@ def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mappin
     try:
         pid = os.posix_spawn(argv[0], argv, {**os.environ, **(environment or {})}, file_actions=actions, setsid=True)
     except FileNotFoundError:
-        raise LabError(f"{argv[0]} is not there: it comes with the package util-linux") from None
+        raise LabError(f"{argv[0]} is missing: install the package util-linux") from None
     return child(pid)
 
 
 def child(pid: int) -> Process:
-    """A child of ours. It stays in /proc until it is waited for, so the start time can be read even if it has ended."""
+    """Identify a child of this process.
+
+    A child stays in /proc until it is waited for, so its start time can be read even if it has exited.
+    """
     start = _stat(pid)
     return Process(pid, start[1] if start else 0)
 
 
 def alive(process: Process) -> bool:
-    """Whether it runs. A child of ours that has ended is waited for, so that it does not stay as a zombie."""
+    """Return whether a process is running. A child that has exited is reaped, so that it does not stay a zombie."""
     with suppress(ChildProcessError):
         os.waitpid(process.pid, os.WNOHANG)
     stat = _stat(process.pid)
@@ -64,13 +67,13 @@ def alive(process: Process) -> bool:
 
 
 def state(process: Process) -> str | None:
-    """The kernel's letter for what it does, "T" when it is stopped; None when it is gone."""
+    """Return the kernel's letter for a process's state, such as "T" for stopped, or None if the process is gone."""
     stat = _stat(process.pid)
     return stat[0] if stat and stat[1] == process.start else None
 
 
 def send(process: Process, number: signal.Signals) -> None:
-    """Signal it if it still is the process that was started; else do nothing."""
+    """Send a signal to a process, unless it has exited or its pid now belongs to another process."""
     try:
         descriptor = os.pidfd_open(process.pid)
     except OSError:
@@ -85,7 +88,7 @@ def send(process: Process, number: signal.Signals) -> None:
 
 
 def wait_gone(processes: Iterable[Process], within_s: float) -> list[Process]:
-    """Wait until all have ended; the ones that have not after `within_s`."""
+    """Wait up to `within_s` for the processes to exit, and return those that are still running."""
     deadline = time.monotonic() + within_s
     left = [process for process in processes if alive(process)]
     while left and time.monotonic() < deadline:
@@ -95,46 +98,47 @@ def wait_gone(processes: Iterable[Process], within_s: float) -> list[Process]:
 
 
 def end(processes: Sequence[Process], grace_s: float) -> None:
-    """SIGTERM, and SIGKILL for what has not ended within `grace_s`. Raises LabError when something survives that."""
+    """Send SIGTERM, and SIGKILL to those that still run after `grace_s`. Raises LabError if one survives that."""
     for process in processes:
         send(process, signal.SIGTERM)
     kill(wait_gone(processes, grace_s))
 
 
 def kill(processes: Sequence[Process]) -> None:
+    """Send SIGKILL and wait for the processes to exit. Raises LabError if one survives."""
     for process in processes:
         send(process, signal.SIGKILL)
     if left := wait_gone(processes, 5):
-        raise LabError(f"cannot end process {', '.join(str(process.pid) for process in left)}: not even by SIGKILL")
+        raise LabError(f"process {', '.join(str(process.pid) for process in left)} did not exit, even after SIGKILL")
 
 
 def in_namespaces(namespaces: Iterable[str]) -> list[Process]:
-    """Every process that stands in one of the namespaces, whoever started it."""
+    """Return every process that runs in one of the namespaces, no matter who started it."""
     inodes = set()
     for namespace in namespaces:
         with suppress(FileNotFoundError):
             inodes.add(netns.path(namespace).stat().st_ino)
-    found = []
+    processes = []
     for entry in PROC.iterdir():
         if entry.name.isdigit():
-            with suppress(OSError):  # it ended meanwhile
+            with suppress(OSError):  # The process has exited meanwhile.
                 if (entry / "ns/net").stat().st_ino in inodes and (stat := _stat(int(entry.name))):
-                    found.append(Process(int(entry.name), stat[1]))
-    return found
+                    processes.append(Process(int(entry.name), stat[1]))
+    return processes
 
 
 def _stat(pid: int) -> tuple[str, int] | None:
-    """State letter and start time; None when there is no such process."""
+    """Return the state letter and the start time of a process, or None if there is no such process."""
     try:
         text = (PROC / str(pid) / "stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    fields = text.rpartition(")")[2].split()  # the name before it may hold anything, spaces and brackets too
+    fields = text.rpartition(")")[2].split()  # The process name before them may contain spaces and parentheses.
     return fields[0], int(fields[19])
 
 
 def run_command(command: Sequence[str], text: str = "") -> str:
-    """The output of a command that gets `text` as its input. Raises LabError with its error output."""
+    """Run a command with `text` as its input, and return its output. Raises LabError with its error output."""
     try:
         result = subprocess.run(
             command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False

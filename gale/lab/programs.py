@@ -1,4 +1,4 @@
-"""What runs on each machine of a lab: command lines, in the order in which they start."""
+"""Decides which programs run on each instance of a lab."""
 
 import shutil
 
@@ -12,7 +12,10 @@ ROLES_WITH_PROGRAMS = (InstanceRole.LOAD_BALANCER, InstanceRole.NODE)
 
 
 def programs(store: Store, options: LabOptions, instance: Instance) -> dict[str, list[str]]:
-    """By what they are: "lb" of a load balancer; "server", what iperf3 there is, and "agent" of a node."""
+    """Return the command lines of an instance's programs, by kind, in the order in which they start.
+
+    A load balancer has "lb", after "server" if it is colocated. A node has "server", any iperf3 servers, and "agent".
+    """
     config = str(store.config(instance.name))
     servers = {"server": python("gale.lab.clients.server", "--name", instance.name, *server_arguments(options))}
     match instance.role:

@@ -1,4 +1,4 @@
-"""The files of a lab in /run/gale-lab/PREFIX, by which any later gale-lab finds it again, also after a crash."""
+"""Keeps a lab's files in /run/gale-lab/PREFIX, where any later gale-lab finds them, even after a crash."""
 
 import fcntl
 import json
@@ -22,14 +22,14 @@ ROOT = Path("/run/gale-lab")
 
 @dataclass(slots=True)
 class LabRecord:
-    """How the lab was asked for, and what has happened to it since."""
+    """A LabRecord is the content of lab.json: the lab's options, and what has been done to the lab since."""
 
     options: LabOptions
-    # Instance -> kind ("lb", "agent", "server") -> the process that was started.
+    # This maps an instance and a kind of program ("lb", "agent", "server") to the process that was started.
     processes: dict[str, dict[str, Process]] = field(default_factory=dict)
-    # Instance -> additions to the environment of its programs.
+    # This maps an instance to extra environment variables for its programs.
     environments: dict[str, dict[str, str]] = field(default_factory=dict)
-    # (source, target) -> percent of the frames that the switch loses on that way.
+    # This maps a source and a target instance to the percentage of frames that the switch drops in that direction.
     losses: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def to_json(self) -> str:
@@ -37,7 +37,7 @@ class LabRecord:
             name: {kind: [process.pid, process.start] for kind, process in kinds.items()}
             for name, kinds in self.processes.items()
         }
-        losses = [[*way, percent] for way, percent in self.losses.items()]
+        losses = [[*direction, percent] for direction, percent in self.losses.items()]
         record = {
             "options": self.options.as_dict(),
             "processes": processes,
@@ -57,15 +57,15 @@ class LabRecord:
 
 
 class Store:
-    """The folder of one lab.
+    """A Store is the directory of one lab.
 
-    namespaces.json  the network namespaces that it has made
-    lab.json         its notes: replaced in one step, and changed under a lock
+    namespaces.json  the network namespaces that the lab has created
+    lab.json         the LabRecord, which is replaced atomically and changed only under the lock
     configs/         lb-0.toml, node-0.toml, …
     logs/            lb-0.log, node-0.log, node-0-server.log, …
     state/lb-0/      the state directory of a gale-lb
     tls/             certificates, if the lab has them
-    disks/           images of small file systems below state/
+    disks/           images of small file systems that are mounted below state/
     """
 
     def __init__(self, prefix: str, root: Path = ROOT) -> None:
@@ -74,7 +74,7 @@ class Store:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep every other gale-lab from changing a lab meanwhile."""
+        """Hold the lock that keeps every other gale-lab from changing any lab."""
         self._root.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -85,10 +85,13 @@ class Store:
 
     @contextmanager
     def demo(self) -> Iterator[None]:
-        """Only one demo at a time: each would remove the lab of the other. The hold is a name that ends with us."""
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as hold:
+        """Claim this lab for one demo, because two demos would remove each other's lab.
+
+        The claim is an abstract Unix socket, which the kernel releases when the process exits.
+        """
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
             try:
-                hold.bind(f"\0gale-lab-demo:{self.directory}")
+                claim.bind(f"\0gale-lab-demo:{self.directory}")
             except OSError:
                 raise LabError("another demo is running in this lab") from None
             yield
@@ -103,13 +106,13 @@ class Store:
         self.write(record)
 
     def namespaces(self) -> list[str]:
-        """Those that this lab has made, and that are there."""
+        """Return the namespaces that this lab has created and that still exist."""
         if self.owned.has_record or not (self.directory / "lab.json").exists():
             return self.owned.existing()
         return self._namespaces_by_name()
 
     def _namespaces_by_name(self) -> list[str]:
-        """Of a lab that an earlier version built, which noted none."""
+        """Find the namespaces by their names, for a lab from an older version of gale that did not record them."""
         try:
             record = self.read()
         except LabError:
@@ -119,13 +122,15 @@ class Store:
         return [name for name in netns.existing() if is_lab_namespace(prefix, name) and (not names or name in names)]
 
     def read(self) -> LabRecord | None:
-        """None when there is no lab, or only the beginning or the rest of one."""
+        """Return the lab's record, or None if there is no lab or only a part of one."""
         try:
             return LabRecord.from_json((self.directory / "lab.json").read_text())
         except FileNotFoundError:
             return None
         except (ValueError, TypeError, KeyError, LabError) as error:
-            raise LabError(f"{self.directory}/lab.json cannot be read ({error}): gale-lab down") from error
+            raise LabError(
+                f"cannot read {self.directory}/lab.json ({error}); remove the lab with gale-lab down"
+            ) from error
 
     def write(self, record: LabRecord) -> None:
         new = self.directory / "lab.json.new"

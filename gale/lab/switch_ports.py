@@ -1,6 +1,7 @@
-"""Connects and disconnects instances at the lab's switch.
+"""Connects and disconnects instances at the ports of the lab's switch.
 
-A disabled bridge port forwards no frames while the link stays up, as behind a broken switch. No program is notified.
+There are two kinds of faults. A disabled bridge port forwards no frames while the link stays up, as with a broken
+switch, so no program is notified. An unplugged port makes the instance's interface lose its carrier.
 """
 
 import time
@@ -19,10 +20,11 @@ POLL_S = 0.01
 
 
 def set_port(topology: Topology, instance: Instance, interface: str, *, carries: bool) -> None:
-    """`interface`: a name of one of its interfaces."""
+    """Enable or disable forwarding on the switch port of one of an instance's interfaces."""
     if instance.address(interface) is None:
         raise LabError(f"{instance.name} has no {interface} interface")
-    port, state = topology.port(instance, interface), FORWARDING if carries else DISABLED
+    port = topology.port(instance, interface)
+    state = FORWARDING if carries else DISABLED
     netns.inside(topology.switch_namespace, partial(_wait_up, port))
     run_command(
         namespace_command(topology.switch_namespace, ["bridge", "link", "set", "dev", port, "state", str(state)])
@@ -30,7 +32,7 @@ def set_port(topology: Topology, instance: Instance, interface: str, *, carries:
 
 
 def plug(topology: Topology, instance: Instance, interface: str, *, plugged: bool) -> None:
-    """Pull a cable or plug it in: the instance's interface loses its carrier, or gets it back."""
+    """Bring a switch port up or down, so that the instance's interface gains or loses its carrier."""
     port = topology.port(instance, interface)
     run_command(namespace_command(topology.switch_namespace, ["ip", "link", "set", port, "up" if plugged else "down"]))
 
@@ -41,11 +43,11 @@ def is_plugged(topology: Topology, instance: Instance, interface: str) -> bool:
 
 
 def _wait_up(port: str) -> None:
-    """A bridge sets the state of a new port itself when the link comes up. Until then it refuses to change it."""
+    """Wait until a new port's link is up. Until then, the bridge refuses to change the port's state."""
     deadline = time.monotonic() + UP_WITHIN_S
     with IPRoute() as route:
         index = route.link_lookup(ifname=port)[0]
         while route.link("get", index=index)[0].get("operstate") != "UP":
             if time.monotonic() > deadline:
-                raise LabError(f"{port} does not come up")
+                raise LabError(f"the switch port {port} did not come up")
             time.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""The machines of a lab, with their namespaces, interfaces and addresses, as pure values."""
+"""Describes the machines of a lab, with their namespaces, interfaces, addresses and routes, as pure values."""
 
 import re
 from collections.abc import Iterator
@@ -14,15 +14,19 @@ API_PORT = 5555
 LOAD_BALANCERS_MAX = 7
 NODES_MAX = 100
 PREFIX_PATTERN = re.compile(r"[a-z][a-z0-9-]{0,20}")
-VIRTUAL = 9
+VIRTUAL = 9  # Virtual addresses are in 10.77.9.0/24 and fd77:9::/64.
 FLOATING_HOST, SOURCE_HOST = 50, 51
 
 
 class UnknownInstanceError(LabError):
+    """This error is raised for a name that no instance of the lab has."""
+
     exit_code = 2
 
 
 class InstanceRole(StrEnum):
+    """An InstanceRole is the kind of machine that an instance simulates."""
+
     LOAD_BALANCER = "load-balancer"
     NODE = "node"
     CLIENT = "client"
@@ -30,7 +34,7 @@ class InstanceRole(StrEnum):
 
 
 class Segment(StrEnum):
-    """A bridge and what it connects. All bridges are in the switch's namespace.
+    """A Segment is one layer-2 network of a lab, which is a bridge in the switch's namespace.
 
         client                       operator (the switch itself)
           │ public 10.77.1.200         │ private 10.77.2.1
@@ -50,11 +54,12 @@ class Segment(StrEnum):
 
     @property
     def number(self) -> int:
+        """Return the number that identifies the segment in its addresses, such as 2 in 10.77.2.0/24."""
         return list(Segment).index(self) + 1
 
 
 def address(net: int, host: int, version: int = 4) -> str:
-    """Each IPv4 address has a twin of IPv6."""
+    """Return the address of a host on a numbered network. Every IPv4 address has an IPv6 counterpart."""
     return f"10.77.{net}.{host}" if version == 4 else f"fd77:{net}::{host}"
 
 
@@ -64,7 +69,7 @@ def network(net: int, version: int = 4) -> str:
 
 PREFIX_LENGTHS = {4: 24, 6: 64}
 OPERATOR_HOST = 1
-OPERATOR_ADDRESS = address(Segment.PRIVATE.number, OPERATOR_HOST)  # gale-ctl and the watcher ask from here
+OPERATOR_ADDRESS = address(Segment.PRIVATE.number, OPERATOR_HOST)  # gale-ctl and the watcher connect from here.
 CLIENT_HOST = 200
 ROUTER_HOST = 254
 GATE_NEAR_HOST, GATE_FAR_HOST = 2, 1
@@ -75,7 +80,7 @@ MANAGEMENT, MANAGEMENT_HOST = "management", 30
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """An interface of an instance, on a segment."""
+    """A Link is one interface of an instance. `host` is the last part of its address on the segment."""
 
     interface: str
     segment: Segment
@@ -87,7 +92,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`advmss`: what is announced instead of what the interface carries, 0: that."""
+    """A Route is a static route. A non-zero `advmss` is the TCP MSS to advertise instead of the interface's."""
 
     network: str
     gateway: str
@@ -96,7 +101,10 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One machine of the lab. `serves`: the address that clients of a load balancer use, by IP version."""
+    """An Instance is one machine of the lab.
+
+    For a load balancer, `serves` pairs each IP version with the address that clients connect to.
+    """
 
     name: str
     role: InstanceRole
@@ -109,7 +117,7 @@ class Instance:
 
     @property
     def public(self) -> str | None:
-        """None where it has no such interface."""
+        """Return the IPv4 address of the public interface, or None if the instance has none."""
         return self.address("public")
 
     @property
@@ -118,33 +126,35 @@ class Instance:
 
 
 def check_prefix(prefix: str) -> None:
-    """Names of namespaces and folders begin with it, so it is a plain word. Raises ConfigError."""
+    """Raise ConfigError unless the prefix is a plain word, as it becomes part of namespace and directory names."""
     if not PREFIX_PATTERN.fullmatch(prefix):
-        raise ConfigError(f"prefix {prefix!r}: write up to 21 of a-z, 0-9 and -, a letter first")
+        raise ConfigError(f"prefix {prefix!r}: use up to 21 characters from a-z, 0-9 and -, starting with a letter")
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkLayout:
-    """How a lab is wired."""
+    """A NetworkLayout says how the instances of a lab are connected."""
 
     ipv6: bool = False
-    # Nodes answer clients themselves (modes l2 and l3), so they are on the public bridge as well.
+    # Nodes reply directly to clients (modes l2 and l3), so they are on the public bridge as well.
     direct: bool = False
     # There is no public bridge. Clients, load balancers and nodes share the private one.
     one_arm: bool = False
-    # Nodes are on a bridge of their own, behind `router`, which also leads to the clients.
+    # Nodes are on a bridge of their own behind the instance `router`, which also leads to the clients.
     subnets: bool = False
-    # Clients use 10.77.9.10 …, one address for each load balancer. Every load balancer has all of them on loopback, and
-    # routes lead there, so that an address can move.
+    # Clients use 10.77.9.10 and up, one address per load balancer. Every load balancer has all of these on its loopback
+    # interface and clients reach them through routes, so an address can be moved.
     virtual: bool = False
-    # Clients use 10.77.9.50, which every load balancer announces to a routing daemon. Beside it are sources for all.
+    # Clients use 10.77.9.50, which every load balancer announces to a routing daemon. There is also one floating source
+    # address per load balancer.
     routed: bool = False
-    # Clients use 10.77.1.50, which one load balancer at a time holds. Nodes of l4 answer to 10.77.2.51.
+    # Clients use 10.77.1.50, which one load balancer holds at a time. In l4, nodes reply to 10.77.2.51.
     floating: bool = False
-    # The MTU between `gate-near` and `gate-far`, behind which is a second client, `far`. 0: there is none.
+    # This is the MTU between the routers `gate-near` and `gate-far`, which lead to a second client, `far`. With 0,
+    # these three instances do not exist.
     far_mtu: int = 0
     nodes_mtu: int = MTU
-    # The private network is a WireGuard one, over the bridge "underlay", which carries packets of `nodes_mtu`.
+    # The private network is made of WireGuard tunnels over the bridge "underlay", whose MTU is `nodes_mtu`.
     wireguard: bool = False
     # The clients `east` and `west` are behind `router-0` and `router-1`. Load balancers have a management interface.
     site: bool = False
@@ -155,7 +165,7 @@ class NetworkLayout:
 
     @property
     def front(self) -> Segment:
-        """Where load balancers and clients meet."""
+        """Return the segment on which clients reach the load balancers."""
         return Segment.PRIVATE if self.one_arm else Segment.PUBLIC
 
     def mtu(self, segment: Segment) -> int:
@@ -163,12 +173,14 @@ class NetworkLayout:
         return mtus.get(segment, MTU)
 
     def is_tunnel(self, segment: Segment) -> bool:
-        """It has no bridge: its packets go through WireGuard."""
+        """Return whether a segment consists of WireGuard tunnels instead of a bridge."""
         return self.wireguard and segment is Segment.PRIVATE
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
+    """A Topology derives the instances of a lab, and their addresses, from its size and layout."""
+
     prefix: str = "gale"
     load_balancers: int = 3
     nodes: int = 3
@@ -192,10 +204,11 @@ class Topology:
 
     @property
     def lbs(self) -> tuple[Instance, ...]:
-        return tuple(self._lb(i) for i in range(self.load_balancers))
+        return tuple(self._lb(number) for number in range(self.load_balancers))
 
     def _lb(self, number: int) -> Instance:
-        host, layout = 10 + number, self.layout
+        host = 10 + number
+        layout = self.layout
         sides = (Segment.PRIVATE,) if layout.one_arm else (Segment.PUBLIC, Segment.PRIVATE)
         net = VIRTUAL if layout.virtual or layout.routed else layout.front.number
         served = FLOATING_HOST if layout.floating or layout.routed else host
@@ -217,8 +230,10 @@ class Topology:
             segments = {"public": Segment.PUBLIC, **segments}
         segments |= {str(segment): segment for segment in self._underlay}
         return tuple(
-            self._instance(f"node-{i}", InstanceRole.NODE, *(Link(name, on, 100 + i) for name, on in segments.items()))
-            for i in range(self.nodes)
+            self._instance(
+                f"node-{number}", InstanceRole.NODE, *(Link(name, on, 100 + number) for name, on in segments.items())
+            )
+            for number in range(self.nodes)
         )
 
     @property
@@ -227,7 +242,7 @@ class Topology:
 
     @property
     def routers(self) -> tuple[Instance, ...]:
-        """Of a site. Each leads to all remote clients."""
+        """Return the routers of a site. Each of them leads to all remote clients."""
         sides = (self.layout.front, *REMOTE)
         return tuple(
             self._instance(f"router-{number}", InstanceRole.ROUTER, *(Link(side, side, host) for side in sides))
@@ -236,36 +251,37 @@ class Topology:
 
     @property
     def remote_clients(self) -> tuple[Instance, ...]:
-        """Of a site. Each has a network of its own."""
+        """Return the clients behind a site's routers. Each has a network of its own."""
         sides = REMOTE if self.layout.site else ()
         return tuple(self._instance(str(side), InstanceRole.CLIENT, Link(side, side, CLIENT_HOST)) for side in sides)
 
     @property
     def usual_client(self) -> Instance:
-        """Sends the traffic, unless another client is named. On a site it is behind a router."""
+        """Return the client that sends traffic by default. On a site, it is behind a router."""
         return (*self.remote_clients, self.client)[0]
 
     @property
     def senders(self) -> tuple[Instance, ...]:
-        """The machines that hand clients' packets to load balancers."""
+        """Return the machines that are the last hop for clients' packets before a load balancer."""
         return (self.client, *self.routers, *(other for other in self.others if other.name == "gate-near"))
 
     @property
     def others(self) -> tuple[Instance, ...]:
-        """Routers, and the client behind two of them."""
-        layout, made = self.layout, []
+        """Return the instances that `subnets` and `far_mtu` add: their routers, and the client `far`."""
+        layout = self.layout
+        instances = []
         if layout.subnets:
             sides = dict.fromkeys((layout.front, Segment.PRIVATE, Segment.NODES))
-            made.append(
+            instances.append(
                 self._instance("router", InstanceRole.ROUTER, *(Link(side, side, ROUTER_HOST) for side in sides))
             )
         if layout.far_mtu:
             near = [Link(side, side, GATE_NEAR_HOST) for side in (layout.front, Segment.MIDDLE)]
             far = [Link(side, side, GATE_FAR_HOST) for side in (Segment.MIDDLE, Segment.FAR)]
-            made.append(self._instance("gate-near", InstanceRole.ROUTER, *near))
-            made.append(self._instance("gate-far", InstanceRole.ROUTER, *far))
-            made.append(self._instance("far", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, CLIENT_HOST)))
-        return tuple(made)
+            instances.append(self._instance("gate-near", InstanceRole.ROUTER, *near))
+            instances.append(self._instance("gate-far", InstanceRole.ROUTER, *far))
+            instances.append(self._instance("far", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, CLIENT_HOST)))
+        return tuple(instances)
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -282,25 +298,26 @@ class Topology:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """What clients connect to: one per load balancer, in its order, or the floating address."""
+        """Return what clients connect to: one endpoint per load balancer, in order, or the one floating address."""
         return tuple(dict.fromkeys(endpoint(lb) for lb in self.lbs))
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """The private addresses of the floating address."""
+        """Return the private source addresses that belong to the floating address, one per IP version."""
         return self.source(0)
 
     def source(self, number: int) -> tuple[str, ...]:
+        """Return the floating source addresses with this number, one per IP version."""
         host = SOURCE_HOST + number
         return tuple(address(Segment.PRIVATE.number, host, version) for version in self.layout.versions)
 
     @property
     def api_servers(self) -> tuple[str, ...]:
-        """Where gale-ctl asks, one per load balancer, in its order."""
+        """Return the API address of every load balancer, in order."""
         return tuple(api_server(lb) for lb in self.lbs)
 
     def port(self, instance: Instance, interface: str) -> str:
-        """The switch's port of an interface; for a tunnel, that of the interface below."""
+        """Return the name of the switch port behind an interface. For a tunnel, it is the port of the underlay."""
         below = Segment.UNDERLAY if self.layout.wireguard and interface == Segment.PRIVATE else interface
         return f"{instance.name}-{below[:3]}"
 
@@ -308,19 +325,24 @@ class Topology:
         for instance in self.instances:
             if instance.name == name:
                 return instance
-        raise UnknownInstanceError(f"no instance {name!r}; there are {', '.join(i.name for i in self.instances)}")
+        raise UnknownInstanceError(
+            f"no instance {name!r}; there are {', '.join(known.name for known in self.instances)}"
+        )
 
     def routes(self, instance: Instance) -> Iterator[Route]:
-        """What an instance must be told beside its own segments."""
+        """Yield the routes that an instance needs in addition to those of its own segments."""
         for version in self.layout.versions:
             yield from self._routes(instance, version)
 
     def _routes(self, instance: Instance, version: int) -> Iterator[Route]:
-        layout, everywhere = self.layout, "0.0.0.0/0" if version == 4 else "::/0"
-        front, nodes, middle = layout.front.number, Segment.NODES.number, Segment.MIDDLE.number
+        layout = self.layout
+        everywhere = "0.0.0.0/0" if version == 4 else "::/0"
+        front = layout.front.number
+        nodes = Segment.NODES.number
+        middle = Segment.MIDDLE.number
         near = instance.role in (InstanceRole.LOAD_BALANCER, InstanceRole.CLIENT, InstanceRole.ROUTER) or layout.direct
         match instance.name:
-            case "east" | "west":  # their routes follow the routers: site/routing.py
+            case "east" | "west":  # Their routes depend on which routers are up, so site/routing.py sets them.
                 return
             case "far":
                 yield Route(everywhere, address(Segment.FAR.number, GATE_FAR_HOST, version))
@@ -334,7 +356,7 @@ class Topology:
         if layout.virtual and instance in self.senders:
             for lb in self.lbs:
                 yield self.virtual_route(lb, lb, version)
-        if layout.routed and instance in (self.client, *self.routers):  # until a routing daemon knows better
+        if layout.routed and instance in (self.client, *self.routers):  # A routing daemon may replace this route later.
             yield self.virtual_route(self.lbs[0], self.lbs[0], version)
         if layout.subnets and instance.role is InstanceRole.LOAD_BALANCER:
             yield Route(network(nodes, version), address(Segment.PRIVATE.number, ROUTER_HOST, version))
@@ -346,23 +368,23 @@ class Topology:
             yield Route(network(Segment.FAR.number, version), address(front, GATE_NEAR_HOST, version))
 
     def virtual_route(self, lb: Instance, through: Instance, version: int) -> Route:
-        """How clients reach the address that `lb` serves, when it is virtual."""
+        """Return the route that sends the virtual address of `lb` to the load balancer `through`."""
         gateway = through.address(self.layout.front, version)
         return Route(f"{dict(lb.serves)[version]}/{32 if version == 4 else 128}", str(gateway))
 
 
 def endpoint(lb: Instance, port: int = CLIENTS_PORT, version: int = 4) -> str:
-    """What clients of a load balancer connect to."""
+    """Return the "IP:PORT" that the clients of a load balancer connect to."""
     served = dict(lb.serves)[version]
     return f"{served}:{port}" if version == 4 else f"[{served}]:{port}"
 
 
 def api_server(lb: Instance) -> str:
-    """Where gale-ctl asks a load balancer."""
+    """Return the "IP:PORT" of a load balancer's API."""
     return f"{lb.private}:{API_PORT}"
 
 
 def is_lab_namespace(prefix: str, namespace: str) -> bool:
-    """Whether a namespace bears a name that only a lab of this prefix gives, whatever its size was."""
+    """Return whether a namespace has a name that a lab of this prefix would use, whatever the lab's size."""
     names = r"lb-\d+|node-\d+|client|switch|router|far|gate-far|gate-near"
     return re.fullmatch(rf"{re.escape(prefix)}-({names})", namespace) is not None

@@ -1,4 +1,8 @@
-"""Compares the status answers of all load balancers: do they agree on the leader and on the nodes?"""
+"""Compares the status reports of the load balancers, to see whether they agree on the leader and on the nodes.
+
+Each `missing_for_…` function checks one condition that callers wait for. It returns None if the condition holds, and
+otherwise a short text that says why it does not.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -7,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class StatusReport:
-    """One load balancer's last answer: its status, or the error that came instead."""
+    """A StatusReport is the result of polling one load balancer once: either its status or an error."""
 
     at_s: float
     server: str
@@ -20,14 +24,14 @@ def host(address: str) -> str:
 
 
 def leader(reports: Iterable[StatusReport]) -> str | None:
-    """The private address of the leader, when all who see a quorum name the same one."""
+    """Return the leader's private address, if all load balancers with a quorum name the same leader."""
     named = {report.status["leader"] for report in reports if report.status and report.status["quorum"]}
     only = named.pop() if len(named) == 1 else None
     return host(only) if only else None
 
 
 def holder(reports: Iterable[StatusReport]) -> str | None:
-    """The private address of the load balancer that holds the floating address, by the newest log."""
+    """Return the private address of the floating address's holder, according to the most up-to-date report."""
     statuses = [report.status for report in reports if report.status]
     if not statuses:
         return None
@@ -36,12 +40,12 @@ def holder(reports: Iterable[StatusReport]) -> str | None:
 
 
 def phases(report: StatusReport) -> dict[str, str]:
-    """The phase of each node, by name, as one load balancer sees it."""
+    """Return the phase of each node, by name, as one load balancer sees it."""
     return {node["id"]: node["phase"] for node in report.status["nodes"]} if report.status else {}
 
 
 def own_entry(report: StatusReport) -> Mapping[str, Any] | None:
-    """What a load balancer says of itself."""
+    """Return the entry that describes the reporting load balancer itself."""
     if report.status is None:
         return None
     entries = [entry for entry in report.status["load_balancers"] if host(entry["address"]) == host(report.server)]
@@ -51,7 +55,7 @@ def own_entry(report: StatusReport) -> Mapping[str, Any] | None:
 def missing_for_routing(
     reports: Mapping[str, StatusReport], servers: Iterable[str], nodes: Iterable[str]
 ) -> str | None:
-    """What is missing until every node routes on every load balancer, in words; None when nothing is."""
+    """Check that every server has a quorum, sends traffic to all these nodes, and is at the same generation."""
     for server in servers:
         report = reports.get(server)
         if report is None or report.status is None:
@@ -68,9 +72,9 @@ def missing_for_routing(
 def missing_for_agreement(
     reports: Mapping[str, StatusReport], servers: Iterable[str], key: str = "generation"
 ) -> str | None:
-    """What is missing until every load balancer says the same of itself; None when nothing is.
+    """Check that all servers report the same value of `key` for themselves.
 
-    `key`: "generation" for what is forwarded, "applied_index" for how far the log is applied.
+    Use "generation" to compare what they forward, and "applied_index" to compare how much of the log they have applied.
     """
     values = {}
     for server in servers:
@@ -85,7 +89,7 @@ def missing_for_agreement(
 
 
 def missing_for_removal(reports: Mapping[str, StatusReport], servers: Iterable[str], node: str) -> str | None:
-    """What is missing until no load balancer routes to a node; None when nothing is."""
+    """Check that none of the servers sends traffic to a node any more."""
     for server in servers:
         report = reports.get(server)
         if report is None or report.status is None:
@@ -98,12 +102,12 @@ def missing_for_removal(reports: Mapping[str, StatusReport], servers: Iterable[s
 def missing_for_leader(
     reports: Mapping[str, StatusReport], servers: Sequence[str], other_than: str | None
 ) -> str | None:
-    """What is missing until all these load balancers name one leader that is not `other_than`; None when nothing is."""
-    asked = [report for server in servers if (report := reports.get(server)) and report.status]
-    named = leader(asked)
-    if len(asked) < len(servers):
+    """Check that all servers name the same leader, and that it is not `other_than`."""
+    replies = [report for server in servers if (report := reports.get(server)) and report.status]
+    named = leader(replies)
+    if len(replies) < len(servers):
         return "not every load balancer has answered"
-    if alone := [host(report.server) for report in asked if report.status and not report.status["quorum"]]:
+    if alone := [host(report.server) for report in replies if report.status and not report.status["quorum"]]:
         return f"{alone[0]} sees no quorum"
     if named is None:
         return "they do not agree on a leader"

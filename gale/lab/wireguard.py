@@ -1,6 +1,6 @@
-"""The private network of a lab as WireGuard tunnels, by wireguard-go: no kernel module is needed.
+"""Builds a lab's private network from WireGuard tunnels. It uses wireguard-go, so it needs no kernel module.
 
-Load balancers have tunnels to each other, to every node and to the operator. Nodes have none between them.
+Load balancers have tunnels to each other, to every node and to the operator. Nodes have no tunnels to each other.
 """
 
 import shutil
@@ -27,6 +27,8 @@ POLL_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class TunnelEnd:
+    """A TunnelEnd is one machine of the WireGuard network. `host` is the last part of its addresses."""
+
     name: str
     namespace: str
     host: int
@@ -35,7 +37,7 @@ class TunnelEnd:
 
 
 def build(topology: Topology, folder: Path) -> None:
-    """Give each load balancer, each node and the switch the interface "private"."""
+    """Generate keys, and give each load balancer, each node and the switch a WireGuard interface named "private"."""
     if shutil.which("wireguard-go") is None:
         raise LabError("wireguard-go is missing: apt-get install wireguard-go")
     folder.mkdir(parents=True)
@@ -47,7 +49,7 @@ def build(topology: Topology, folder: Path) -> None:
 
 
 def connect(topology: Topology, folder: Path, *names: str) -> None:
-    """Make the interface of these machines, or of all."""
+    """Create and configure the WireGuard interface of the named machines, or of all if none is named."""
     all_ends = tuple(
         TunnelEnd(name, namespace, host, is_load_balancer, (folder / f"{name}.key").read_text())
         for name, namespace, host, is_load_balancer in _machines(topology)
@@ -64,7 +66,7 @@ def connect(topology: Topology, folder: Path, *names: str) -> None:
 
 
 def disconnect(namespace: str) -> None:
-    """Remove the interface of a machine. Its wireguard-go ends with it."""
+    """Remove the WireGuard interface of a machine, which also makes its wireguard-go exit."""
 
     def remove() -> None:
         with IPRoute() as route:
@@ -74,7 +76,7 @@ def disconnect(namespace: str) -> None:
 
 
 def _machines(topology: Topology) -> Iterator[tuple[str, str, int, bool]]:
-    """Name, namespace, last byte of the address, and whether it is a load balancer."""
+    """Yield each machine's name, namespace and host number, and whether it is a load balancer."""
     yield "switch", topology.switch_namespace, OPERATOR_HOST, False
     for instance in (*topology.lbs, *topology.node_instances):
         (host,) = (link.host for link in instance.links if link.segment is Segment.PRIVATE)
@@ -96,14 +98,14 @@ def _peers(topology: Topology, own: TunnelEnd, members: tuple[TunnelEnd, ...]) -
 
 
 def _wait_for_device(folder: Path, member: TunnelEnd) -> GoDevice:
+    """Wait until a machine's wireguard-go responds on its control socket, and return the device."""
     device = GoDevice(folder / member.name / f"{Segment.PRIVATE}.sock")
     deadline = time.monotonic() + UP_WITHIN_S
     while not device.answers():
         if time.monotonic() > deadline:
             log_lines = (folder / f"{member.name}.log").read_text(errors="replace").strip().splitlines()
-            raise LabError(
-                f"wireguard-go of {member.name} does not start: {log_lines[-1] if log_lines else 'it says nothing'}"
-            )
+            last_line = log_lines[-1] if log_lines else "it wrote nothing"
+            raise LabError(f"wireguard-go did not start on {member.name}: {last_line}")
         time.sleep(POLL_S)
     return device
 

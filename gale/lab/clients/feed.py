@@ -1,6 +1,6 @@
-"""Runs a client in a namespace, and reads its JSON lines in a thread.
+"""Runs a client program in a namespace, and reads its JSON lines in a thread.
 
-The client ends with its parent, because its standard input is a pipe from it.
+The client's standard input is a pipe from its parent, so the client notices when the parent dies and exits too.
 """
 
 import json
@@ -18,17 +18,22 @@ from gale.lab.clients.traffic import TrafficPlan
 from gale.lab.processes import namespace_command
 from gale.lab.view import StatusReport
 
-SAMPLES_KEPT = 3000  # ten minutes of the usual interval
+SAMPLES_KEPT = 3000  # This covers ten minutes at the default interval.
 REPORTS_KEPT = 20_000
-STOP_WITHIN_S = 6.0  # a request under way may take two timeouts of two seconds each, an order five
+STOP_WITHIN_S = 6.0  # A running request may hit two timeouts of 2 s each, and an admin command may take 5 s.
 
 
 def python(module: str, *arguments: str) -> list[str]:
-    """The command line of a module in this interpreter; -P keeps the working directory out of the import path."""
+    """Return the command that runs a module in this interpreter. -P keeps the working directory off the import path."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 class Feed:
+    """A Feed is a running client program whose JSON lines are passed to `receive`, from a background thread.
+
+    The program's standard error is appended to `log`. Used as a context manager, a Feed stops the program on exit.
+    """
+
     def __init__(
         self,
         namespace: str,
@@ -59,7 +64,7 @@ class Feed:
         return self._process.poll() is None
 
     def stop(self) -> None:
-        """End it and read its last lines; by force when it does not end by itself."""
+        """Ask the program to exit and read its last lines. It is killed if it does not exit in time."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.close()
@@ -79,9 +84,10 @@ class Feed:
 
 
 class TrafficFeed(Feed):
-    """Requests from the client.
+    """A TrafficFeed is a running traffic generator, together with the results that it has reported.
 
-    `samples` are the last intervals, `totals` the whole run per endpoint so far, `final` the generator's last words.
+    `samples` holds the most recent intervals, and `totals` the counts of the whole run so far, per endpoint. `final` is
+    the summary that the generator prints when it exits.
     """
 
     def __init__(self, namespace: str, plan: TrafficPlan, log: Path) -> None:
@@ -96,7 +102,7 @@ class TrafficFeed(Feed):
         if sample.final:
             self.final = sample
             return
-        # Replaced, not changed in place: other threads read them meanwhile.
+        # The dictionary is replaced instead of changed in place, because other threads may be reading it.
         totals = self.totals
         self.totals = {
             name: sum_of([totals.get(name, RequestCounts()), counts]) for name, counts in sample.endpoints.items()
@@ -104,18 +110,17 @@ class TrafficFeed(Feed):
         self.samples.append(sample)
 
     def between(self, start_s: float, end_s: float = float("inf"), endpoint: str | None = None) -> RequestCounts:
-        """The sum of the kept intervals that lie within two monotonic times, of one endpoint or of all."""
+        """Sum up the stored intervals that lie between two monotonic times, for one endpoint or for all."""
         inside = [s for s in self.samples.copy() if s.at_s - s.interval_s >= start_s and s.at_s <= end_s]
         return sum_of(s.total if endpoint is None else s.endpoints[endpoint] for s in inside)
 
 
 class StatusFeed(Feed):
-    """What each load balancer says of the cluster, or with `local` of itself alone.
+    """A StatusFeed polls load balancers for the cluster's status or, with `local`, for their own status.
 
-    By server ("IP:PORT") `latest` is the last report, also of a question without an answer, and `last_reply` the last
-    answer;
-    `reports` are all, the last ones of a long watch. `environment` may name the certificate to ask with, as for
-    gale-ctl.
+    `latest` maps each server ("IP:PORT") to its most recent report, which may be an error. `last_reply` maps it to its
+    most recent successful report. `reports` holds the newest REPORTS_KEPT reports of all servers. `environment` may
+    name a client certificate, in the same way as for gale-ctl.
     """
 
     def __init__(
@@ -141,5 +146,5 @@ class StatusFeed(Feed):
         self.reports.append(report)
 
     def since(self, start_s: float) -> list[StatusReport]:
-        """What was said after a monotonic time."""
+        """Return the reports that were made at or after a monotonic time."""
         return [report for report in self.reports.copy() if report.at_s >= start_s]

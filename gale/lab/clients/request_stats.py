@@ -1,4 +1,4 @@
-"""Statistics of requests: answers by node, failures by kind, and latencies. Pure values."""
+"""Counts requests: responses by node, failures by kind, and latencies. These are pure values without I/O."""
 
 import math
 from collections import Counter
@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-BUCKETS_PER_DOUBLING = 16  # of latencies: each is 4.4 % longer than the one before, so their number stays small
+BUCKETS_PER_DOUBLING = 16  # Each latency bucket is 4.4 % wider than the previous one, so few buckets are needed.
 FAILURES_LISTED_MAX = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """`started_s`: when the request began, on the machine's monotonic clock, which all processes share."""
+    """A Failure is one failed request. `started_s` is its start on the monotonic clock, which all processes share."""
 
     started_s: float
     kind: str
@@ -20,6 +20,12 @@ class Failure:
 
 @dataclass(slots=True)
 class RequestCounts:
+    """RequestCounts holds the results of some requests.
+
+    `nodes` counts responses by the node that sent them, `failures` counts failed requests by kind, and `buckets` is a
+    histogram of latencies. `listed` keeps the first FAILURES_LISTED_MAX failures individually.
+    """
+
     nodes: Counter[str] = field(default_factory=Counter)
     failures: Counter[str] = field(default_factory=Counter)
     listed: list[Failure] = field(default_factory=list)
@@ -49,7 +55,7 @@ class RequestCounts:
         self.listed += other.listed[: FAILURES_LISTED_MAX - len(self.listed)]
 
     def percentile_ms(self, percent: float) -> float | None:
-        """The latency that `percent` of the answered requests did not exceed; None when none was answered."""
+        """Return the latency that `percent` of the answered requests did not exceed, or None if none was answered."""
         rank = math.ceil(self.buckets.total() * percent / 100)
         seen = 0
         for index in sorted(self.buckets):
@@ -81,7 +87,10 @@ class RequestCounts:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What happened per endpoint in the `interval_s` before `at_s` (monotonic); `final`: in the whole run."""
+    """A Sample holds each endpoint's results for the `interval_s` seconds before the monotonic time `at_s`.
+
+    A sample with `final` set covers the whole run.
+    """
 
     at_s: float
     interval_s: float
@@ -114,9 +123,10 @@ def sum_of(parts: Iterable[RequestCounts]) -> RequestCounts:
 
 
 def bucket(latency_s: float) -> int:
-    """The bucket of a latency; microseconds are fine enough."""
+    """Return the index of the histogram bucket for a latency. Latencies below a microsecond share the first one."""
     return math.ceil(BUCKETS_PER_DOUBLING * math.log2(max(latency_s * 1e6, 1)))
 
 
 def upper_bound_s(index: int) -> float:
+    """Return the longest latency that falls into a bucket."""
     return float(2 ** (index / BUCKETS_PER_DOUBLING)) / 1e6

@@ -1,4 +1,4 @@
-"""Sends HTTP requests to every endpoint, and prints counts as JSON lines."""
+"""Implements the lab's traffic generator, which sends HTTP requests and prints their results as JSON lines."""
 
 import argparse
 import asyncio
@@ -23,16 +23,18 @@ OK = b"HTTP/1.1 200 "
 
 @dataclass(frozen=True, slots=True)
 class TrafficPlan:
+    """A TrafficPlan says where the generator sends requests, how fast, and for how long."""
+
     endpoints: tuple[str, ...]
-    concurrency: int  # requests at a time, for each endpoint
-    rate: float  # requests a second, for each endpoint; 0: no limit
+    concurrency: int  # This many requests run at a time, for each endpoint.
+    rate: float  # This is in requests per second, for each endpoint. 0 means no limit.
     interval_s: float
     duration_s: float
-    keep: bool = False  # use connections again. Otherwise each request has its own, and is balanced anew
+    keep: bool = False  # Reuse connections. Otherwise every request opens its own, and is balanced separately.
     answer_timeout_s: float = ANSWER_TIMEOUT_S
 
     def arguments(self) -> list[str]:
-        """The command line that `parse` makes this plan of."""
+        """Return the command-line arguments from which `parse` builds this plan."""
         return [
             f"--endpoints={','.join(self.endpoints)}",
             f"--concurrency={self.concurrency}",
@@ -45,11 +47,11 @@ class TrafficPlan:
 
 
 class FailedRequestError(Exception):
-    """Its text is the kind of failure."""
+    """This error is raised when a request fails. Its text is the kind of failure, such as "refused"."""
 
 
 class ClientConnection(asyncio.Protocol):
-    """`reusable`: it may be asked again."""
+    """A ClientConnection is one HTTP connection. `reusable` says whether it can carry another request."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -58,9 +60,10 @@ class ClientConnection(asyncio.Protocol):
         self.reusable = True
 
     def send_request(self, request: bytes) -> "asyncio.Future[bytes]":
-        """What becomes the body of the answer, one at a time."""
+        """Send a request, and return a future for the body of the response. Only one request may run at a time."""
         assert self._transport is not None
-        self._response, self._received = asyncio.get_running_loop().create_future(), b""
+        self._response = asyncio.get_running_loop().create_future()
+        self._received = b""
         self._transport.write(request)
         return self._response
 
@@ -69,7 +72,8 @@ class ClientConnection(asyncio.Protocol):
         self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one in all but its class
+        # uvloop's transport has the interface but not the base class.
+        self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -93,7 +97,7 @@ class ClientConnection(asyncio.Protocol):
 
 
 def header_field(header: bytes, name: bytes) -> bytes:
-    """In lower case; "0" when there is none."""
+    """Return the value of a header field in lower case, or "0" if the field is missing."""
     for line in header.split(b"\r\n"):
         key, _, value = line.partition(b":")
         if key.lower() == name:
@@ -102,7 +106,7 @@ def header_field(header: bytes, name: bytes) -> bytes:
 
 
 def kind_of(error: Exception) -> str:
-    """One word or two for what went wrong with a connection."""
+    """Classify a connection error in a word or two."""
     if isinstance(error, ConnectionRefusedError):
         return "refused"
     if isinstance(error, ConnectionResetError | BrokenPipeError):
@@ -116,7 +120,7 @@ def kind_of(error: Exception) -> str:
 
 
 class TrafficClient:
-    """Of one endpoint. `keep`: the connection."""
+    """A TrafficClient sends requests to one endpoint, one after another. With `keep`, it reuses its connection."""
 
     def __init__(self, endpoint: str, keep: bool, answer_timeout_s: float) -> None:
         host, _, port = endpoint.rpartition(":")
@@ -128,7 +132,7 @@ class TrafficClient:
         self._connection: ClientConnection | None = None
 
     async def send_request(self) -> str:
-        """The name in the answer. Raises FailedRequestError."""
+        """Send one request, and return the name of the node that responded. Raises FailedRequestError."""
         if self._connection is None or not self._connection.reusable:
             self._connection = await self._connect()
         try:
@@ -157,7 +161,7 @@ class TrafficClient:
 
 
 class Generator:
-    """Workers for each endpoint. Prints a Sample for each interval, and a last one for the whole run."""
+    """A Generator runs the workers of all endpoints. It prints a Sample per interval, and one for the whole run."""
 
     def __init__(self, plan: TrafficPlan) -> None:
         self._plan = plan
@@ -169,6 +173,7 @@ class Generator:
         self._stopping.set()
 
     async def run(self) -> None:
+        """Generate traffic until the plan's duration is over or `end` is called."""
         started_s = time.monotonic()
         workers = [
             asyncio.create_task(self._work(endpoint, number))
@@ -185,6 +190,7 @@ class Generator:
         emit(Sample(at, at - started_s, self._total_counts, final=True))
 
     async def _work(self, endpoint: str, number: int) -> None:
+        """Send requests to one endpoint at this worker's share of the rate. `number` staggers the workers' starts."""
         client = TrafficClient(endpoint, self._plan.keep, self._plan.answer_timeout_s)
         period = self._plan.concurrency / self._plan.rate if self._plan.rate else 0.0
         due = time.monotonic() + period * number / self._plan.concurrency
@@ -200,10 +206,10 @@ class Generator:
                 self._interval_counts[endpoint].fail(Failure(started, str(error)))
             else:
                 self._interval_counts[endpoint].answered(node, time.monotonic() - started)
-            due = max(due + period, started)  # a worker that was held up does not make up for it
+            due = max(due + period, started)  # A delayed worker does not send extra requests to catch up.
 
     async def _pause(self, until: float) -> None:
-        """Wait for a time, or for the end."""
+        """Sleep until a monotonic time, or until the generator is stopped."""
         remaining = until - time.monotonic()
         if remaining > 0:
             try:
@@ -213,6 +219,7 @@ class Generator:
                 pass
 
     def _report(self, since: float) -> float:
+        """Print the interval that started at `since`, start a new one, and return the current time."""
         at = time.monotonic()
         emit(Sample(at, at - since, self._interval_counts))
         for endpoint, counts in self._interval_counts.items():
@@ -236,21 +243,22 @@ async def generate(plan: TrafficPlan) -> None:
 
 
 def end_at_eof(loop: asyncio.AbstractEventLoop, generator: Generator) -> None:
-    """Standard input ends when the parent process dies."""
+    """Stop the generator when its standard input is closed, which also happens when the parent process dies."""
     if not os.read(sys.stdin.fileno(), 4096):
         loop.remove_reader(sys.stdin.fileno())
         generator.end()
 
 
 def parse(arguments: Iterable[str] | None = None) -> TrafficPlan:
-    parser = argparse.ArgumentParser(description="send HTTP requests and count the answers")
-    parser.add_argument("--endpoints", required=True, help="IP:PORT,IP:PORT,…")
+    """Build a plan from command-line arguments, by default from those of this process."""
+    parser = argparse.ArgumentParser(description="Send HTTP requests and count the responses.")
+    parser.add_argument("--endpoints", required=True, help="where to send requests, as IP:PORT,IP:PORT,…")
     parser.add_argument("--concurrency", type=int, default=8, help="requests at a time, per endpoint")
-    parser.add_argument("--rate", type=float, default=100.0, help="requests per second, per endpoint; 0: no limit")
-    parser.add_argument("--interval", type=float, default=0.2, help="seconds between lines")
-    parser.add_argument("--duration", type=float, default=600.0, help="seconds after which it ends by itself")
-    parser.add_argument("--keep", action="store_true", help="use connections again, until the server ends them")
-    parser.add_argument("--answer-timeout", type=float, default=ANSWER_TIMEOUT_S, help="seconds")
+    parser.add_argument("--rate", type=float, default=100.0, help="requests per second per endpoint; 0 for no limit")
+    parser.add_argument("--interval", type=float, default=0.2, help="seconds between two lines of output")
+    parser.add_argument("--duration", type=float, default=600.0, help="seconds after which the generator exits")
+    parser.add_argument("--keep", action="store_true", help="reuse connections until the server closes them")
+    parser.add_argument("--answer-timeout", type=float, default=ANSWER_TIMEOUT_S, help="seconds to wait for a response")
     options = parser.parse_args(None if arguments is None else list(arguments))
     return TrafficPlan(
         endpoints=tuple(options.endpoints.split(",")),

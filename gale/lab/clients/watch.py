@@ -1,4 +1,4 @@
-"""Asks load balancers for their status again and again, and prints each answer as a JSON line."""
+"""Polls load balancers for their status, and prints each reply as a JSON line."""
 
 import argparse
 import asyncio
@@ -19,19 +19,22 @@ from gale.rpc.fanout import ASK_OTHERS_S
 
 Fetch = Callable[[Server, float], Awaitable[dict[str, Any]]]
 
-# A load balancer waits half a second for those that do not answer.
+# A load balancer itself waits up to ASK_OTHERS_S for peers that do not reply, so this timeout has to be longer.
 TIMEOUT_S = ASK_OTHERS_S + 0.5
 LOCAL = ("address", "leader", "term", "quorum", "applied_index", "generation", "config_hash")
 
 
 async def local(server: Server, timeout_s: float) -> dict[str, Any]:
-    """What a load balancer says of itself alone, which it answers at once whatever the others do."""
+    """Fetch a load balancer's own status, which it returns at once, whatever state its peers are in."""
     status = await fetch_local_status(server, timeout_s)
     return {**{field: getattr(status, field) for field in LOCAL}, "leader": status.leader or None}
 
 
 async def poll(server: Server, fetch: Fetch, interval_s: float, count: int) -> None:
-    """Ask one server again and again; `count` 0 is without end. A silent server delays no other."""
+    """Poll one server `count` times, or forever if `count` is 0.
+
+    Every server has its own task, so one that does not reply delays no other.
+    """
     polls = 0
     while not count or polls < count:
         started_s = time.monotonic()
@@ -40,7 +43,7 @@ async def poll(server: Server, fetch: Fetch, interval_s: float, count: int) -> N
             status = await fetch(server, TIMEOUT_S)
         except GaleError as failure:
             error = str(failure)
-        # `status` is null after an error, and `error` otherwise.
+        # Exactly one of `status` and `error` is null.
         line = {"at_s": round(time.monotonic(), 4), "server": server.address, "status": status, "error": error}
         sys.stdout.write(json.dumps(line) + "\n")
         sys.stdout.flush()
@@ -49,6 +52,7 @@ async def poll(server: Server, fetch: Fetch, interval_s: float, count: int) -> N
 
 
 async def watch(servers: list[Server], fetch: Fetch, interval_s: float, count: int) -> None:
+    """Poll all servers until they are done, a signal arrives, or standard input is closed."""
     loop = asyncio.get_running_loop()
     pollers = asyncio.gather(*(poll(server, fetch, interval_s, count) for server in servers))
     loop.add_signal_handler(signal.SIGTERM, pollers.cancel)
@@ -61,21 +65,21 @@ async def watch(servers: list[Server], fetch: Fetch, interval_s: float, count: i
 
 
 def _cancel_at_eof(pollers: "asyncio.Future[list[None]]") -> None:
-    """Standard input ends when the parent process dies."""
+    """Stop polling when standard input is closed, which also happens when the parent process dies."""
     if not os.read(sys.stdin.fileno(), 4096):
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
         pollers.cancel()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="print the cluster's state again and again")
-    parser.add_argument("--servers", required=True, help="IP:PORT,IP:PORT,…")
-    parser.add_argument("--interval", type=float, default=0.1, help="seconds between questions to one server")
-    parser.add_argument("--count", type=int, default=0, help="questions to each server; 0: until it is ended")
-    parser.add_argument("--local", action="store_true", help="ask each for itself alone")
+    parser = argparse.ArgumentParser(description="Poll load balancers and print their status as JSON lines.")
+    parser.add_argument("--servers", required=True, help="the API addresses, as IP:PORT,IP:PORT,…")
+    parser.add_argument("--interval", type=float, default=0.1, help="seconds between two requests to one server")
+    parser.add_argument("--count", type=int, default=0, help="requests to each server; 0 for no limit")
+    parser.add_argument("--local", action="store_true", help="fetch each server's own status instead of the cluster's")
     options = parser.parse_args()
     fetch = local if options.local else fetch_cluster_status
-    credentials = own_credentials()  # GALE_CA, GALE_CERT and GALE_KEY, as for gale-ctl
+    credentials = own_credentials()  # They come from GALE_CA, GALE_CERT and GALE_KEY, as for gale-ctl.
     servers = [Server(address, credentials) for address in options.servers.split(",")]
     uvloop.run(watch(servers, fetch, options.interval, options.count))
 

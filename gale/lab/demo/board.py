@@ -1,4 +1,4 @@
-"""Draws a scene for a terminal."""
+"""Draws a Scene of the demo for a terminal."""
 
 from collections.abc import Sequence
 
@@ -15,17 +15,18 @@ STORY_LINES = 8
 
 
 def board(scene: Scene | None, story: Sequence[str], elapsed_s: float) -> RenderableType:
+    """Return the demo's panel: tables of the load balancers and nodes, the totals, and the latest messages."""
     messages = Text("\n".join(story[-STORY_LINES:]))
     if scene is None:
         return Panel(messages, title=f"gale · {elapsed_s:.0f} s", title_align="left")
     failed = Text(f"{scene.failed} failed", style="red" if scene.failed else "green")
     totals = Text.assemble(f"{scene.rate:.0f} requests per second · {scene.answered} answered · ", failed)
-    tables = Columns([_lbs(scene), _nodes(scene)], padding=(0, 2))  # one below the other on a narrow terminal
+    tables = Columns([_lbs(scene), _nodes(scene)], padding=(0, 2))  # On a narrow terminal, the tables are stacked.
     return Panel(Group(tables, totals, Text(), messages), title=f"gale · {elapsed_s:.0f} s", title_align="left")
 
 
 def line(scene: Scene) -> str:
-    """The scene in one line, for where there is no terminal."""
+    """Return the scene as one line, for output that is not a terminal."""
     nodes = ", ".join(f"{node.name} {'/'.join(node.phases)} {node.rate:.0f}/s" for node in scene.nodes)
     return f"{scene.rate:.0f} requests/s, {scene.failed} failed so far; {scene.leadership}; {nodes}"
 

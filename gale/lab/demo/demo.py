@@ -1,5 +1,7 @@
-"""The steps of gale-lab demo, while clients send requests: a node fails and returns, then the load balancer that all
-clients are connected to."""
+"""Runs the steps of `gale-lab demo` while clients send requests.
+
+First a node fails and returns. Then the same happens to the load balancer that all clients are connected to.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -16,43 +18,43 @@ from gale.lab.demo.scene import Scene, observe
 from gale.lab.faults import Faults
 from gale.lab.topology import Instance, api_server
 
-STEP_WITHIN_S = 60.0  # far more than any step takes: a slow machine is no failure
-CLIENT = "far"  # behind routers, as real clients are
-OPEN_CONNECTIONS = 100  # open connections, each with a request a second
+STEP_WITHIN_S = 60.0  # This is far more than any step takes, so that the demo passes on a slow machine.
+CLIENT = "far"  # This client is behind routers, as real clients are.
+OPEN_CONNECTIONS = 100  # Each of them sends one request per second.
 OPEN_TIMEOUT_S = 30.0
-ALL_SENT_S = 2.0  # by then, each open connection has sent another request
-WATCHED_S = 2.5  # the traffic, between two steps
+ALL_SENT_S = 2.0  # After this time, every open connection has sent another request.
+WATCHED_S = 2.5  # The traffic is shown for this long between two steps.
 POLL_S = 0.02
 SHOW_S = 0.2
-IN_FLIGHT_S = 4.0  # how long before a kill a request may have begun that the kill breaks
-TCP_RETRANSMIT_S = 2.0  # how long after a takeover TCP may try again, of requests that began before
-NOTICED_S = 0.15  # from a load balancer's decision until the watcher has seen it
+IN_FLIGHT_S = 4.0  # A kill may break a request that started up to this long before it.
+TCP_RETRANSMIT_S = 2.0  # Requests from before a takeover may still be retransmitted this long after it.
+NOTICED_S = 0.15  # The watcher needs up to this long to see a load balancer's decision.
 
 
 class DemoScreen(Protocol):
-    """The output of the demo."""
+    """A DemoScreen displays the demo's messages and scenes."""
 
     def say(self, text: str) -> None: ...
 
     def show(self, scene: Scene) -> None:
-        """Called about five times a second."""
+        """Display the current scene. This is called about five times a second."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """A line of the summary."""
+    """A Figure is one line of the demo's summary."""
 
     what: str
     value: str
 
 
 class Demo:
-    """Plays rounds in a running lab.
+    """A Demo plays rounds of failures in a running lab.
 
-    Requests may fail only before the first answers, and between the death of a machine and its removal by the load
-    balancers. The demo ends with an error after any other failed request, when an open connection breaks with its load
-    balancer, and when a step takes too long.
+    Requests may fail only before the first responses, and between the death of a machine and its removal by the load
+    balancers. The demo raises LabError if any other request fails, if an open connection breaks together with its load
+    balancer, or if a step takes too long.
     """
 
     def __init__(
@@ -66,13 +68,13 @@ class Demo:
     ) -> None:
         self._lab = lab
         self._topology = lab.topology
-        # Each request has a connection of its own.
+        # In this traffic, every request opens its own connection.
         self._traffic = traffic
         self._watch = watch
         self._screen = screen
-        # Called often. It raises an error to stop the demo.
+        # This is called often, and raises an error to stop the demo.
         self._check = check
-        # Time between two steps.
+        # The traffic is shown for this long between two steps.
         self._watched_s = watched_s
         self._shown_s = 0.0
         self._windows: list[Window] = []
@@ -86,7 +88,9 @@ class Demo:
             if unknown := view.missing_for_leader(self._watch.latest, servers, other_than=None):
                 return unknown
             totals = self._traffic.totals
-            silent = [end for end in self._topology.endpoints if end not in totals or not totals[end].ok]
+            silent = [
+                endpoint for endpoint in self._topology.endpoints if endpoint not in totals or not totals[endpoint].ok
+            ]
             return f"no answer through {', '.join(silent)}" if silent else None
 
         answered = self._until(missing, "a request is answered through every load balancer")
@@ -120,7 +124,7 @@ class Demo:
         return figures
 
     def totals(self) -> list[Figure]:
-        """Everything since the first request."""
+        """Return the summary of all requests since the demo started."""
         whole = sum_of(self._traffic.totals.values())
         return [
             Figure("requests answered in total", f"{whole.ok}; {shares(whole.nodes)}"),
@@ -134,11 +138,16 @@ class Demo:
 
     def _show_healthy_cluster(self) -> None:
         address, holder = self._topology.endpoints[0], self._holder().name
-        self._screen.say(f"{self._leader().name} leads. Clients behind a router ask {address}, which {holder} holds.")
-        seen = self._watch_traffic(time.monotonic())
-        self._screen.say(f"{seen.ok} answered in {self._watched_s:g} s, {seen.failed} failed; {shares(seen.nodes)}.")
+        self._screen.say(
+            f"{self._leader().name} is the leader. Clients behind a router connect to {address}, which {holder} holds."
+        )
+        counts = self._watch_traffic(time.monotonic())
+        self._screen.say(
+            f"{counts.ok} answered in {self._watched_s:g} s, {counts.failed} failed; {shares(counts.nodes)}."
+        )
 
     def _kill_node(self, node: Instance) -> list[Figure]:
+        """Kill a node, and measure how long the load balancers take to remove it."""
         self._screen.say(f"Killing {node.name} with SIGKILL: its agent and its HTTP server.")
         killed = time.monotonic()
         self._lab.kill(node.name)
@@ -160,6 +169,7 @@ class Demo:
         ]
 
     def _restart_node(self, node: Instance) -> list[Figure]:
+        """Start a killed node, and measure how long it takes to receive traffic again."""
         self._screen.say(f"Starting {node.name} again.")
         started = time.monotonic()
         self._lab.start(node.name)
@@ -179,7 +189,7 @@ class Demo:
         return [Figure(f"{node.name} started: gets traffic everywhere after", took)]
 
     def _power_off_holder(self, lb: Instance) -> list[Figure]:
-        """Cut its cables and kill its program, as when the machine loses its power."""
+        """Simulate a power failure of the holder, by cutting its links and killing gale-lb, and time the takeover."""
         leads = self._leader() == lb
         what = "which holds the clients' address" + (" and leads" if leads else "")
         self._screen.say(f"Cutting the power of {lb.name}, {what}. {OPEN_CONNECTIONS} connections are open.")
@@ -190,7 +200,9 @@ class Demo:
 
         def missing() -> str | None:
             reports = [self._watch.latest[server] for server in others if server in self._watch.latest]
-            return None if view.holder(reports) not in (None, lb.private) else "nobody else holds the address"
+            if view.holder(reports) in (None, lb.private):
+                return "no other load balancer holds the address"
+            return None
 
         held = self._until(missing, "another load balancer holds the clients' address")
         self._until(
@@ -204,12 +216,13 @@ class Demo:
         return [Figure(f"{lb.name} lost its power, {what}: another one took it after", took)]
 
     def _power_on_lb(self, lb: Instance) -> list[Figure]:
-        self._screen.say(f"Giving {lb.name} its power back, and starting its gale-lb.")
+        """Reconnect and start a load balancer, and measure how long it takes to catch up with the others."""
+        self._screen.say(f"Restoring the power of {lb.name}, and starting its gale-lb.")
         started = time.monotonic()
         self._faults.repair()
         self._lab.start(lb.name)
         servers = self._topology.api_servers
-        level = self._until(
+        caught_up = self._until(
             lambda: (
                 view.missing_for_agreement(self._watch.latest, servers)
                 or view.missing_for_agreement(self._watch.latest, servers, "applied_index")
@@ -217,14 +230,14 @@ class Demo:
             f"{lb.name} has caught up with the others",
             starting=lb,
         )
-        took = f"{level - started:.2f} s"
+        took = f"{caught_up - started:.2f} s"
         self._screen.say(f"{lb.name} has caught up with the others after {took}.")
         seen = self._watch_traffic(started)
         self._screen.say(f"{seen.ok} answered since its start, {seen.failed} failed.")
         return [Figure(f"{lb.name} started: caught up with the others after", took)]
 
     def _count_broken(self, kept: TrafficFeed, lb: Instance, since_s: float) -> Figure:
-        """The open connections that broke with a load balancer. Waits for the answer to each one's last request."""
+        """Wait for the last response on every open connection. Raises LabError if one broke with the load balancer."""
         while time.monotonic() < since_s + ALL_SENT_S:
             self._poll()
         kept.stop()
@@ -238,39 +251,42 @@ class Demo:
     # Waiting
 
     def _leader(self) -> Instance:
-        """The leader, once the load balancers agree on one."""
+        """Wait until the load balancers agree on a leader, and return it."""
 
         leaders: list[Instance] = []
 
         def missing() -> str | None:
             named = view.leader(self._watch.latest.values())
             leaders[:] = [lb for lb in self._topology.lbs if lb.private == named]
-            return None if leaders else "the load balancers name different ones, or none"
+            return None if leaders else "the load balancers name different leaders, or none"
 
         self._until(missing, "one leader")
         return leaders[0]
 
     def _holder(self, servers: Sequence[str] = ()) -> Instance:
-        """The load balancer that holds the clients' address, as `servers` or all say."""
+        """Wait until the clients' address has a holder according to `servers` (by default all), and return it."""
         holders: list[Instance] = []
 
         def missing() -> str | None:
             reports = [self._watch.latest[server] for server in servers or self._watch.latest]
             holders[:] = [lb for lb in self._topology.lbs if lb.private == view.holder(reports)]
-            return None if holders else "nobody holds the clients' address"
+            return None if holders else "no load balancer holds the clients' address"
 
         self._until(missing, "one holder")
         return holders[0]
 
     def _watch_traffic(self, since_s: float) -> RequestCounts:
-        """Wait between two steps. Returns the requests since `since_s`."""
+        """Show the traffic for a while between two steps, and return the results of the requests since `since_s`."""
         end = time.monotonic() + self._watched_s
         while time.monotonic() < end:
             self._poll()
         return self._traffic.between(since_s)
 
     def _until(self, missing: Callable[[], str | None], what: str, starting: Instance | None = None) -> float:
-        """Wait until nothing is missing, and return the time. Raises LabError when that takes too long."""
+        """Wait until `missing` returns None, and return the current time.
+
+        Raises LabError if that takes too long, or if the instance in `starting` exits meanwhile.
+        """
         deadline = time.monotonic() + STEP_WITHIN_S
         while why := missing():
             if time.monotonic() > deadline:

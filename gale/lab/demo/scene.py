@@ -1,4 +1,4 @@
-"""One moment of a lab, for the demo's screen: who leads, who routes, what is answered and what fails. Pure values."""
+"""Computes what the demo shows at one moment: the leader, the nodes' phases, and request rates and failures."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -13,10 +13,14 @@ RATE_OVER_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class LbRow:
-    """`role` and `generation` in its own words, None when it does not answer: its kernel may forward all the same."""
+    """An LbRow describes one load balancer.
+
+    `role` and `generation` are what it reports about itself. They are None if its API does not reply, although its
+    kernel may still be forwarding.
+    """
 
     name: str
-    # What clients connect to; empty when another load balancer holds the floating address.
+    # This is the address that clients connect to. It is empty if another load balancer holds the floating address.
     endpoint: str
     role: str | None
     generation: int | None
@@ -26,7 +30,11 @@ class LbRow:
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
-    """`phases`: what the load balancers that see a quorum say, or all if none does; one word when they agree."""
+    """A NodeRow describes one node.
+
+    `phases` lists the distinct phases that the load balancers with a quorum report, or that all report if none has a
+    quorum. It has one element when they agree.
+    """
 
     name: str
     phases: tuple[str, ...]
@@ -35,7 +43,7 @@ class NodeRow:
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """`leadership`: who leads, or why nobody can be named, in words."""
+    """A Scene is the state of the lab at one moment. `leadership` names the leader, or says why there is none."""
 
     at_s: float
     leadership: str
@@ -53,13 +61,15 @@ def observe(
     totals: Mapping[str, RequestCounts],
     reports: Mapping[str, StatusReport],
 ) -> Scene:
-    """The scene at a monotonic time. Rates are over the last second of samples, totals over the whole run."""
+    """Build the scene for a monotonic time. Rates cover the last second of samples, and totals the whole run."""
     recent = [sample for sample in samples if sample.at_s > at_s - RATE_OVER_S]
     span = sum(sample.interval_s for sample in recent) or 1.0
     answering = {server: report for server, report in reports.items() if report.status}
     leading = view.leader(answering.values())
-    informed = [r for r in answering.values() if r.status and r.status["quorum"]] or list(answering.values())
-    lbs, holding = [], view.holder(answering.values()) if topology.layout.floating else None
+    with_quorum = [report for report in answering.values() if report.status and report.status["quorum"]]
+    informed = with_quorum or list(answering.values())
+    holding = view.holder(answering.values()) if topology.layout.floating else None
+    lbs = []
     for lb in topology.lbs:
         at = endpoint(lb) if not topology.layout.floating or lb.private == holding else ""
         report = answering.get(api_server(lb))
@@ -90,6 +100,7 @@ def observe(
 
 
 def _without_leader(answering: Collection[StatusReport]) -> str:
+    """Explain why no leader can be named."""
     if not answering:
         return "no load balancer answers its API"
     if any(report.status and report.status["quorum"] for report in answering):

@@ -12,9 +12,12 @@ from gale.lab.topology import Topology
 
 
 def build_site(topology: Topology, options: LabOptions, log: Path) -> None:
-    """Its programs write to `log`. They belong to the machines, and run until the lab is removed."""
+    """Configure the switch, routes and firewalls of a site, and start its programs.
+
+    The programs write to `log`, and run until the lab is removed.
+    """
     if shutil.which("nft") is None:
-        raise LabError("nft is missing, which makes the site's firewalls: apt-get install nftables")
+        raise LabError("nft is missing, and the site's firewalls need it: apt-get install nftables")
     switch.build(topology)
     routing.build(topology)
     for lb in topology.lbs:

@@ -1,4 +1,4 @@
-"""The firewalls of a site, as input of nft. They drop everything but the ports of docs/NETWORKS.md, and SSH."""
+"""Generates the nftables rules of a site's firewalls. They allow only SSH and the ports in docs/NETWORKS.md."""
 
 from collections.abc import Iterable
 
@@ -10,7 +10,8 @@ IP = {4: "ip", 6: "ip6"}
 
 
 def load_balancer_ruleset(topology: Topology, options: LabOptions) -> str:
-    lbs, nodes = [lb.private for lb in topology.lbs], [node.private for node in topology.node_instances]
+    lbs = [lb.private for lb in topology.lbs]
+    nodes = [node.private for node in topology.node_instances]
     return _ruleset(
         options,
         "tcp dport 22",
@@ -28,6 +29,7 @@ def node_ruleset(topology: Topology, options: LabOptions) -> str:
 
 
 def _server_rules(topology: Topology, options: LabOptions) -> list[str]:
+    """Return the matches for the traffic that a machine with a server must accept."""
     layout = topology.layout
     sources = len(topology.lbs) if layout.routed else int(layout.floating)
     direct = [service.port for service in options.services if service.mode != "l4"]
@@ -46,6 +48,7 @@ def _server_rules(topology: Topology, options: LabOptions) -> list[str]:
 
 
 def _ruleset(options: LabOptions, *allowed: str) -> str:
+    """Return a ruleset that accepts the `allowed` matches, established connections and essential ICMP."""
     tunnels = [f"udp dport {wireguard.PORT}"] if options.wireguard else []
     rules = "\n".join(f"        {match} accept" for match in (*allowed, *tunnels))
     return f"""\
@@ -72,4 +75,5 @@ def _ports(options: LabOptions, ports: Iterable[int]) -> str:
 
 
 def _set(values: Iterable[object]) -> str:
+    """Format values as an nftables set, without duplicates."""
     return f"{{ {', '.join(dict.fromkeys(map(str, values)))} }}"

@@ -1,6 +1,6 @@
-"""Probes addresses for ever, as routers do that track devices: prober INTERFACE ADDRESS…
+"""Probes addresses forever, like a router that tracks devices. Its arguments are INTERFACE ADDRESS….
 
-The probes have no sender address: ARP probes (RFC 5227), and those of IPv6's duplicate address detection (RFC 4862).
+The probes have no sender address. They are ARP probes (RFC 5227) and IPv6 duplicate address detection (RFC 4862).
 """
 
 import socket
@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from ipaddress import ip_address
 
-INTERVAL_S = 5.0  # longer than the switch remembers the MAC address of an answer
+INTERVAL_S = 5.0  # This is longer than the switch remembers the MAC address of a reply.
 ETH_P_ARP, ETH_P_IP, ETH_P_IPV6 = 0x0806, 0x0800, 0x86DD
 NEIGHBOUR_SOLICITATION = 135
 
@@ -34,8 +34,9 @@ def main(interface: str, *addresses: str) -> None:
         mac = link.getsockname()[4]
         while True:
             for target in map(ip_address, addresses):
-                with suppress(OSError):  # the cable is pulled
-                    link.send((arp_probe if target.version == 4 else dad_probe)(mac, target.packed))
+                with suppress(OSError):  # The link is down.
+                    build_probe = arp_probe if target.version == 4 else dad_probe
+                    link.send(build_probe(mac, target.packed))
             time.sleep(INTERVAL_S)
 
 

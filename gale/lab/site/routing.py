@@ -1,4 +1,4 @@
-"""The routes of a site: default routes by two routers, and a routing table for each card of a load balancer."""
+"""Sets up a site's routes: default routes through two routers, and a table for each load balancer interface."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
@@ -19,8 +19,9 @@ def build(topology: Topology) -> None:
 
 
 def set_router(topology: Topology, router: Instance, *, works: bool) -> None:
-    """Let a router fail or return. The other machines' routes follow, as by a routing protocol."""
-    working = [each for each in topology.routers if (works if each == router else is_working(topology, each))]
+    """Take a router down or bring it back, and update the other machines' routes as a routing protocol would."""
+    others = [other for other in topology.routers if other != router and is_working(topology, other)]
+    working = [candidate for candidate in topology.routers if candidate in others or (works and candidate == router)]
     if not working:
         raise LabError(f"{router.name} is the last router that works: start the other one first")
     for link in router.links:
@@ -33,6 +34,7 @@ def is_working(topology: Topology, router: Instance) -> bool:
 
 
 def _route_by(topology: Topology, routers: Sequence[Instance]) -> None:
+    """Point the default routes of all other machines at these routers."""
     for instance in topology.instances:
         if instance not in topology.routers:
             for version in topology.layout.versions:
@@ -40,9 +42,10 @@ def _route_by(topology: Topology, routers: Sequence[Instance]) -> None:
 
 
 def _interface_tables(topology: Topology, lb: Instance, version: int) -> Iterator[str]:
-    """Packets from a card's address leave by that card."""
+    """Yield the `ip` commands that make packets leave through the interface that has their source address."""
     for link in lb.links:
-        own, where = network(link.segment.number, version), f"dev {link.interface} table {_table(lb, link)}"
+        own = network(link.segment.number, version)
+        where = f"dev {link.interface} table {_table(lb, link)}"
         yield f"route add {own} {where}"
         for route in topology.routes(lb):
             if ip_address(route.gateway) in ip_network(own):
@@ -51,7 +54,8 @@ def _interface_tables(topology: Topology, lb: Instance, version: int) -> Iterato
 
 
 def _default_routes(topology: Topology, instance: Instance, routers: Sequence[Instance], version: int) -> Iterator[str]:
-    if instance in topology.remote_clients:  # each prefers another router
+    """Yield the `ip` commands that give an instance its default routes through these routers."""
+    if instance in topology.remote_clients:  # Each remote client prefers a different router.
         routers = [routers[topology.remote_clients.index(instance) % len(routers)]]
     for link in instance.links:
         gateways = [gateway for router in routers if (gateway := router.address(link.segment, version))]

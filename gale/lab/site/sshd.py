@@ -1,6 +1,6 @@
-"""Stands in for a machine's sshd: it listens on port 22 of every address, greets, and hangs up.
+"""Imitates an SSH server: it listens on port 22 of every address, sends a greeting, and closes the connection.
 
-OpenSSH's package would start a server on the machine that runs the lab.
+OpenSSH is not used, because installing its package would start a server on the machine that runs the lab.
 """
 
 import socket

@@ -1,4 +1,4 @@
-"""The switch of a site. It forgets MAC addresses soon, drops frames with an invalid source, and counts ARP frames."""
+"""Makes a site's switch strict: it forgets MAC addresses quickly, drops invalid sources and counts ARP frames."""
 
 import json
 from dataclasses import dataclass, fields
@@ -7,12 +7,12 @@ from gale.lab.processes import namespace_command, run_command
 from gale.lab.topology import Topology
 
 MAC_AGEING_S = 3
-ARP_PER_S = 15  # a switch with ARP inspection disables a port that sends more
+ARP_PER_S = 15  # A switch with ARP inspection disables a port that sends more than this.
 
 
 @dataclass(frozen=True, slots=True)
 class PortCounters:
-    """Frames that the machine at a port has sent."""
+    """PortCounters counts the frames that the machine at one switch port has sent."""
 
     arp: int
     arp_over_limit: int
@@ -28,7 +28,7 @@ def build(topology: Topology) -> None:
 
 
 def counters(topology: Topology) -> dict[str, PortCounters]:
-    """By the port's name, such as "lb-0-pub"."""
+    """Return the counters of every switch port, by the port's name, such as "lb-0-pub"."""
     listed = json.loads(
         run_command(namespace_command(topology.switch_namespace, ["nft", "--json", "list", "counters"]))
     )

@@ -1,4 +1,4 @@
-"""The means by which a lab is troubled: what is decided as text, and real wires and disks. The latter need root."""
+"""Tests the tools that inject faults into a lab. The tests on real links and disks need root."""
 
 import os
 import socket
@@ -18,7 +18,7 @@ from gale.lab.store import LabRecord
 from gale.lab.topology import Instance, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
 
-PREFIX = f"gale-f{os.getpid()}"  # several test runs may share a machine
+PREFIX = f"gale-f{os.getpid()}"  # Several test runs may share a machine.
 
 WRK = """\
 Running 3600s test @ http://10.77.1.10:8080/
@@ -33,20 +33,20 @@ WRK_WITH_ERRORS = """\
 """
 
 
-def test_what_wrk_says_is_understood() -> None:
-    said = parse(WRK)
-    assert (said.requests, said.errors) == (5612, 0)
-    assert said.rate == pytest.approx(11_177, abs=1)
+def test_the_output_of_wrk_is_parsed() -> None:
+    result = parse(WRK)
+    assert (result.requests, result.errors) == (5612, 0)
+    assert result.rate == pytest.approx(11_177, abs=1)
     assert parse(WRK_WITH_ERRORS) == WrkResult(30, 90.0, 54_321)
 
 
-@pytest.mark.parametrize("said", ["", "unable to connect to 127.0.0.1:1 Connection refused\n"])
-def test_a_wrk_that_counted_nothing_is_an_error(said: str) -> None:
+@pytest.mark.parametrize("output", ["", "unable to connect to 127.0.0.1:1 Connection refused\n"])
+def test_a_wrk_that_counted_nothing_is_an_error(output: str) -> None:
     with pytest.raises(LabError, match="wrk failed"):
-        parse(said)
+        parse(output)
 
 
-def test_loss_is_a_rule_per_way_and_side_and_begins_with_an_empty_table() -> None:
+def test_loss_rules_start_from_an_empty_table_and_cover_each_direction_and_segment() -> None:
     topology = Topology("gale", 2, 1)
     lb, other = topology.lbs
     node = topology.node_instances[0]
@@ -60,7 +60,7 @@ def test_loss_is_a_rule_per_way_and_side_and_begins_with_an_empty_table() -> Non
     ]
 
 
-def test_what_is_mounted_below_a_directory_is_found() -> None:
+def test_the_mounts_below_a_directory_are_found() -> None:
     mountinfo = (
         "23 28 0:21 / /proc rw - proc proc rw\n"
         "40 28 0:33 / /run/lab/state/lb-0 rw - tmpfs none rw\n"
@@ -73,7 +73,7 @@ def test_what_is_mounted_below_a_directory_is_found() -> None:
     ]
 
 
-def test_notes_of_trouble_survive() -> None:
+def test_the_record_of_faults_survives_json() -> None:
     record = LabRecord(
         LabOptions(),
         {"lb-0": {"lb": Process(7, 8)}},
@@ -94,20 +94,20 @@ def topology() -> Iterator[Topology]:
 
 
 def reaches(source: Instance, target: Instance, tries: int = 600) -> bool:
-    """Whether a datagram from one instance arrives at another. Each way is a matter of its own.
+    """Return whether a datagram from one instance arrives at another. The opposite direction is not tested.
 
-    The kernel asks for a neighbour's address once a second, so it takes a while after a cut.
+    The kernel retries ARP only once a second, so this takes a while after a cut.
     """
     with (
-        netns.inside(target.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as ear,
-        netns.inside(source.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as mouth,
+        netns.inside(target.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as receiver,
+        netns.inside(source.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sender,
     ):
-        ear.bind((str(target.private), 99))
-        ear.settimeout(0.1)
+        receiver.bind((str(target.private), 99))
+        receiver.settimeout(0.1)
         for _ in range(tries):
-            mouth.sendto(b"hello", (str(target.private), 99))
+            sender.sendto(b"hello", (str(target.private), 99))
             try:
-                return bool(ear.recv(99))
+                return bool(receiver.recv(99))
             except TimeoutError:
                 pass
     return False
@@ -129,7 +129,7 @@ def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topolog
 @NAMESPACES
 def test_loss_has_a_direction_and_ends(topology: Topology) -> None:
     lb, other = topology.lbs
-    assert reaches(lb, other)  # each knows the address of the other from here on
+    assert reaches(lb, other)  # From here on, both know the other's MAC address.
     losses.set_losses(topology, {("lb-0", "lb-1"): 100})
     assert not reaches(lb, other, tries=3)
     assert reaches(other, lb)
@@ -148,7 +148,7 @@ def state(tmp_path: Path) -> Iterator[Path]:
     mounts.unmount_below(directory)
 
 
-def test_a_small_disk_keeps_what_was_there_and_is_full_until_room_is_made(state: Path) -> None:
+def test_a_small_disk_keeps_its_files_and_stays_full_until_space_is_freed(state: Path) -> None:
     disks.move_to_tmpfs(state, 256)
     ballast = disks.fill(state)
     with pytest.raises(OSError, match="No space left"):
@@ -158,7 +158,7 @@ def test_a_small_disk_keeps_what_was_there_and_is_full_until_room_is_made(state:
     assert (state / "journal").read_text() == "kept"
 
 
-def test_power_takes_what_was_not_synced_and_nothing_else(state: Path, tmp_path: Path) -> None:
+def test_a_power_cut_loses_only_unsynced_data(state: Path, tmp_path: Path) -> None:
     image = tmp_path / "image"
     disks.move_to_ext4(state, image)
     synced, unsynced = state / "synced", state / "unsynced"
@@ -175,4 +175,4 @@ def test_power_takes_what_was_not_synced_and_nothing_else(state: Path, tmp_path:
     disks.restore_power(state, image)
     assert synced.read_text() == "something"
     assert not unsynced.exists() or unsynced.read_text() == ""
-    assert (state / "journal").read_text() in ("kept", "")  # what is copied is not synced
+    assert (state / "journal").read_text() in ("kept", "")  # The copy onto the new disk is not synced.

@@ -1,4 +1,4 @@
-"""Real namespaces and wires: built, connected, removed without a trace. Needs root."""
+"""Tests that a lab's real namespaces and links are built, connected and removed without a trace. Needs root."""
 
 import os
 import socket
@@ -26,10 +26,10 @@ from tests.timeouts import WAIT_S
 
 pytestmark = NAMESPACES
 
-PREFIX = f"gale-t{os.getpid()}"  # several test runs may share a machine
+PREFIX = f"gale-t{os.getpid()}"  # Several test runs may share a machine.
 
 
-def ours() -> list[str]:
+def lab_namespaces() -> list[str]:
     return [namespace for namespace in netns.existing() if is_lab_namespace(PREFIX, namespace)]
 
 
@@ -40,12 +40,12 @@ def topology() -> Iterator[Topology]:
         network.build(made)
         yield made
     finally:
-        network.remove(ours())
+        network.remove(lab_namespaces())
 
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    """The notes and the wires of a lab, without gale's programs."""
+    """Build the record and the network of a lab, without starting gale's programs."""
     made = Lab(PREFIX)
     made.down()
     options = LabOptions(load_balancers=1, nodes=1)
@@ -58,7 +58,7 @@ def lab() -> Iterator[Lab]:
 
 
 def reaches(source: str, target: str, address: str | None) -> bool:
-    """Whether a connection from one namespace arrives in another."""
+    """Return whether a TCP connection from one namespace reaches another."""
     family = socket.AF_INET6 if ":" in str(address) else socket.AF_INET
     with netns.inside(target, lambda: socket.create_server((str(address), 99), family=family)) as server:
         try:
@@ -87,19 +87,21 @@ def test_kernel_routing_leads_from_the_client_to_the_nodes(topology: Topology) -
 
 
 def arrives(source: str, target: str, address: str | None) -> bool:
-    """Whether one of some datagrams from one namespace arrives in another: the way back is another matter, and the
-    first may be lost while neighbours of a network that was just built look for each other."""
+    """Return whether a datagram from one namespace arrives in another. The opposite direction is not tested.
+
+    Several are sent, because the first may be lost while neighbours in a new network resolve each other.
+    """
     family = socket.AF_INET6 if ":" in str(address) else socket.AF_INET
     with (
-        netns.inside(target, lambda: socket.socket(family, socket.SOCK_DGRAM)) as ear,
-        netns.inside(source, lambda: socket.socket(family, socket.SOCK_DGRAM)) as mouth,
+        netns.inside(target, lambda: socket.socket(family, socket.SOCK_DGRAM)) as receiver,
+        netns.inside(source, lambda: socket.socket(family, socket.SOCK_DGRAM)) as sender,
     ):
-        ear.bind((str(address), 99))
-        ear.settimeout(0.2)
+        receiver.bind((str(address), 99))
+        receiver.settimeout(0.2)
         for _ in range(round(WAIT_S / 0.2)):
-            mouth.sendto(b"hello", (str(address), 99))
+            sender.sendto(b"hello", (str(address), 99))
             with suppress(TimeoutError):
-                return ear.recv(99) == b"hello"
+                return receiver.recv(99) == b"hello"
     return False
 
 
@@ -110,12 +112,12 @@ def built(layout: NetworkLayout) -> Iterator[Topology]:
         network.build(made)
         yield made
     finally:
-        network.remove(ours())
+        network.remove(lab_namespaces())
 
 
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(
-    ("layout", "ways"),
+    ("layout", "paths"),
     [
         (
             NetworkLayout(ipv6=True, direct=True, far_mtu=1300),
@@ -133,16 +135,18 @@ def built(layout: NetworkLayout) -> Iterator[Topology]:
         (NetworkLayout(ipv6=True, subnets=True, one_arm=True), "client>lb lb>node node>client"),
     ],
 )
-def test_every_layout_connects_who_must_speak(layout: NetworkLayout, ways: str, version: int) -> None:
+def test_every_layout_connects_the_machines_that_must_communicate(
+    layout: NetworkLayout, paths: str, version: int
+) -> None:
     with built(layout) as topology:
         names = {"lb": topology.lbs[0], "node": topology.node_instances[0], "client": topology.client}
         names |= {instance.name: instance for instance in topology.others}
-        for way in ways.split():
-            source, target = (names[name] for name in way.split(">"))
+        for path in paths.split():
+            source, target = (names[name] for name in path.split(">"))
             address = target.links[0].address(version)
-            if way == "lb>node":
+            if path == "lb>node":
                 address = str(target.address("private", version))
-            assert arrives(source.namespace, target.namespace, address), way
+            assert arrives(source.namespace, target.namespace, address), path
 
 
 def test_a_virtual_address_is_reached_through_its_load_balancer_and_through_another_when_it_moves() -> None:
@@ -156,12 +160,10 @@ def test_a_virtual_address_is_reached_through_its_load_balancer_and_through_anot
                 netns.inside(made.client.namespace, partial(network.set_routes, [made.virtual_route(one, lb, version)]))
                 assert reaches(made.client.namespace, lb.namespace, served)
     finally:
-        network.remove(ours())
+        network.remove(lab_namespaces())
 
 
-def test_what_load_balancers_of_a_lab_pinned_is_removed_with_it_and_nothing_else(
-    topology: Topology, tmp_path: Path
-) -> None:
+def test_only_the_pins_of_the_labs_load_balancers_are_selected(topology: Topology, tmp_path: Path) -> None:
     numbers = [netns.path(namespace).stat().st_ino for namespace in topology.namespaces]
     number, foreign = netns.path(topology.lbs[0].namespace).stat().st_ino, max(numbers) + 1
     for name in (f"public-{number}", f"a-b-{number}", f"public-{foreign}", "public", f"{number}"):
@@ -170,11 +172,11 @@ def test_what_load_balancers_of_a_lab_pinned_is_removed_with_it_and_nothing_else
     assert {folder.name for folder in folders} == {f"public-{number}", f"a-b-{number}"}
 
 
-def test_what_a_node_of_a_lab_remembers_is_where_gale_node_writes_it(topology: Topology) -> None:
+def test_the_lab_finds_and_removes_the_undo_log_that_gale_node_writes(topology: Topology) -> None:
     namespace = topology.node_instances[0].namespace
-    memory = netns.inside(namespace, UndoFile)
-    assert memory.read() == ()
-    netns.inside(namespace, partial(memory.write, (LoopbackAddress("10.77.1.10"),)))
+    undo_file = netns.inside(namespace, UndoFile)
+    assert undo_file.read() == ()
+    netns.inside(namespace, partial(undo_file.write, (LoopbackAddress("10.77.1.10"),)))
     assert pins.undo_log_path(namespace).exists()
     pins.remove([namespace, "gale-is-not-there"])
     assert not pins.undo_log_path(namespace).exists()
@@ -190,12 +192,12 @@ def test_the_namespace_of_the_machine_stays_as_it_was() -> None:
         assert links() == before
         assert Path("/proc/self/ns/net").stat().st_ino == own
     finally:
-        network.remove(ours())
-    assert ours() == []
+        network.remove(lab_namespaces())
+    assert lab_namespaces() == []
 
 
-def test_a_namespace_that_is_there_is_not_taken(topology: Topology) -> None:
-    with pytest.raises(LabError, match="is there already"):
+def test_an_existing_namespace_is_not_created_again(topology: Topology) -> None:
+    with pytest.raises(LabError, match="already exists"):
         netns.create(topology.switch_namespace)
 
 
@@ -207,20 +209,20 @@ def test_down_ends_what_runs_in_the_namespaces_and_leaves_nothing(lab: Lab) -> N
         assert time.monotonic() < entered
     assert lab.down()
     assert not processes.alive(stubborn)
-    assert ours() == []
+    assert lab_namespaces() == []
     assert not lab.store.directory.exists()
     assert not lab.down()
 
 
-def test_down_removes_a_lab_without_readable_notes(lab: Lab) -> None:
+def test_down_removes_a_lab_whose_record_is_unreadable(lab: Lab) -> None:
     (lab.store.directory / "lab.json").write_text("{half")
     assert lab.down()
-    assert ours() == []
+    assert lab_namespaces() == []
 
 
 @pytest.fixture
-def stranger() -> Iterator[tuple[str, processes.Process]]:
-    """Somebody's namespace, whose name a lab of this prefix would give, and what runs there."""
+def foreign() -> Iterator[tuple[str, processes.Process]]:
+    """Create a namespace outside the lab, with a name that the lab could use, and run a process in it."""
     name = f"{PREFIX}-node-7"
     netns.create(name)
     try:
@@ -233,42 +235,42 @@ def stranger() -> Iterator[tuple[str, processes.Process]]:
         netns.remove(name)
 
 
-def test_what_others_have_made_stays(lab: Lab, stranger: tuple[str, processes.Process]) -> None:
-    name, process = stranger
+def test_down_leaves_foreign_namespaces_and_processes_alone(lab: Lab, foreign: tuple[str, processes.Process]) -> None:
+    name, process = foreign
     assert lab.down()
     assert processes.alive(process)
-    assert ours() == [name]
+    assert lab_namespaces() == [name]
     assert not lab.leftovers()
 
 
-def test_a_namespace_of_others_in_the_way_is_told_and_stays() -> None:
+def test_a_foreign_namespace_with_a_needed_name_is_reported_and_kept() -> None:
     name, lab = f"{PREFIX}-client", Lab(PREFIX)
     netns.create(name)
     try:
         with pytest.raises(LabError, match=f"namespace {name} that this lab has not made: choose another --prefix"):
             lab.up()
         assert not lab.down()
-        assert ours() == [name]
+        assert lab_namespaces() == [name]
     finally:
         netns.remove(name)
 
 
-def test_a_namespace_that_was_made_since_is_no_labs(lab: Lab) -> None:
-    """Somebody has removed the lab's and made another of the same name."""
+def test_a_recreated_namespace_does_not_belong_to_the_lab(lab: Lab) -> None:
+    """Someone has removed one of the lab's namespaces and created another with the same name."""
     name = f"{PREFIX}-client"
     netns.remove(name)
     netns.create(name)
     try:
         assert lab.down()
-        assert ours() == [name]
+        assert lab_namespaces() == [name]
     finally:
         netns.remove(name)
 
 
-def test_a_lab_that_an_earlier_version_built_is_removed(lab: Lab) -> None:
+def test_a_lab_that_an_older_version_built_is_removed(lab: Lab) -> None:
     (lab.store.directory / "namespaces.json").unlink()
     assert lab.down()
-    assert ours() == []
+    assert lab_namespaces() == []
 
 
 def test_a_second_lab_is_refused(lab: Lab) -> None:
@@ -289,10 +291,10 @@ def test_status_has_the_fields_of_the_manual(lab: Lab) -> None:
     assert not lab.status()[0].running
 
 
-def test_a_process_with_another_start_time_is_not_ours() -> None:
+def test_a_process_with_another_start_time_is_left_alone() -> None:
     with subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) as child:
-        stranger = processes.Process(child.pid, 1)
-        assert not processes.alive(stranger)
-        processes.kill([stranger])
+        foreign = processes.Process(child.pid, 1)
+        assert not processes.alive(foreign)
+        processes.kill([foreign])
         assert child.poll() is None
         child.kill()

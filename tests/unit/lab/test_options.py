@@ -1,4 +1,4 @@
-"""The configuration files of a lab are files that gale accepts, and say what was asked for."""
+"""Tests that gale accepts a lab's configuration files, and that they match the lab's options."""
 
 from pathlib import Path
 from typing import Any
@@ -35,7 +35,7 @@ def test_a_node_gets_a_configuration_it_accepts(tmp_path: Path) -> None:
     assert config.load_balancers == ("10.77.2.10:7070",)
 
 
-def test_everybody_in_a_lab_with_certificates_has_one_that_fits(tmp_path: Path) -> None:
+def test_every_instance_of_a_tls_lab_has_a_certificate_with_its_identity(tmp_path: Path) -> None:
     options = LabOptions(load_balancers=2, nodes=1)
     topology = options.topology("gale")
     certificates.issue_all(tmp_path, topology)
@@ -55,12 +55,12 @@ def test_everybody_in_a_lab_with_certificates_has_one_that_fits(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("asked", "why"),
+    ("options", "message"),
     [
         ({"modes": ("l5",)}, "at most once"),
         ({"modes": ("l2", "l2")}, "at most once"),
         ({"modes": ()}, "at least one"),
-        ({"modes": ("l2",), "subnets": True}, "its own wire only"),
+        ({"modes": ("l2",), "subnets": True}, "on the same link"),
         ({"modes": ("l2",), "one_arm": True}, "virtual"),
         ({"modes": ("l3",), "tunnel": "gre"}, "tunnel"),
         ({"modes": ("l3",), "tunnel": "ipv6"}, "needs IPv6"),
@@ -69,9 +69,9 @@ def test_everybody_in_a_lab_with_certificates_has_one_that_fits(tmp_path: Path) 
         ({"nodes_mtu": 1501}, "1500"),
     ],
 )
-def test_what_cannot_be_built_is_refused(asked: dict[str, Any], why: str) -> None:
-    with pytest.raises(ConfigError, match=why):
-        LabOptions(**asked)
+def test_impossible_options_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        LabOptions(**options)
 
 
 EVERYTHING = LabOptions(
@@ -101,7 +101,7 @@ def test_every_mode_has_its_services_and_its_own_ports(tmp_path: Path) -> None:
     }
 
 
-def test_only_one_node_stands_behind_iperf3() -> None:
+def test_only_one_node_serves_iperf3() -> None:
     topology = EVERYTHING.topology("gale")
     one, other = (tomli.loads(node_toml(topology, EVERYTHING, name))["node"] for name in ("node-0", "node-1"))
     assert one == {"name": "node-0", "drain_timeout": "0s"}
@@ -115,7 +115,7 @@ def test_one_arm_is_one_interface(tmp_path: Path) -> None:
     assert read["forwarding"] == {"mode": "l2", "learning_time": "3s"}
 
 
-def test_notes_keep_what_was_asked_for() -> None:
+def test_the_record_keeps_the_options() -> None:
     assert LabRecord.from_json(LabRecord(EVERYTHING).to_json()).options == EVERYTHING
 
 

@@ -1,4 +1,4 @@
-"""Counting requests."""
+"""Tests the counting of requests, and the demo's summaries of them."""
 
 import json
 
@@ -59,19 +59,19 @@ def test_a_sample_survives_json() -> None:
     assert Sample.from_json(json.loads(json.dumps(sample.to_json()))) == sample
 
 
-def test_only_failures_outside_of_every_window_are_unannounced() -> None:
+def test_only_failures_outside_of_every_window_are_unexpected() -> None:
     windows = [Window(10, 12), Window(20, 21)]
-    assert surprises([30.0, 9.9, 10.0, 12.0, 20.5], windows) == [9.9, 30.0]
-    assert surprises([], windows) == []
+    assert unexpected_starts([30.0, 9.9, 10.0, 12.0, 20.5], windows) == [9.9, 30.0]
+    assert unexpected_starts([], windows) == []
 
 
-def surprises(failures_at_s: list[float], windows: list[Window]) -> list[float]:
-    """When the requests began that failed unannounced, of requests that failed."""
+def unexpected_starts(failures_at_s: list[float], windows: list[Window]) -> list[float]:
+    """Given the start times of failed requests, return those of the unexpected failures."""
     failed = RequestCounts(listed=[Failure(at_s, "refused") for at_s in failures_at_s])
     return [failure.started_s for failure in unexpected_failures([Sample(31, 1, {"here": failed})], windows)]
 
 
-def test_words() -> None:
+def test_shares_and_failure_kinds_are_formatted() -> None:
     assert shares({"node-1": 1, "node-0": 3}) == "node-0 75 %, node-1 25 %"
     assert kinds({"reset": 1, "refused": 7}) == "7 refused, 1 reset"
     assert kinds({}) == "none"

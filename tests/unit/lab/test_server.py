@@ -1,4 +1,4 @@
-"""The nodes' HTTP server and the traffic generator, against each other and against odd clients."""
+"""Tests the lab's HTTP server and traffic generator, against each other and against unusual clients."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ from tests.timeouts import WAIT_S
 
 @contextmanager
 def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
-    """A server in a process of its own; its port, and the process."""
+    """Run a server in a process of its own, and yield its port and the process."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -58,7 +58,7 @@ def port() -> Iterator[int]:
 
 
 def exchange(port: int, sent: bytes) -> bytes:
-    """Everything the server answers until it closes; an open connection fails the test by its timeout."""
+    """Send bytes, and return all that the server sends until it closes. If it does not close, the test times out."""
     with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         client.sendall(sent)
         received = b""
@@ -105,16 +105,16 @@ def test_a_request_in_pieces(port: int) -> None:
     ("sent", "status"),
     [(b"POST / HTTP/1.1\r\n\r\n", b"405"), (b"nonsense\r\n\r\n", b"405"), (b"GET /" + b"x" * 20_000, b"431")],
 )
-def test_what_is_no_request_is_refused_and_closed(port: int, sent: bytes, status: bytes) -> None:
+def test_an_invalid_request_is_refused_and_its_connection_closed(port: int, sent: bytes, status: bytes) -> None:
     assert exchange(port, sent).startswith(b"HTTP/1.1 " + status)
 
 
-def test_a_path_is_said_back_and_bytes_are_as_many_as_asked_for(port: int) -> None:
+def test_a_path_is_echoed_and_a_download_has_the_requested_size(port: int) -> None:
     assert exchange(port, b"GET /word HTTP/1.0\r\n\r\n").endswith(b"\r\n\r\nnode-7 word\n")
     assert exchange(port, b"GET /bytes/100000 HTTP/1.0\r\n\r\n").endswith(b"\r\n\r\n" + bytes(100_000))
 
 
-def test_an_upload_is_counted_however_it_is_cut_and_what_follows_is_the_next_request(port: int) -> None:
+def test_an_upload_is_counted_however_it_is_split_and_the_next_request_follows(port: int) -> None:
     put = b"PUT /up HTTP/1.1\r\nContent-Length: 6\r\n\r\n"
     last = b"GET / HTTP/1.0\r\n\r\n"
     with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
@@ -128,7 +128,7 @@ def test_an_upload_is_counted_however_it_is_cut_and_what_follows_is_the_next_req
     assert received.endswith(b"\r\n\r\nnode-7\n")
 
 
-def test_a_datagram_is_answered_from_where_it_was_sent_to(port: int) -> None:
+def test_a_datagram_is_answered_from_its_destination_address(port: int) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(WAIT_S)
         client.connect(("127.0.0.1", port))
@@ -137,7 +137,7 @@ def test_a_datagram_is_answered_from_where_it_was_sent_to(port: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
-def test_flows_are_asked_again_and_what_breaks_is_told_once(protocol: str) -> None:
+def test_flows_are_probed_repeatedly_and_each_break_is_reported_once(protocol: str) -> None:
     with running_server() as (port, server):
         words = ["--at", f"127.0.0.1:{port}", "--flows", "5", "--interval", "0.1", "--protocol", protocol]
         command = [sys.executable, flows.__file__, *words]
@@ -159,7 +159,7 @@ def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
     with running_server() as (port, process), socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         idle = socket.create_connection(("127.0.0.1", port), WAIT_S)
         client.sendall(b"GET / HTTP/1.1\r\n")
-        exchange(port, b"HEAD / HTTP/1.0\r\n\r\n")  # by now the first bytes have been read
+        exchange(port, b"HEAD / HTTP/1.0\r\n\r\n")  # After this, the server has read the first bytes.
         process.send_signal(signal.SIGTERM)
         assert idle.recv(1) == b""
         idle.close()
@@ -170,7 +170,7 @@ def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
 
 
 def generate(*arguments: str, stdin: int | None = None) -> list[Sample]:
-    """What the generator prints in a run."""
+    """Run the generator, and return the samples that it prints."""
     command = [sys.executable, "-m", "gale.lab.clients.traffic", "--interval", "0.1", *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -196,7 +196,7 @@ def test_the_generator_counts_answers_and_failures_per_endpoint(port: int) -> No
 
 
 def test_kept_connections_lose_no_request_to_a_server_that_ends() -> None:
-    """It says with its last answers that it ends them."""
+    """The server announces in its last responses that it closes the connections."""
     with running_server() as (port, process):
         words = ["--endpoints", f"127.0.0.1:{port}", "--rate", "100", "--concurrency", "4", "--keep"]
         command = [sys.executable, "-m", "gale.lab.clients.traffic", "--interval", "0.1", *words]
@@ -233,7 +233,7 @@ async def test_an_answer_that_never_ends_and_one_that_is_cut_are_failures() -> N
     assert final.total.failures.keys() == {"closed"}
 
 
-def test_the_generator_has_bounds_unless_told() -> None:
+def test_the_generator_has_a_default_duration_and_its_plan_round_trips() -> None:
     plan = parse(["--endpoints", "a:1,b:2"])
     assert plan.endpoints == ("a:1", "b:2")
     assert plan.duration_s == 600

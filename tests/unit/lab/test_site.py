@@ -1,5 +1,7 @@
-"""The site without gale's programs: its routers, firewalls and switch are as strict as docs/contributing/LAB.md
-says."""
+"""Tests a site without gale's programs: its routers, firewalls and switch are as strict as the lab's page says.
+
+That page is docs/contributing/LAB.md.
+"""
 
 import os
 import socket
@@ -47,7 +49,7 @@ def client_link(site: Lab, protocol: int = 0) -> socket.socket:
 
 
 @pytest.mark.parametrize(("failed", "other"), [("router-0", "router-1"), ("router-1", "router-0")])
-def test_either_router_leads_all_clients_to_both_cards(site: Lab, failed: str, other: str) -> None:
+def test_either_router_leads_all_clients_to_both_interfaces(site: Lab, failed: str, other: str) -> None:
     site.kill(failed)
     try:
         assert {i.name for i in site.status() if i.role == "router" and i.running} == {other}
@@ -61,9 +63,11 @@ def test_either_router_leads_all_clients_to_both_cards(site: Lab, failed: str, o
         site.start(failed)
 
 
-def test_the_source_address_chooses_the_card(site: Lab) -> None:
-    for source, card in (("10.77.1.10", "public"), ("10.77.1.30", "management")):
-        assert f"dev {card} table" in site.run("lb-0", ["ip", "route", "get", "10.77.7.200", "from", source]).stdout
+def test_the_source_address_chooses_the_interface(site: Lab) -> None:
+    for source, interface in (("10.77.1.10", "public"), ("10.77.1.30", "management")):
+        assert (
+            f"dev {interface} table" in site.run("lb-0", ["ip", "route", "get", "10.77.7.200", "from", source]).stdout
+        )
 
 
 @pytest.mark.parametrize(

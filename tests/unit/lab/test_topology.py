@@ -1,4 +1,4 @@
-"""Names, namespaces and addresses of a lab."""
+"""Tests the names, namespaces and addresses of a lab."""
 
 import pytest
 
@@ -12,18 +12,26 @@ def test_every_instance_has_its_own_name_namespace_and_addresses() -> None:
     instances = topology.instances
     assert len(instances) == 108
     for values in (
-        [i.name for i in instances],
-        [i.namespace for i in instances],
-        [i.public for i in instances if i.public],
-        [i.private for i in instances if i.private],
+        [instance.name for instance in instances],
+        [instance.namespace for instance in instances],
+        [instance.public for instance in instances if instance.public],
+        [instance.private for instance in instances if instance.private],
     ):
         assert len(values) == len(set(values))
-    assert topology.switch_namespace not in [i.namespace for i in instances]
+    assert topology.switch_namespace not in [instance.namespace for instance in instances]
 
 
 def test_the_default_lab_is_the_one_of_the_manual() -> None:
     topology = Topology()
-    assert [i.name for i in topology.instances] == ["lb-0", "lb-1", "lb-2", "node-0", "node-1", "node-2", "client"]
+    assert [instance.name for instance in topology.instances] == [
+        "lb-0",
+        "lb-1",
+        "lb-2",
+        "node-0",
+        "node-1",
+        "node-2",
+        "client",
+    ]
     assert topology.endpoints == ("10.77.1.10:8080", "10.77.1.11:8080", "10.77.1.12:8080")
     assert topology.api_servers == ("10.77.2.10:5555", "10.77.2.11:5555", "10.77.2.12:5555")
     assert topology.instance("node-1").namespace == "gale-node-1"
@@ -37,20 +45,20 @@ def test_sizes_have_limits(sizes: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", ".", "Gale", "a/b", "../../tmp", "-x", "x" * 22])
-def test_prefixes_are_plain_words_wherever_they_come_in(prefix: str) -> None:
-    for door in (Topology, Lab):
+def test_both_topology_and_lab_refuse_a_prefix_that_is_not_a_plain_word(prefix: str) -> None:
+    for constructor in (Topology, Lab):
         with pytest.raises(ConfigError, match="prefix"):
-            door(prefix)
+            constructor(prefix)
 
 
-def test_an_unknown_name_is_answered_with_the_names_there_are() -> None:
+def test_the_error_for_an_unknown_instance_lists_the_known_ones() -> None:
     with pytest.raises(UnknownInstanceError, match="there are lb-0, node-0, node-1, client") as raised:
         Topology("gale", 1, 2).instance("lb-1")
     assert raised.value.exit_code == 2
 
 
 @pytest.mark.parametrize(
-    ("prefix", "namespace", "ours"),
+    ("prefix", "namespace", "expected"),
     [
         ("gale", "gale-lb-0", True),
         ("gale", "gale-node-17", True),
@@ -63,5 +71,5 @@ def test_an_unknown_name_is_answered_with_the_names_there_are() -> None:
         ("gale", "other", False),
     ],
 )
-def test_only_names_that_a_lab_gives_are_taken_for_a_lab(prefix: str, namespace: str, ours: bool) -> None:
-    assert is_lab_namespace(prefix, namespace) is ours
+def test_only_names_that_a_lab_uses_count_as_its_namespaces(prefix: str, namespace: str, expected: bool) -> None:
+    assert is_lab_namespace(prefix, namespace) is expected

@@ -1,4 +1,4 @@
-"""What the load balancers' answers amount to."""
+"""Tests the conclusions that the lab draws from the load balancers' status reports."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ NODES = ["node-0", "node-1"]
 
 
 def report(server: str, *, leads: str | None = "10.77.2.10:9090", generation: int = 7, **phases: str) -> StatusReport:
-    """An answer as `gale-ctl cluster status -o json` prints it, as far as the lab reads it."""
+    """Build a report with those parts of `gale-ctl cluster status -o json` that the lab reads."""
     own = server.replace(":5555", ":9090")
     status: dict[str, Any] = {
         "leader": leads,
@@ -40,9 +40,9 @@ def report(server: str, *, leads: str | None = "10.77.2.10:9090", generation: in
     return StatusReport(1.0, server, status, None)
 
 
-def reports(*given: StatusReport) -> dict[str, StatusReport]:
-    """All three load balancers' answers, `given` in place of those that are well."""
-    return {server: report(server) for server in SERVERS} | {one.server: one for one in given}
+def reports(*overrides: StatusReport) -> dict[str, StatusReport]:
+    """Return healthy reports of all three load balancers, except for those in `overrides`."""
+    return {server: report(server) for server in SERVERS} | {override.server: override for override in overrides}
 
 
 def silent(server: str) -> StatusReport:
@@ -62,11 +62,11 @@ def test_nothing_is_missing_when_all_agree() -> None:
         (report(SERVERS[0], generation=6), "generation differs: 10.77.2.10 has 6"),
     ],
 )
-def test_what_is_missing_is_said(odd: StatusReport, missing: str) -> None:
+def test_the_reason_for_waiting_is_named(odd: StatusReport, missing: str) -> None:
     assert missing in (missing_for_routing(reports(odd), SERVERS, NODES) or "")
 
 
-def test_a_load_balancer_that_was_never_heard_is_missing() -> None:
+def test_a_load_balancer_without_any_report_is_missing() -> None:
     assert missing_for_routing({}, SERVERS, NODES) == "10.77.2.10 has not answered"
     assert missing_for_agreement({}, SERVERS) == "10.77.2.10 has not answered"
 
@@ -130,7 +130,7 @@ def test_the_scene_has_rates_of_the_last_second_and_totals_of_the_run() -> None:
     ],
 )
 def test_the_scene_says_why_nobody_can_be_named_as_leader(answers: list[StatusReport], leadership: str) -> None:
-    scene = observe(10.0, Topology("gale", 3, 2), [], {}, {one.server: one for one in answers})
+    scene = observe(10.0, Topology("gale", 3, 2), [], {}, {answer.server: answer for answer in answers})
     assert scene.leadership == leadership
     assert f"; {leadership}; node-0 " in line(scene)
     assert all(node.phases for node in scene.nodes)
