@@ -141,14 +141,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: gale, phase: failed }
             exp_annotations:
-              runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+              runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
               summary: "2 nodes are failed"
               description: >-
                 Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
                 node remove".
           - exp_labels: { severity: warning, job: gale, phase: banned }
             exp_annotations:
-              runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+              runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
               summary: "1 nodes are banned"
               description: >-
                 Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
@@ -347,7 +347,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: gale-node, load_balancer: c }
             exp_annotations:
-              runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+              runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
               summary: "2 nodes get no reply from c"
               description: >-
                 Either gale-lb is not running there, or the nodes cannot reach its node_port, or the certificates do not

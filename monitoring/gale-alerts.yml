@@ -82,7 +82,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "The service {{ $labels.service }} has no healthy node"
           description: >-
             New clients of this service get no answer from at least one load balancer. Run "gale-ctl node list" to see
@@ -114,7 +114,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "More nodes are failed or banned than are healthy"
           description: >-
             The remaining nodes carry more than twice their usual load. If the others failed at the same time, look for
@@ -125,7 +125,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "{{ $value }} nodes are {{ $labels.phase }}"
           description: >-
             Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
@@ -277,7 +277,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/SECURITY.md#limits
+          runbook: docs/SECURITY.md#rate-limits
           summary: "gale-lb on {{ $labels.instance }} is close to its limit of open files"
           description: >-
             Every node needs open files on each load balancer. Raise LimitNOFILE in the systemd unit, and look for
@@ -288,7 +288,7 @@ groups:
         for: 10m
         labels: { severity: info }
         annotations:
-          runbook: docs/SECURITY.md#limits
+          runbook: docs/SECURITY.md#rate-limits
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} connections a second on its {{ $labels.port }} port"
           description: >-
             Somebody is connecting without a valid certificate, from a wrong address, or too often. The log of gale-lb
@@ -320,7 +320,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "{{ $value }} nodes get no reply from {{ $labels.load_balancer }}"
           description: >-
             Either gale-lb is not running there, or the nodes cannot reach its node_port, or the certificates do not
@@ -342,7 +342,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-node-is-not-admitted
+          runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "The load balancers refuse the heartbeats of {{ $labels.instance }}"
           description: >-
             The node is banned, or another node has its name or address. The log of gale-node says which.
