@@ -1,5 +1,7 @@
-"""Runs the benchmarks, stores each result in bench/results/ as it ends, and fills in the tables of the documents.
-Results of `--quick` or of a busy machine go to build/bench/ and change no page. A failed part stops no other.
+"""Run the benchmarks, store each result in bench/results/, and update the tables in the documents.
+
+Results of `--quick` or of a busy machine go to build/bench/ instead and change no document. If one benchmark fails, the
+others still run.
 """
 
 import argparse
@@ -37,41 +39,57 @@ PARTS = {
     "frames": 40,
     "spread": 60,
 }
-"""Module -> its usual seconds on two cores. Each takes `--json FILE` and `--quick`."""
-INCLUDED = {"change": ["failures"]}
-UNTIMED = {"spread"}
+"""PARTS maps each benchmark's module to its usual duration in seconds on two cores.
+
+Every benchmark is a program that accepts `--json FILE` and `--quick`. The other modules of bench/ support them: they
+build labs, generate load, or turn the stored results into tables (page.py).
+"""
+INCLUDED = {"change": ["failures"]}  # Asking for the key also runs these parts.
+UNTIMED = {"spread"}  # These parts measure no time, so a busy machine does not affect them.
 TRIALS = ROOT / "build/bench"
 STORED, UNSUPPORTED = "stored", "not possible on this machine"
 GRACE_S = 30
 
 
 def main() -> int:
+    """Run the requested benchmarks, and return a true value if one of them has to be measured again."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--quick", action="store_true", help="only try that they run")
-    parser.add_argument("--without", nargs="+", default=[], metavar="PART")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"what to run, by default all: {', '.join(PARTS)}")
+    parser.add_argument("--quick", action="store_true", help="only check that the benchmarks run")
+    parser.add_argument("--without", nargs="+", default=[], metavar="PART", help="skip these benchmarks")
     arguments = parser.parse_args()
     if unknown := {*arguments.parts, *arguments.without} - set(PARTS):
         parser.error(f"no part {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # parts would inherit that a shell ignores it
+    # Otherwise the benchmarks could inherit an ignored SIGINT from the shell.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     outcomes = {}
-    asked = [each for part in arguments.parts or PARTS for each in (part, *INCLUDED.get(part, ()))]
-    for part in dict.fromkeys(asked):
+    requested = []
+    for part in arguments.parts or PARTS:
+        requested += [part, *INCLUDED.get(part, ())]
+    for part in dict.fromkeys(requested):
         if part not in arguments.without:
             print(f"=== {part}", flush=True)
             began_s = time.monotonic()
             outcomes[part] = measure(part, arguments.quick)
             print(f"=== {part}: {outcomes[part]}, {time.monotonic() - began_s:.0f} s", flush=True)
-    unwritten = not arguments.quick and subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode
+    unwritten = False
+    if not arguments.quick:
+        unwritten = subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode != 0
     if again := [part for part, outcome in outcomes.items() if outcome not in (STORED, UNSUPPORTED)]:
         print(f"=== to measure again: python -m bench {' '.join(again)}")
     return bool(again or unwritten)
 
 
 def measure(part: str, quick: bool) -> str:
-    """What became of the part. Its earlier result stays unless the new one counts."""
-    command = ["-m", f"bench.{part}", *["--quick"] * quick]
-    metadata, timed = about(" ".join(["python", *command])), not quick and part not in UNTIMED
+    """Run one benchmark, store its result, and describe the outcome.
+
+    The previous result in bench/results/ is replaced only by a full run on a quiet machine.
+    """
+    command = ["-m", f"bench.{part}"]
+    if quick:
+        command.append("--quick")
+    metadata = about(" ".join(["python", *command]))
+    timed = not quick and part not in UNTIMED
     busy = timed and not is_quiet()
     with TemporaryDirectory() as folder:
         file = Path(folder, "result.json")
@@ -93,13 +111,13 @@ def measure(part: str, quick: bool) -> str:
 
 
 def run(command: list[str], within_s: float | None) -> int:
-    """The exit code. A part that takes too long gets SIGINT first, so that it removes its lab."""
+    """Run a command and return its exit code. After a timeout it gets SIGINT first, so that it can remove its lab."""
     with subprocess.Popen(command) as process:
         for wait_s, stop in ((within_s, signal.SIGINT), (GRACE_S, signal.SIGKILL)):
             try:
                 return process.wait(wait_s)
             except subprocess.TimeoutExpired:
-                print(f"no end within {wait_s} s: {stop.name}", flush=True)
+                print(f"still running after {wait_s} s, sending {stop.name}", flush=True)
                 process.send_signal(stop)
         return process.wait()
 

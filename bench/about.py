@@ -1,4 +1,4 @@
-"""What a measurement was taken on, for the "about" of its file of results, so that a figure never stands alone."""
+"""Describes the machine and the software of a measurement, for the "about" key of its result file."""
 
 import os
 import platform
@@ -16,14 +16,14 @@ LIBRARIES = ("grpcio", "pysyncobj", "uvloop")
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "bench/results"
 UNSUPPORTED_EXIT_CODE = 77
-"""The exit code of a part that this machine cannot measure."""
+"""A benchmark exits with this code if it cannot run on this machine."""
 QUIET_CORES = 0.2
 
 About = dict[str, Any]
 
 
-def about(command: str, versions: Mapping[str, str] | None = None) -> About:
-    """`versions`: of what took part beside gale and its libraries, by name."""
+def about(command: str, versions: Mapping[str, str] | None = None, *, quick: bool = False) -> About:
+    """Return the description of a run of `command`. `versions` adds other programs that took part, by name."""
     libraries = {name: version(name) for name in LIBRARIES}
     system = platform.freedesktop_os_release()["PRETTY_NAME"].partition(" (")[0]
     return {
@@ -34,14 +34,15 @@ def about(command: str, versions: Mapping[str, str] | None = None) -> About:
         "kernel": ".".join(platform.release().split(".")[:2]),
         "system": system,
         "versions": {"Python": platform.python_version(), **libraries, **(versions or {})},
-        "command": command,
+        "command": f"{command} --quick" if quick else command,
     }
 
 
 def is_quiet() -> bool:
-    """Whether the machine comes to rest within some seconds. The kernel needs them to take a lab apart."""
+    """Return whether the machine becomes idle within five seconds. The kernel needs some time to remove a lab."""
     for _ in range(10):
-        idle_s, began_s = _idle_s(), time.monotonic()
+        idle_s = _idle_s()
+        began_s = time.monotonic()
         time.sleep(0.5)
         if (os.cpu_count() or 1) - (_idle_s() - idle_s) / (time.monotonic() - began_s) < QUIET_CORES:
             return True
@@ -58,11 +59,12 @@ def _commit() -> str:
 
     try:
         changed = git("--no-optional-locks", "status", "--porcelain", "gale", "bpf", "bench", ":!bench/results")
-        return git("rev-parse", "--short", "HEAD") + " with changes" * bool(changed)
+        commit = git("rev-parse", "--short", "HEAD")
+        return f"{commit} with changes" if changed else commit
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 
 
 def _processor() -> str:
-    found = re.search(r"^model name\s*:\s*(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    return found[1].strip() if found else platform.machine()
+    model = re.search(r"^model name\s*:\s*(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return model[1].strip() if model else platform.machine()

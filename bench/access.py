@@ -1,5 +1,8 @@
-"""Measures how soon a ban is in force on three load balancers, what 100,000 networks do to them, and what lists and
-bans add to a packet."""
+"""Measures bans and access lists.
+
+It reports how soon a ban takes effect on three load balancers, how they cope with 100,000 networks, and how much time
+lists and bans add to each packet.
+"""
 
 import json
 import socket
@@ -29,7 +32,7 @@ from gale.lab.topology import NODE_HTTP_PORT
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 
-ROUNDS = {True: 5, False: 20}  # by `quick`
+ROUNDS = {True: 5, False: 20}  # The key is `quick`.
 PACKETS, CLIENTS = 20_000, 1_000
 GALE_PORT, HAPROXY_PORT = 7000, 7001
 HAPROXY = """\
@@ -48,24 +51,30 @@ Table = dict[str, dict[str, float]]
 
 
 def random_addresses(count: int) -> tuple[str, ...]:
-    """Addresses all over the Internet, and none of a lab or of the benchmark's clients."""
+    """Return addresses from all over the Internet, excluding those of labs and of the benchmark's clients."""
     return tuple(str(IPv4Address(number)) for number in Random(count).sample(range(101 << 24, 224 << 24), count))
 
 
 class Gale:
+    """Gale sets bans through the API of a cluster of gale-lb."""
+
     def __init__(self, by_name: Mapping[str, ManagementServiceStub]) -> None:
         self._apis = list(by_name.values())
 
     def ban(self, networks: tuple[str, ...], on: bool) -> None:
-        """Asks the load balancers by turns. Returns when the maps of each have it."""
-        self._apis.append(api := self._apis.pop(0))
+        """Set or lift bans, through a different load balancer each time, and wait until all have updated their maps."""
+        api = self._apis.pop(0)
+        self._apis.append(api)
         parts = [pb.SetClientBansRequest(networks=part, on=on) for part in split_networks(networks)]
         api.SetClientBans(iter(parts), timeout=WITHIN_S)
         wait(lambda: lagging({"lb-0": api}), WITHIN_S)
 
 
 class Haproxy:
-    """One on each load balancer, which ends with the lab. Its bans are in memory only, and leave connections open."""
+    """Haproxy runs one HAProxy on each load balancer, until the lab is removed.
+
+    Unlike gale's bans, its bans exist only in memory and leave open connections alone.
+    """
 
     def __init__(self, lab: Lab) -> None:
         self._sockets = [str(lab.store.state(lb.name) / "haproxy.sock") for lb in lab.topology.lbs]
@@ -76,22 +85,24 @@ class Haproxy:
             processes.spawn(lb.namespace, ["haproxy", "-db", "-f", str(file)], lab.store.log(f"{lb.name}-haproxy"))
 
     def ban(self, networks: tuple[str, ...], on: bool) -> None:
-        for at in self._sockets:
+        for path in self._sockets:
             with socket.socket(socket.AF_UNIX) as runtime:
-                runtime.connect(at)
+                runtime.connect(path)
                 runtime.sendall(f"{'add' if on else 'del'} acl #1 {networks[0]}\n".encode())
-                if said := runtime.recv(1_000).strip():
-                    raise LabError(f"haproxy: {said.decode()}")
+                if reply := runtime.recv(1_000).strip():
+                    raise LabError(f"haproxy: {reply.decode()}")
 
 
 def until_in_force_ms(lab: Lab, balancer: Gale | Haproxy, port: int, rounds: int) -> dict[str, float]:
-    """The client is answered before each ban, and must not be after it."""
-    client, endpoints, took_ms = lab.topology.client, [(lb.public, port) for lb in lab.topology.lbs], []
+    """Measure how long a ban takes to take effect. The client must be served before each ban, and not after it."""
+    client = lab.topology.client
+    endpoints = [(lb.public, port) for lb in lab.topology.lbs]
+    took_ms = []
     for _ in range(rounds):
         wait_answered(lab, list(endpoints))
         took_ms.append(1_000 * timed(lambda: balancer.ban((client.public,), True)))
         if netns.inside(client.namespace, lambda: any(map(responds, endpoints))):
-            raise LabError("a banned client is answered")
+            raise LabError("a banned client still gets a response")
         balancer.ban((client.public,), False)
     return {"median": statistics.median(took_ms), "worst": max(took_ms)}
 
@@ -112,8 +123,13 @@ def timed(work: Callable[[], object]) -> float:
 
 
 def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds: int) -> Table:
-    api, gale, pids = by_name["lb-0"], Gale(by_name), [pid_of(lab, name) for name in by_name]
-    table, many, own = Table(), random_addresses(NETWORKS_MAX), service(0, port=GALE_PORT, addresses=["own"])
+    """Measure single bans in gale and HAProxy, and then 100,000 bans and a list of that size in gale."""
+    api = by_name["lb-0"]
+    gale = Gale(by_name)
+    pids = [pid_of(lab, name) for name in by_name]
+    table = Table()
+    many = random_addresses(NETWORKS_MAX)
+    own = service(0, port=GALE_PORT, addresses=["own"])
 
     def serve(**keys: object) -> None:
         apply(api, [own | keys])
@@ -125,10 +141,12 @@ def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds:
 
     wait(lambda: next((name for name in by_name if "share a new secret" not in lab.log(name)), None), WITHIN_S)
     serve()
-    api.KillFlows(pb.KillFlowsRequest(choice={"service": own["name"]}))  # compiles the program that ends flows
+    # This compiles the program that ends flows, before anything is timed.
+    api.KillFlows(pb.KillFlowsRequest(choice={"service": own["name"]}))
     ban_one("gale", gale, GALE_PORT)
     ban_one("HAProxy", Haproxy(lab), HAPROXY_PORT)
-    began_ns, term = time.monotonic_ns(), api.GetLocalStatus(pb.GetLocalStatusRequest()).term
+    began_ns = time.monotonic_ns()
+    term = api.GetLocalStatus(pb.GetLocalStatusRequest()).term
     bans_s = timed(lambda: gale.ban(many[1:], True))
     ban_one("gale", gale, GALE_PORT, " among 100,000")
     bulk = {
@@ -143,10 +161,14 @@ def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds:
 
 
 def packet_costs(mode: str, rounds: int) -> dict[str, float]:
-    """Nanoseconds. The cases take turns, on the same maps."""
-    rig, family, many = Rig(mode), Family(4, "tcp"), random_addresses(NETWORKS_MAX)
+    """Return the nanoseconds per packet with and without bans and lists. The cases alternate on the same maps."""
+    rig = Rig(mode)
+    family = Family(4, "tcp")
+    many = random_addresses(NETWORKS_MAX)
     packet.fill(rig, family, CLIENTS)
-    case, maps, plain = packet.cases(mode, family, [CLIENTS])[0], rig.maps, rig.maps.directory
+    case = packet.cases(mode, family, [CLIENTS])[0]
+    maps = rig.maps
+    plain = maps.directory
     own = tuple(f"100.64.{number >> 8}.{number & 255}" for number in range(CLIENTS))
     cases = {
         "no list, no ban": (False, None),
@@ -155,25 +177,29 @@ def packet_costs(mode: str, rounds: int) -> dict[str, float]:
         "`allow` with 100,000 addresses": (False, AccessList.of(own + many[CLIENTS:])),
     }
     maps.access.set_bans(0, set(many))
-    timings, any_ban = {label: packet.Timing(rig, PACKETS) for label in cases}, rig.map["ban_filter"].mmap()
+    timings = {label: packet.Timing(rig, PACKETS) for label in cases}
+    ban_filter = rig.map["ban_filter"].mmap()
     for _ in range(3 * rounds):
-        for label, (any_ban[0], listed) in cases.items():
-            if listed:
-                maps.access.load(listed)
-            entries = {at: replace(each, access=listed.digest if listed else 0) for at, each in plain.entries.items()}
+        for label, (has_bans, access_list) in cases.items():
+            ban_filter[0] = has_bans
+            if access_list:
+                maps.access.load(access_list)
+            digest = access_list.digest if access_list else 0
+            entries = {index: replace(entry, access=digest) for index, entry in plain.entries.items()}
             maps.write_directory(replace(plain, entries=entries))
             timings[label].once(case)
     return {label: timing.figures()[0].ns for label, timing in timings.items()}
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="With fewer rounds.")
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Run fewer rounds.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, disk: Path, file: Path | None) -> None:
-    """What lists and bans cost."""
+    """Measure what access lists and bans cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    rounds, costs = ROUNDS[quick], Table()
+    rounds = ROUNDS[quick]
+    costs = Table()
     try:
         with (
             large_lab(LabOptions(nodes=1, agentless=True, floating=True), disk, "gale-bans") as lab,

@@ -1,5 +1,7 @@
-"""Measures 250 services at addresses of one range, each with a health port of its own: how soon they answer, and how
-long their connections wait when the holder's machine dies."""
+"""Measures 250 services on the addresses of one floating range, each with its own health check port.
+
+It reports how soon the services respond, and how long their connections stall when the holder's machine dies.
+"""
 
 import selectors
 import socket
@@ -30,15 +32,16 @@ from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
 SERVICES, FIRST_HEALTH_PORT = 250, 20_000
 TIMEOUT_S = 5
-LIMITS = (None, 10)  # of arp_per_second: the default, and what a switch with ARP inspection needs
+LIMITS = (None, 10)  # These are values of arp_per_second: the default, and one for a switch with ARP inspection.
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
 def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
+    """Configure `count` services, each on one IPv4 and one IPv6 address of the ranges."""
     services = [
         {
             "name": f"s{number}",
-            "addresses": [str(each[number]) for each in RANGES.values()],
+            "addresses": [str(network[number]) for network in RANGES.values()],
             "port": 443,
             "target_port": NODE_HTTP_PORT,
             "nodes": [node.private for node in lab.topology.node_instances],
@@ -51,12 +54,12 @@ def serve(lab: Lab, api: ManagementServiceStub, count: int) -> None:
 
 @contextmanager
 def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
-    """The client has the ranges on its link, and nodes answer at the health ports."""
-    for each in RANGES.values():
-        lab.run("client", ["ip", "route", "add", str(each), "dev", "public"]).check_returncode()
+    """Add the ranges to the load balancers and to the client's link, and serve the health check ports on the nodes."""
+    for network in RANGES.values():
+        lab.run("client", ["ip", "route", "add", str(network), "dev", "public"]).check_returncode()
     added = {
         "[public_interface]": f"arp_per_second = {arp_per_second}" if arp_per_second else "",
-        "[[floating_address]]": f"ranges = {[str(each) for each in RANGES.values()]}",
+        "[[floating_address]]": f"ranges = {[str(network) for network in RANGES.values()]}",
     }
     for lb in lab.topology.lbs:
         lab.stop(lb.name)
@@ -74,27 +77,29 @@ def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
 
 
 def endpoints(numbers: range) -> list[tuple[str, int]]:
-    return [(str(each[number]), 443) for each in RANGES.values() for number in numbers]
+    return [(str(network[number]), 443) for network in RANGES.values() for number in numbers]
 
 
 def longest_waits_s(connections: list[socket.socket]) -> dict[int, float]:
-    """Ask on all at once. By IP version."""
-    began_s, waits_s = time.monotonic(), {}
+    """Send a request on all connections at once, and return the longest wait for a response, by IP version."""
+    began_s = time.monotonic()
+    waits_s = {}
     with selectors.DefaultSelector() as waiting:
-        for each in connections:
-            each.sendall(REQUEST)
-            waiting.register(each, selectors.EVENT_READ, each)
+        for connection in connections:
+            connection.sendall(REQUEST)
+            waiting.register(connection, selectors.EVENT_READ, connection)
         while waiting.get_map():
             ready = [key.data for key, _ in waiting.select(WITHIN_S)]
-            if not ready or not all(each.recv(1_000).startswith(b"HTTP/") for each in ready):
+            if not ready or not all(connection.recv(1_000).startswith(b"HTTP/") for connection in ready):
                 raise LabError("a connection has broken")
-            for each in ready:
-                waiting.unregister(each)
-                waits_s[6 if each.family == socket.AF_INET6 else 4] = time.monotonic() - began_s
+            for connection in ready:
+                waiting.unregister(connection)
+                waits_s[6 if connection.family == socket.AF_INET6 else 4] = time.monotonic() - began_s
     return waits_s
 
 
 def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) -> Iterator[Figures]:
+    """Add the services, measure how soon they respond, and check that no lease is lost meanwhile."""
     api = by_name["lb-0"]
     serve(lab, api, 1)
     wait_answered(lab, endpoints(range(1, 2)))
@@ -116,10 +121,13 @@ def growth(lab: Lab, by_name: Mapping[str, ManagementServiceStub], used: range) 
 
 
 def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int | None) -> Figures:
+    """Kill the holder's machine while a connection to every address is open, and measure how long they stall."""
     client = lab.topology.client.namespace
     with ExitStack() as stack:
-        opened = netns.inside(client, lambda: [socket.create_connection(each, WITHIN_S) for each in endpoints(used)])
-        longest_waits_s([stack.enter_context(each) for each in opened])
+        opened = netns.inside(
+            client, lambda: [socket.create_connection(address, WITHIN_S) for address in endpoints(used)]
+        )
+        longest_waits_s([stack.enter_context(connection) for connection in opened])
         time.sleep(1)
         (status,) = api.GetAddresses(pb.GetAddressesRequest()).addresses
         holder = next(lb.name for lb in lab.topology.lbs if status.holder.startswith(f"{lb.private}:"))
@@ -128,7 +136,8 @@ def failover(lab: Lab, api: ManagementServiceStub, used: range, limit: int | Non
         lab.kill(holder)
         waits_s = sorted(longest_waits_s(opened).items())
     setting = f"`arp_per_second = {limit}`" if limit else "by default"
-    event = f"{setting}, the holder{' and leader' * leads} dies"
+    victim = "the holder and leader" if leads else "the holder"
+    event = f"{setting}, {victim} dies"
     return {f"{event}: longest wait at {len(used)} IPv{version} addresses, s": wait_s for version, wait_s in waits_s}
 
 
@@ -144,11 +153,11 @@ def measure(disk: Path, busy: int) -> Iterator[Figures]:
 
 
 @click.command()
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--quick", is_flag=True, help="With connections at five services.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--quick", is_flag=True, help="Open connections to only five services.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(disk: Path, quick: bool, file: Path | None) -> None:
-    """What many addresses under one lease cost."""
+    """Measure what many addresses under one lease cost."""
     disk.mkdir(parents=True, exist_ok=True)
     report(measure(disk, 5 if quick else SERVICES), file)
 

@@ -1,5 +1,7 @@
-"""Measures what a thousand nodes without gale-node cost each of three load balancers, which check them by TCP, and how
-soon a dead one is out of every kernel."""
+"""Measures active TCP health checks of a thousand nodes without gale-node.
+
+It reports what the checks cost each of three load balancers, and how soon a dead node is out of all their BPF maps.
+"""
 
 import json
 import os
@@ -30,14 +32,14 @@ from gale.lab.topology import NODE_HTTP_PORT
 NODES = 1_000
 TIMEOUT_S = 5
 SETTLE_S = 3.0
-USAGE_S = {True: 3.0, False: 10.0}  # by `quick`
+USAGE_S = {True: 3.0, False: 10.0}  # The key is `quick`.
 DEATHS = {True: 1, False: 5}
 WITHIN_S = 120.0
 NICE = -10
 
 
 def serve() -> None:
-    """The services of all nodes: take each connection, and end it."""
+    """Act as the server of all nodes: accept each connection and close it."""
     with socket.create_server(("0.0.0.0", NODE_HTTP_PORT), backlog=4096) as listener:
         while True:
             listener.accept()[0].close()
@@ -45,6 +47,7 @@ def serve() -> None:
 
 @contextmanager
 def services(lab: Lab) -> Iterator[None]:
+    """Run `serve` in a process of its own, in the namespace that has the nodes' addresses."""
     command = [sys.executable, "-m", "bench.agentless", "--serve"]
     running = subprocess.Popen(processes.namespace_command(lab.topology.switch_namespace, command))
     raise_priority(running.pid)
@@ -56,21 +59,21 @@ def services(lab: Lab) -> Iterator[None]:
 
 
 def raise_priority(pid: int) -> None:
-    """Let a process run when it wants to, also where others load the machine. Its CPU time is what it needs then."""
+    """Give a process priority over other load on the machine, so that its CPU time shows what it really needs."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         os.setpriority(os.PRIO_PROCESS, int(task.name), NICE)
-    group = Path(f"/proc/{pid}/autogroup")  # the kernel may share the cores out by session first
+    group = Path(f"/proc/{pid}/autogroup")  # The kernel may divide CPU time between sessions first.
     if group.exists():
         group.write_text(str(NICE))
 
 
 def waited_s(pid: int) -> float:
-    """How long its main thread has waited for a core."""
+    """Return how long the main thread of a process has waited for a CPU so far."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
 
 
 def list_nodes(lab: Lab) -> None:
-    """Add the nodes to every lb.toml, and reload."""
+    """Add the nodes to the configuration of every load balancer, and reload it."""
     nodes = "".join(f'\n[[node]]\naddress = "{address_of(number)}"\n' for number in range(1, NODES + 1))
     for lb in lab.topology.lbs:
         with lab.store.config(lb.name).open("a") as file:
@@ -82,24 +85,24 @@ def wait_routing(lab: Lab) -> None:
     with lab.watch(1.0) as watch:
 
         def missing() -> str | None:
-            counts = [list(view.phases(each).values()).count("routing") for each in watch.latest.values()]
+            counts = [list(view.phases(report).values()).count("routing") for report in watch.latest.values()]
             return None if len(counts) == 3 and min(counts) == NODES + 1 else f"routing nodes: {counts}"
 
         wait(missing, WITHIN_S, pause_s=0.2)
 
 
 def death_ms(lab: Lab, number: int) -> float:
-    """From the moment in which a node is unreachable until no kernel has it."""
+    """Make a node unreachable, and return the milliseconds until no load balancer has it in its BPF map."""
     address = address_of(number)
     with tables(lab) as kernels:
-        places = [kernel.number(address, NODES + 1) for kernel in kernels]
-        assert None not in places, address
+        numbers = [kernel.number(address, NODES + 1) for kernel in kernels]
+        assert None not in numbers, address
         route = ["ip", "-n", lab.topology.switch_namespace, "route", "add", "blackhole", f"{address}/32"]
         subprocess.run([*route, "table", "local"], check=True)
         dead_s = time.monotonic()
 
         def missing() -> str | None:
-            left = [kernel for kernel, place in zip(kernels, places, strict=True) if kernel.address(place) == address]
+            left = [kernel for kernel, entry in zip(kernels, numbers, strict=True) if kernel.address(entry) == address]
             return f"{address} is in {len(left)} kernels" if left else None
 
         wait(missing, 4 * TIMEOUT_S)
@@ -107,6 +110,7 @@ def death_ms(lab: Lab, number: int) -> float:
 
 
 def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
+    """Let the nodes join, measure the load balancers' CPU time and memory, and then time the removal of some nodes."""
     options = LabOptions(nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
     with large_lab(options, disk, prefix) as lab, services(lab):
         pids = [pid_of(lab, lb.name) for lb in lab.topology.lbs]
@@ -115,12 +119,11 @@ def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
         list_nodes(lab)
         wait_routing(lab)
         time.sleep(SETTLE_S)
-        before, waited = [usage(pid) for pid in pids], [waited_s(pid) for pid in pids]
+        before = [usage(pid) for pid in pids]
+        waited = [waited_s(pid) for pid in pids]
         time.sleep(USAGE_S[quick])
-        after, waits = (
-            [usage(pid) for pid in pids],
-            [waited_s(pid) - was for pid, was in zip(pids, waited, strict=True)],
-        )
+        after = [usage(pid) for pid in pids]
+        waits = [waited_s(pid) - previous for pid, previous in zip(pids, waited, strict=True)]
         deaths = [death_ms(lab, 1 + number * NODES // DEATHS[quick]) for number in range(DEATHS[quick])]
     cores = list(map(cores_between, before, after))
     return {
@@ -129,7 +132,7 @@ def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
         "cores": round(statistics.median(cores), 3),
         "cores_most": round(max(cores), 3),
         "waited_for_a_core": round(max(waits) / USAGE_S[quick], 3),
-        "resident_mb": round(max(each.resident_mb for each in after), 1),
+        "resident_mb": round(max(sample.resident_mb for sample in after), 1),
         "removed_ms": round(statistics.median(deaths)),
         "removed_most_ms": round(max(deaths)),
         "deaths": len(deaths),
@@ -137,13 +140,13 @@ def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="With one death.")
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
-@click.option("--prefix", default="gale-bench", show_default=True, help="First part of the namespaces' names.")
+@click.option("--quick", is_flag=True, help="Remove only one node.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
+@click.option("--prefix", default="gale-bench", show_default=True, help="The prefix of the lab's namespaces.")
 @click.option("--serve", "serves", is_flag=True, hidden=True)
 def main(quick: bool, disk: Path, file: Path | None, prefix: str, serves: bool) -> None:
-    """What nodes without gale-node cost."""
+    """Measure what nodes without gale-node cost."""
     if serves:
         serve()
     disk.mkdir(parents=True, exist_ok=True)
@@ -153,7 +156,7 @@ def main(quick: bool, disk: Path, file: Path | None, prefix: str, serves: bool) 
         raise click.ClickException(str(error)) from error
     print(json.dumps(figures, indent=1))
     if file:
-        metadata = about("python -m bench.agentless" + " --quick" * quick)
+        metadata = about("python -m bench.agentless", quick=quick)
         file.write_text(json.dumps({"about": metadata, "results": figures}, indent=1) + "\n")
 
 

@@ -1,4 +1,7 @@
-"""A server or a client on the load balancer's own machine, beside HAProxy. All programs share all cores."""
+"""Compares gale with HAProxy when the server or the client is on the load balancer's own machine.
+
+All programs share all cores.
+"""
 
 import argparse
 import json
@@ -30,16 +33,18 @@ def run(lab: Lab, name: str, *command: str) -> str:
 
 
 def start(lab: Lab, instance: Instance, port: int, command: list[str], text: str = "") -> None:
-    """The program ends with the lab. `text`: its configuration."""
+    """Start a program that runs until the lab is removed. `text`, if given, becomes its configuration file."""
     name = f"{instance.name}-{command[0]}"
     file = lab.store.config(name).with_suffix(".conf")
     file.write_text(text)
-    started = processes.spawn(instance.namespace, command + [str(file)] * bool(text), lab.store.log(name))
+    if text:
+        command = [*command, str(file)]
+    started = processes.spawn(instance.namespace, command, lab.store.log(name))
     wait_listening(lab, instance, port, started)
 
 
 def prepare(lab: Lab) -> str:
-    """Start the servers and set gale's services. Returns the same services for HAProxy."""
+    """Start the servers and create gale's services. Return a HAProxy configuration with the same services."""
     http = f"access_log off; keepalive_requests 1000000000; server {{ listen {NGINX_PORT}; return 200 ok; }}"
     proxy = "global\n maxconn 1000\ndefaults\n mode tcp\n option splice-auto\n"
     proxy += "".join(f" timeout {kind} 9s\n" for kind in ("connect", "client", "server"))
@@ -55,7 +60,9 @@ def prepare(lab: Lab) -> str:
 
 
 def measure(lab: Lab, rounds: int) -> dict[str, int]:
-    seen, address = defaultdict[str, list[float]](list), str(lab.topology.lbs[0].public)
+    """Run wrk and iperf3 for both cases, and return the median of each figure."""
+    samples = defaultdict[str, list[float]](list)
+    address = str(lab.topology.lbs[0].public)
     for _, (case, (client, _, port)) in product(range(rounds), CASES.items()):
         url = f"http://{address}:{port}/"
         run(lab, client, "curl", "-sS", "-m", "2", "--retry", "9", "--retry-all-errors", "--retry-delay", "1", url)
@@ -63,34 +70,36 @@ def measure(lab: Lab, rounds: int) -> dict[str, int]:
             result = parse(run(lab, client, "wrk", "-t1", "-c32", "-d1s", *options, url))
             if result.errors:
                 raise HostError(f"{case}: {result}")
-            seen[f"{case}: requests a second; connections: {kind}"].append(result.rate)
+            samples[f"{case}: requests a second; connections: {kind}"].append(result.rate)
         for direction, options in (("download", ["-R"]), ("upload", [])):
-            said = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "64M", *options)
-            seen[f"{case}: {direction}, Mbit/s"].append(
-                json.loads(said)["end"]["sum_received"]["bits_per_second"] / 1e6
+            output = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "64M", *options)
+            samples[f"{case}: {direction}, Mbit/s"].append(
+                json.loads(output)["end"]["sum_received"]["bits_per_second"] / 1e6
             )
-    return {row: round(median(values)) for row, values in seen.items()}
+    return {row: round(median(values)) for row, values in samples.items()}
 
 
 def main() -> None:
+    """Measure gale, replace it with HAProxy in the same lab, and measure again."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", type=Path)
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
-    lab, rounds = Lab("gale-anywhere"), 1 if options.quick else 3
+    lab = Lab("gale-anywhere")
+    rounds = 1 if options.quick else 3
     lab.up(LabOptions(1, 1, colocated=1, agentless=True, checks_timeout="3s", checks_before_routing=1))
     try:
         lab.wait_routing(6 * WITHIN_S)
         run(lab, LB, "sysctl", "net.ipv4.tcp_tw_reuse=1", "net.ipv4.ip_local_port_range=10000 65535")
         proxy = prepare(lab)
-        ours = measure(lab, rounds)
+        with_gale = measure(lab, rounds)
         lab.stop(LB)
         run(lab, LB, sys.executable, "-m", "gale.cli.lb", "--config", str(lab.store.config(LB)), "--detach")
         start(lab, lab.topology.lbs[0], NGINX_PORT + 1, ["haproxy", "-db", "-f"], proxy)
-        theirs = measure(lab, rounds)
+        with_haproxy = measure(lab, rounds)
     finally:
         lab.down()
-    results = {row: {"gale": ours[row], "HAProxy": theirs[row]} for row in ours}
+    results = {row: {"gale": with_gale[row], "HAProxy": with_haproxy[row]} for row in with_gale}
     text = json.dumps({"results": results, "rounds": rounds}, indent=1)
     print(text)
     if options.json:

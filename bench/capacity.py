@@ -1,7 +1,7 @@
-"""Counts the flows of l4 that tables of the default size refuse or evict: `python -m bench.capacity`, as root.
+"""Counts the l4 flows that tables of the default size refuse or evict. Run `python -m bench.capacity` as root.
 
-Clients with random addresses and ports each send a SYN, so that all are half open at once. Then each sends its next
-packet.
+Clients with random addresses and ports each send a SYN, so that all connections are half open at once. Then each sends
+its next packet.
 """
 
 import argparse
@@ -17,21 +17,22 @@ from bench.packet_rig import ACK, NODES, PORT, SERVICES, SLOTS, SYN, TO_NODE, Fa
 
 FAMILY, SERVICE = Family(4, "tcp"), (SERVICES[4], PORT)
 CASES = (3, CAPACITY // 2), (10, CAPACITY // 2), (NODES, CAPACITY // 2), (10, CAPACITY), (NODES, CAPACITY)
-"""Nodes and flows. Three nodes have fewer ports than the tables have room."""
+"""Each case is a number of nodes and of flows. Three nodes run out of SNAT ports before the tables are full."""
 EPHEMERAL_PORTS = 32768, 61000
 
 
 class RandomClients:
-    """The seed chooses the clients and the secret that places their flows."""
+    """RandomClients opens flows from random addresses. The seed chooses them, and the secret that hashes the flows."""
 
     def __init__(self, seed: int) -> None:
         rng = random.Random(seed)
         self._rig = Rig("l4", CAPACITY, floating=True, secret=rng.randbytes(32))
         addresses = rng.sample(range(1 << 24, 224 << 24), CAPACITY)
-        clients = [(socket.inet_ntoa(each.to_bytes(4)), rng.randrange(*EPHEMERAL_PORTS)) for each in addresses]
+        clients = [(socket.inet_ntoa(address.to_bytes(4)), rng.randrange(*EPHEMERAL_PORTS)) for address in addresses]
         self._rig.store_flows(TO_NODE, fast_frames(FAMILY, clients, SERVICE))
 
     def connect(self, nodes: int, flows: int) -> dict[str, int]:
+        """Open flows to this many nodes in empty tables, and count those that are refused or evicted."""
         self._rig.forget_flows()
         self._rig.maps.slots.assign("bench", struct.pack(f"={SLOTS}H", *(1 + slot % nodes for slot in range(SLOTS))))
         opened = self._send(SYN, flows, "opened")
@@ -44,7 +45,7 @@ class RandomClients:
 
 
 def measure(rounds: int) -> dict[str, Counter[str]]:
-    """Sums of all rounds."""
+    """Return the counts of every case, summed over all rounds."""
     rows: dict[str, Counter[str]] = {}
     for clients in map(RandomClients, range(rounds)):
         for nodes, flows in CASES:
@@ -55,8 +56,8 @@ def measure(rounds: int) -> dict[str, Counter[str]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
-    parser.add_argument("--quick", action="store_true", help="one round")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
+    parser.add_argument("--quick", action="store_true", help="run one round")
     arguments = parser.parse_args()
     rounds = 1 if arguments.quick else 8
     text = json.dumps({"results": measure(rounds), "rounds": rounds}, indent=1)

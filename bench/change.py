@@ -1,4 +1,4 @@
-"""Measures what clients notice of changes, through gale and through HAProxy: failed and slow requests."""
+"""Measures what clients notice of failures and changes, through gale and HAProxy: failed and slow requests."""
 
 import json
 import time
@@ -35,7 +35,7 @@ PREFIX = "gale-change"
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """No more of a metric than `most` in any round."""
+    """An Aim is a target for one metric, which must not exceed `most` in any round."""
 
     case: str
     contestant: str
@@ -43,22 +43,26 @@ class Aim:
     most: float
 
     def evaluate(self, records: list[Record]) -> Record | None:
-        for it in records:
-            if (it["case"], it["contestant"], it["metric"]) == (self.case, self.contestant, self.metric):
-                figures = {key: it[key] for key in ("median", "low", "high", "runs")}
+        """Compare the results with this aim. Return None if the metric was not measured."""
+        for record in records:
+            if (record["case"], record["contestant"], record["metric"]) == (self.case, self.contestant, self.metric):
+                figures = {key: record[key] for key in ("median", "low", "high", "runs")}
                 what = f"{self.contestant}: {self.metric}"
                 return {
                     "case": self.case,
                     "aim": what,
                     "at most": self.most,
                     **figures,
-                    "held": it["high"] <= self.most,
+                    "held": record["high"] <= self.most,
                 }
         return None
 
 
 def aims() -> list[Aim]:
-    """What a dead node held is lost, and no more: no request later than it takes to miss the node's checks."""
+    """Return gale's aims.
+
+    Only a dead node may cost anything: its own connections, and the requests that are sent before its checks time out.
+    """
     all_aims = []
     for scenario in (*scenarios(), HOLDER_DIES):
         for mode in MODES:
@@ -74,30 +78,33 @@ def aims() -> list[Aim]:
 def figures(
     intervals: Sequence[RequestCounts], broken: Sequence[Broken], began_s: float, dead: str
 ) -> Mapping[str, tuple[str, float]]:
-    """Of one contestant and one act; a tally lists a few failures only, so there is one for each short while.
+    """Compute the figures of one contestant in one scenario.
 
-    failed requests      of those on connections of their own
-    last of them         when it was sent, after the change began: until then a dead node got requests
-    slowest              of the requests that were answered
-    broken connections   of those that are kept; `of living nodes`: whose node had not died
+    The counts come per interval, because each RequestCounts lists only a few failures individually.
+
+    - Failed requests are counted among those that open their own connection.
+    - The last failed request is given by when it was sent, relative to the start of the scenario. Until then, a dead
+      node still received requests.
+    - The slowest request is the slowest that got a response.
+    - Broken connections are counted among the long-lived ones. "Of living nodes" leaves out those of the dead node.
     """
     counts = sum_of(intervals)
     slowest = counts.percentile_ms(100)
-    last = max((failure.started_s - began_s for it in intervals for failure in it.listed), default=0.0)
+    last = max((failure.started_s - began_s for counts in intervals for failure in counts.listed), default=0.0)
     return {
         "failed requests": ("", float(counts.failed)),
         "last failed request": ("s", max(0.0, last)),
         "p99": ("ms", counts.percentile_ms(99) or 0.0),
         "slowest": ("ms", slowest or 0.0),
         "broken connections": ("", float(len(broken))),
-        "broken connections of living nodes": ("", float(sum(not dead or it.node != dead for it in broken))),
+        "broken connections of living nodes": ("", float(sum(not dead or flow.node != dead for flow in broken))),
     }
 
 
 def run_scenario(
     setup: Setup, endpoints: Mapping[str, str], scenario: Scenario
 ) -> dict[str, Mapping[str, tuple[str, float]]]:
-    """One act, by contestant."""
+    """Run one scenario under traffic, wait for the lab to recover, and return the figures of each contestant."""
     scenario.before(setup)
     lab = setup.lab
     with ExitStack() as stack:
@@ -110,8 +117,9 @@ def run_scenario(
         time.sleep(max(0.0, began_s + WINDOW_S - time.monotonic()))
         by_contestant = {}
         for name, at in endpoints.items():
-            intervals = [it.endpoints[at] for it in load.samples.copy() if it.at_s - it.interval_s >= began_s]
-            broken = [it for it in kept[name].broken if it.at_s >= began_s]
+            samples = [sample for sample in load.samples.copy() if sample.at_s - sample.interval_s >= began_s]
+            intervals = [sample.endpoints[at] for sample in samples]
+            broken = [flow for flow in kept[name].broken if flow.at_s >= began_s]
             by_contestant[name] = figures(intervals, broken, began_s, scenario.dead)
     scenario.after(setup)
     wait_recovered(setup)
@@ -119,20 +127,23 @@ def run_scenario(
 
 
 def _wait_for_traffic(kept: Mapping[str, FlowFeed], load: TrafficFeed) -> None:
-    """Until every connection is open, and requests have gone through everywhere."""
+    """Wait until every long-lived connection is open, and every endpoint has served a request."""
     deadline = time.monotonic() + 15
     while True:
         opened = {name: flows.last.alive if flows.last else 0 for name, flows in kept.items()}
-        asked = {name: counts.ok for name, counts in load.totals.items()}
-        if all(count == KEPT for count in opened.values()) and asked and all(asked.values()):
+        served = {name: counts.ok for name, counts in load.totals.items()}
+        if all(count == KEPT for count in opened.values()) and served and all(served.values()):
             return
         if time.monotonic() > deadline:
-            raise LabError(f"not all connections are open, or not all requests are answered: {opened}, {asked}")
+            raise LabError(f"not all connections are open, or not all requests are answered: {opened}, {served}")
         time.sleep(0.02)
 
 
 def measure_floating(records: Records, rounds: int, progress: Callable[[str], None]) -> None:
-    """HAProxy has no such addresses. Each round has a lab of its own, in which the same load balancer begins."""
+    """Measure the death of a floating address's holder, which HAProxy has no equivalent for.
+
+    Each round gets a new lab, so that the same load balancer holds the address at the start.
+    """
     lab = Lab(PREFIX)
     for number in range(rounds):
         progress(f"round {number + 1} of {rounds}: {HOLDER_DIES.name}")
@@ -151,6 +162,7 @@ def measure_floating(records: Records, rounds: int, progress: Callable[[str], No
 
 
 def measure(records: Records, rounds: int, wanted: str, progress: Callable[[str], None]) -> None:
+    """Measure the scenarios whose names start with `wanted`, with gale and HAProxy side by side."""
     lab = Lab(PREFIX)
     lab.down()
     try:
@@ -174,12 +186,12 @@ def measure(records: Records, rounds: int, wanted: str, progress: Callable[[str]
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="One round, for trying.")
+@click.option("--quick", is_flag=True, help="Run one round, as a trial.")
 @click.option("--rounds", default=ROUNDS, show_default=True)
-@click.option("--only", default="", help="Acts whose names begin so.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--only", default="", help="Run only the scenarios whose names start with this.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, rounds: int, only: str, file: Path | None) -> None:
-    """What clients notice of changes, through gale and through HAProxy."""
+    """Measure what clients notice of failures and changes, through gale and through HAProxy."""
     console = Console(width=140)
     records = Records()
     try:
@@ -190,12 +202,12 @@ def main(quick: bool, rounds: int, only: str, file: Path | None) -> None:
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     results = records.all()
-    evaluate = [one for aim in aims() if (one := aim.evaluate(results))]
+    verdicts = [verdict for aim in aims() if (verdict := aim.evaluate(results))]
     console.print(table(results))
-    console.print(aims_table(evaluate))
+    console.print(aims_table(verdicts))
     if file:
         machine = about("python -m bench.change", versions())
-        file.write_text(json.dumps({"about": machine, "results": results, "aims": evaluate}, indent=1) + "\n")
+        file.write_text(json.dumps({"about": machine, "results": results, "aims": verdicts}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""What checks cost, with real gale-lb in a lab: a silent node's removal, a quiet log, ten thousand nodes."""
+"""Measures what the nodes' checks cost real gale-lb processes in a lab.
+
+The cases are the removal of a silent node, the growth of the log in a quiet cluster, and ten thousand nodes.
+"""
 
 import resource
 import statistics
@@ -16,20 +19,20 @@ from gale.lab import view
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
-REMOVALS = {True: 2, False: 10}  # by `quick`
+REMOVALS = {True: 2, False: 10}  # The key is `quick`.
 QUIET_NODES = {True: 50, False: 1_000}
 QUIET_S = {True: 2.0, False: 10.0}
 MANY = {True: 100, False: 10_000}
 SETTLE_S = 3.0
 USAGE_S = {True: 3.0, False: 7.0}
-CHECK_S = 5 / 3  # a third of the default checks_timeout
-MANY_TIMEOUT_S = 10  # with the default, so many checks fill a slow core
+CHECK_S = 5 / 3  # This is a third of the default checks_timeout.
+MANY_TIMEOUT_S = 10  # With the default, this many nodes would saturate a slow core.
 WITHIN_S = 120.0
 POLL_S = 0.0005
 
 
 def removal(disk: Path, quick: bool) -> Figures:
-    """From a node's last check, sent to all three at once, until none of the three kernels has it any more."""
+    """Measure the time from a node's last check until none of three load balancers has it in its BPF map."""
     count = REMOVALS[quick]
     options = LabOptions(nodes=1, checks_timeout="1s")
     with large_lab(options, disk) as lab, SimulatedNodes(lab, lab.topology.lbs, count, 1 / 3) as simulator:
@@ -42,8 +45,10 @@ def removal(disk: Path, quick: bool) -> Figures:
 def removals_ms(
     simulator: SimulatedNodes, kernels: list[NodeTable], numbers: Iterable[int], most: int = 200, within_s: float = 10
 ) -> list[float]:
-    """Of nodes that fall silent one after the other, each without waiting for the last one's end. `most`: the highest
-    number that a node of the cluster may have."""
+    """Silence these nodes in quick succession, and return the milliseconds until each is out of all BPF maps.
+
+    `most` is the highest number that a node of the cluster can have.
+    """
     own = {number: [kernel.number(address_of(number), most) for kernel in kernels] for number in numbers}
     if unknown := [address_of(number) for number, entries in own.items() if None in entries]:
         raise LabError(f"{', '.join(unknown)}: not in every kernel's table")
@@ -64,16 +69,17 @@ def removals_ms(
 
 @contextmanager
 def tables(lab: Lab) -> Iterator[list[NodeTable]]:
-    found = [NodeTable(pid_of(lab, lb.name)) for lb in lab.topology.lbs]
+    """Open the BPF map of nodes of every load balancer."""
+    opened = [NodeTable(pid_of(lab, lb.name)) for lb in lab.topology.lbs]
     try:
-        yield found
+        yield opened
     finally:
-        for table in found:
+        for table in opened:
             table.close()
 
 
 def quiet_log(disk: Path, quick: bool) -> Figures:
-    """Entries of the log in a cluster where a thousand nodes check in and nothing happens."""
+    """Count the log entries that a cluster writes while a thousand nodes send checks and nothing changes."""
     options = LabOptions(nodes=1, checks_timeout="5s")
     with (
         large_lab(options, disk) as lab,
@@ -92,7 +98,7 @@ def quiet_log(disk: Path, quick: bool) -> Figures:
 
 
 def applied(lab: Lab) -> int:
-    """How far the log is applied, everywhere the same."""
+    """Wait until all load balancers have applied the log equally far, and return that index."""
     with lab.watch() as watch:
         servers = lab.topology.api_servers
         wait(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), 10)
@@ -102,7 +108,7 @@ def applied(lab: Lab) -> int:
 
 
 def many(disk: Path, quick: bool) -> dict[str, Figures]:
-    """Many nodes into one load balancer. gale-lb gives nodes half of the files that it may open."""
+    """Measure one load balancer with many nodes. gale-lb allows nodes only half of its limit of open files."""
     nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
     options = LabOptions(nodes=1, checks_timeout=f"{MANY_TIMEOUT_S}s")
     with (
@@ -115,16 +121,18 @@ def many(disk: Path, quick: bool) -> dict[str, Figures]:
 
 
 def _measure_load(lab: Lab, simulator: SimulatedNodes, seconds: float) -> Figures:
-    """Of the load balancers that the crowd checks into: the mean of their CPU, the most of their memory."""
+    """Measure the load balancers that get the checks: their mean CPU use, peak memory and reply times."""
     pids = [pid_of(lab, lb.name) for lb in simulator.lbs]
-    before, since = [usage(pid) for pid in pids], len(simulator.lines)
+    before = [usage(pid) for pid in pids]
+    since = len(simulator.lines)
     time.sleep(seconds)
-    after, lines = [usage(pid) for pid in pids], simulator.lines[since:]
+    after = [usage(pid) for pid in pids]
+    lines = simulator.lines[since:]
     return {
         "checks_per_s": sum(line["checks"] for line in lines) / len(lines) / len(pids),
         "replies_per_s": sum(line["replies"] for line in lines) / len(lines) / len(pids),
         "cores": statistics.mean(map(cores_between, before, after)),
-        "resident_mb": max(one.resident_mb for one in after),
+        "resident_mb": max(sample.resident_mb for sample in after),
         "reply_p50_ms": statistics.median(line["reply_p50_ms"] for line in lines),
         "reply_p99_ms": statistics.median(line["reply_p99_ms"] for line in lines),
         "reply_most_ms": max(line["reply_most_ms"] for line in lines),

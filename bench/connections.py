@@ -1,4 +1,4 @@
-"""Measures new connections a second, and who connects during a flood of SYNs: gale beside HAProxy and nftables."""
+"""Compares gale with HAProxy and nftables: new connections per second, and clients served during a SYN flood."""
 
 import json
 import statistics
@@ -30,13 +30,13 @@ from gale.lab import netns
 NAMES = ("gale", "HAProxy", "nftables", "none")
 ROUNDS, SECONDS = 3, 1
 CLIENTS = ip_network("10.128.0.0/9")
-"""Made-up addresses behind the lab's client, as e2e/faults/flood.py uses them."""
+"""The simulated clients use these addresses behind the lab's client, like those of e2e/faults/flood.py."""
 FLOODS = (40_000, 100_000)
-FLOOD_S = {True: 2, False: 10}  # by `quick`
+FLOOD_S = {True: 2, False: 10}  # The key is `quick`.
 RATE, CPU = "new connections/s", "CPU for each, µs"
 TUNING = (
     "net.ipv4.tcp_syncookies=1",
-    # The nodes of minimal_endpoints.c have no timestamps, without which a proxy cannot reuse a port in TIME-WAIT.
+    # The minimal servers send no TCP timestamps, and without them a proxy cannot reuse a port in TIME-WAIT.
     "net.ipv4.tcp_max_tw_buckets=0",
     "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1",
 )
@@ -57,31 +57,38 @@ def prepare(testbed: ForwarderLab) -> None:
 
 
 def new_connections(testbed: ForwarderLab, target: Target, turn: int) -> dict[str, float]:
-    """Each has a handshake, a request, an answer and an orderly close. `turn` keeps the clients of turns apart."""
+    """Measure connections that each have a handshake, a request, a response and an orderly close.
+
+    `turn` selects the clients' addresses, so that different turns do not share any.
+    """
     with minimal_servers(testbed), minimal_clients(testbed, target, closes=True) as client:
         open_connections(testbed, target, client, str(CLIENTS[1 + (turn << 16)]))
-        answered, before = segments_received(client), cpu_sample()
+        answered_before = segments_received(client)
+        before = cpu_sample()
         time.sleep(SECONDS)
-        answered, after = segments_received(client) - answered, cpu_sample()
+        answered = segments_received(client) - answered_before
+        after = cpu_sample()
     if not answered:
         raise click.ClickException(f"{target.contestant}: new connections have stopped, so there is no figure")
     return {RATE: answered / (after.at_s - before.at_s), CPU: 1e6 * after.busy_s(before) / answered}
 
 
 def flooded(testbed: ForwarderLab, target: Target, rate: int, seconds: int) -> dict[str, float]:
-    testbed.tune_links(nice=-20)  # as interrupts do, wires go before the sender: their queues hold only 256 frames
+    """Measure the share of real clients that are served during a flood of `rate` SYNs per second."""
+    # Like interrupts, the links must preempt the sender, because their queues hold only 256 frames.
+    testbed.tune_links(nice=-20)
     with minimal_servers(testbed):
         share, sent = netns.inside(testbed.client.namespace, partial(Flood(target.web[0], rate).run, seconds))
     return {served_label(rate): 100 * share, sent_label(rate): sent}
 
 
 def measure(testbed: ForwarderLab, quick: bool) -> Iterator[tuple[str, dict[str, float]]]:
-    """Floods come last, because they leave full tables."""
+    """Measure all contestants in turn. The floods come last, because they leave the tables full."""
     rounds = 1 if quick else ROUNDS
     for turn, name in enumerate(NAMES * (rounds + 1)):
         with CONTESTANTS[name](testbed) as contestants:
             testbed.tune_links()
-            (target,) = (each for each in contestants if supports_minimal_endpoints(each.contestant))
+            (target,) = (candidate for candidate in contestants if supports_minimal_endpoints(candidate.contestant))
             if turn < rounds * len(NAMES):
                 yield target.contestant, new_connections(testbed, target, turn)
             else:
@@ -90,8 +97,8 @@ def measure(testbed: ForwarderLab, quick: bool) -> Iterator[tuple[str, dict[str,
 
 
 @click.command(help=__doc__)
-@click.option("--quick", is_flag=True, help="One round, and floods that fill no table.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Run one round, with floods too short to fill a table.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, file: Path | None) -> None:
     runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     try:
@@ -106,7 +113,9 @@ def main(quick: bool, file: Path | None) -> None:
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     if file:
-        results = {label: {who: statistics.median(each) for who, each in row.items()} for label, row in runs.items()}
+        results = {
+            label: {who: statistics.median(values) for who, values in row.items()} for label, row in runs.items()
+        }
         metadata = about("python -m bench.connections", versions())
         file.write_text(json.dumps({"about": metadata, "results": results, "runs": runs}, indent=1) + "\n")
 

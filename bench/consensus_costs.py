@@ -1,4 +1,4 @@
-"""What agreeing costs: commits, the next one after a leader is killed, replay and snapshots; three replicas."""
+"""Measures the cost of consensus with three replicas: commits, leader failover, snapshots and replay."""
 
 import os
 import shutil
@@ -13,17 +13,17 @@ from gale.net.tls import Identity, Role
 
 Figures = dict[str, float]
 
-COMMITS = {True: 300, False: 2_000}  # by `quick`
+COMMITS = {True: 300, False: 2_000}  # The key is `quick`.
 SECONDS = {True: 1, False: 2}
 KILLS = {True: 2, False: 20}
 NODES = 10_000
-OBSERVATIONS = 128  # of a full report
+OBSERVATIONS = 128  # A full report has this many.
 REPLAYED = 1_000
 BLOCK = bytes(512)
 
 
 def measure(disk: Path, tls: bool, quick: bool) -> dict[str, Figures]:
-    with replica_cluster(disk / "trio", certificates(disk / "tls") if tls else None) as cluster:
+    with replica_cluster(disk / "replicas", certificates(disk / "tls") if tls else None) as cluster:
         return {
             "disk": sync_ms(disk),
             **commits(cluster, COMMITS[quick], SECONDS[quick]),
@@ -33,7 +33,7 @@ def measure(disk: Path, tls: bool, quick: bool) -> dict[str, Figures]:
 
 
 def certificates(directory: Path, replicas: int = 3) -> Path:
-    """A new authority, and a pair for each replica."""
+    """Create a CA, and a certificate and key for each replica."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     now = datetime.now(UTC)
@@ -46,7 +46,7 @@ def certificates(directory: Path, replicas: int = 3) -> Path:
 
 
 def sync_ms(directory: Path, rounds: int = 200) -> Figures:
-    """What one fdatasync of half a kilobyte costs here, which no commit can be faster than."""
+    """Measure one fdatasync of 512 bytes on this disk. No commit can be faster than that."""
     file = directory / "sync"
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
     taken = []
@@ -61,15 +61,16 @@ def sync_ms(directory: Path, rounds: int = 200) -> Figures:
 
 
 def commits(cluster: ReplicaCluster, count: int, seconds: int) -> dict[str, Figures]:
+    """Measure the latency of commits on the leader and on a follower, and the cluster's throughput."""
     leader = cluster.leader()
     follower = next(address for address in cluster.addresses if address != leader)
     figures = {}
     for where, address in (("leader", leader), ("follower", follower)):
         figures[f"commit on the {where}"] = percentiles(cluster.running[address].call("commit", count)["taken_ms"])
     for replica in cluster.running.values():
-        replica.send("order", seconds)
+        replica.send("throughput", seconds)
     rates = [answer["commands"] / answer["seconds"] for answer in cluster.read_replies()]
-    alone = cluster.running[leader].call("order", seconds)
+    alone = cluster.running[leader].call("throughput", seconds)
     reports = cluster.running[leader].call("flood", seconds, OBSERVATIONS)
     figures["commands"] = {
         "per_s": sum(rates),
@@ -80,7 +81,10 @@ def commits(cluster: ReplicaCluster, count: int, seconds: int) -> dict[str, Figu
 
 
 def next_commits(cluster: ReplicaCluster, kills: int) -> list[float]:
-    """From the leader's SIGKILL to the first command committed by another, which was proposed at once and waits; ms."""
+    """Kill the leader repeatedly, and return the milliseconds until another replica commits a command.
+
+    The command is proposed right after the kill, and waits for the election.
+    """
     taken_ms = []
     for _ in range(kills):
         leader = cluster.leader()
@@ -94,18 +98,20 @@ def next_commits(cluster: ReplicaCluster, kills: int) -> list[float]:
 
 
 def large_state(cluster: ReplicaCluster) -> dict[str, Figures]:
-    """With NODES nodes routing: a snapshot, a start from it, a start with entries behind it, a replica that is filled.
+    """Measure a cluster with NODES healthy nodes: writing a snapshot, and three ways of restarting a replica.
 
-    Every `worst_turn_ms` is the longest turn of any of the three loops meanwhile."""
+    The replica starts from its snapshot, then with entries to replay after it, and then with an empty disk. Each
+    `worst_turn_ms` is the longest stall of any replica's event loop meanwhile.
+    """
     cluster.longest_ms()
     joined = [cluster.running[address].call("fill", NODES)["routing"] for address in cluster.addresses]
     if joined[-1] != NODES:
-        raise RuntimeError(f"{joined[-1]} of {NODES} nodes route")
+        raise RuntimeError(f"only {joined[-1]} of {NODES} nodes are healthy")
     figures = {"joining": {"worst_turn_ms": cluster.converge_ms()}}
     written = [cluster.running[address].call("snapshot") for address in cluster.addresses]
     figures["snapshot"] = {
-        "seconds": max(float(one["seconds"]) for one in written),
-        "megabytes": max(int(one["bytes"]) for one in written) / 1e6,
+        "seconds": max(float(snapshot["seconds"]) for snapshot in written),
+        "megabytes": max(int(snapshot["bytes"]) for snapshot in written) / 1e6,
         "worst_turn_ms": cluster.longest_ms(),
     }
     leader = cluster.leader()
@@ -118,8 +124,11 @@ def large_state(cluster: ReplicaCluster) -> dict[str, Figures]:
 
 
 def restart(cluster: ReplicaCluster, address: str, wiped: bool = False) -> Figures:
-    """From the start of a killed replica's program until it is level: interpreter and imports (`program_s`), its own
-    start, in which it serves nobody yet, and then turns of the loop."""
+    """Kill and restart a replica, and measure the time until it has caught up.
+
+    That time consists of the interpreter and imports (`program_s`), the replica's own start, during which it serves
+    nobody (`own_start_ms`), and the catching up in its event loop.
+    """
     cluster.kill(address)
     if wiped:
         shutil.rmtree(cluster.directory(address))

@@ -1,4 +1,4 @@
-"""The load balancers that are compared: how each is switched on in the same namespaces, and where clients reach it."""
+"""Defines the load balancers that are compared: how each is started in the same lab, and where clients reach it."""
 
 import re
 import subprocess
@@ -21,10 +21,11 @@ TABLE = "gale_bench"
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where clients find it: as many addresses for requests as clients are to take turns with, and one for bulk.
+    """A Target says where clients reach a contestant.
 
-    Each contestant forwards two addresses: one for requests to all nodes, one for bulk to a single node. Each is
-    configured as its documentation recommends for speed.
+    Each contestant forwards requests to all nodes (`web`), and bulk transfers to a single node (`bulk`). If `web` has
+    several addresses, the clients alternate between them. Each contestant is configured for speed, as its documentation
+    recommends.
     """
 
     contestant: str
@@ -37,7 +38,7 @@ Turn = AbstractContextManager[list[Target]]
 
 @contextmanager
 def gale(testbed: ForwarderLab) -> Iterator[list[Target]]:
-    """All three modes in one turn: one gale-lb, a service of each."""
+    """Run one gale-lb with a service for each mode, and yield a target for each of them."""
     lab = testbed.lab
     lab.start(FORWARDER)
     try:
@@ -55,7 +56,7 @@ def gale(testbed: ForwarderLab) -> Iterator[list[Target]]:
 
 
 def detach_gale(testbed: ForwarderLab) -> None:
-    """Nothing of it is left in the forwarder's namespace. To be done before the first turn: a lab comes with it."""
+    """Stop gale-lb and remove its programs from the forwarder. A new lab runs gale, so call this before any turn."""
     testbed.lab.stop(FORWARDER)
     command = [
         sys.executable,
@@ -80,6 +81,7 @@ def haproxy(testbed: ForwarderLab) -> Iterator[list[Target]]:
 
 
 def haproxy_text(testbed: ForwarderLab) -> str:
+    """Return the configuration of HAProxy as a TCP proxy with one thread."""
     nodes = "\n".join(f"    server {node.name} {node.private}:{NODE_HTTP_PORT}" for node in testbed.nodes)
     return f"""\
 global
@@ -110,7 +112,7 @@ def nginx(testbed: ForwarderLab) -> Iterator[list[Target]]:
 
 
 def nginx_text(testbed: ForwarderLab) -> str:
-    """The stream module is a file of its own, which the distribution's configuration would load."""
+    """Return the configuration of nginx. It loads the stream module itself, as the distribution's file is not used."""
     nodes = " ".join(f"server {node.private}:{NODE_HTTP_PORT};" for node in testbed.nodes)
     return (
         f"load_module {stream_module()}; {nginx_head(testbed.lab, testbed.forwarder)} stream {{"
@@ -150,6 +152,7 @@ table ip {TABLE} {{
 
 @contextmanager
 def none(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    """Use no load balancer: the forwarder's kernel only routes, and clients connect to the nodes directly."""
     with _routing(testbed):
         web = tuple(f"{node.private}:{NODE_HTTP_PORT}" for node in testbed.nodes)
         yield [Target("none", web, (str(testbed.bulk_node.private), _iperf_port(testbed)))]
@@ -168,7 +171,7 @@ def _iperf_port(testbed: ForwarderLab) -> int:
 
 @contextmanager
 def _program(testbed: ForwarderLab, command: Sequence[str]) -> Iterator[None]:
-    """It runs in the forwarder's namespace, on the forwarder's core, until the turn is over."""
+    """Run a program in the forwarder's namespace and on its core, for the duration of the block."""
     started = processes.spawn(
         testbed.forwarder.namespace, ["taskset", "-c", "1", *command], testbed.lab.store.log(FORWARDER)
     )
@@ -182,7 +185,7 @@ def _program(testbed: ForwarderLab, command: Sequence[str]) -> Iterator[None]:
 
 @contextmanager
 def _routing(testbed: ForwarderLab) -> Iterator[None]:
-    """The forwarder's kernel routes between client and nodes, both ways."""
+    """Let the forwarder's kernel route between the client and the nodes, in both directions."""
     routes = [(testbed.client, f"{node.private}/32", str(testbed.forwarder.public)) for node in testbed.nodes]
     routes += [(node, f"{testbed.client.public}/32", str(testbed.forwarder.private)) for node in testbed.nodes]
     testbed.sysctl("net.ipv4.ip_forward=1")
@@ -201,8 +204,8 @@ def _nft(testbed: ForwarderLab, text: str) -> None:
 
 
 def versions() -> dict[str, str]:
-    """Of all programs that are measured or measure."""
-    asked = {
+    """Return the versions of the programs that are measured or that generate load."""
+    commands = {
         "haproxy": ["haproxy", "-v"],
         "nginx": ["nginx", "-v"],
         "nftables": ["nft", "--version"],
@@ -210,7 +213,7 @@ def versions() -> dict[str, str]:
         "iperf3": ["iperf3", "--version"],
     }
     programs = {}
-    for name, command in asked.items():
+    for name, command in commands.items():
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         number = re.search(r"\d+\.\d+[\w.+~-]*", done.stdout + done.stderr)
         programs[name] = number[0] if number else "unknown"

@@ -1,6 +1,7 @@
-"""Measures how fast the cluster decides, and what gale-lb costs meanwhile.
-`deciding` runs replicas on loopback (bench/consensus_costs.py). The other parts run a lab with many nodes
-(bench/check_costs.py).
+"""Measures how fast the cluster makes decisions, and what gale-lb costs meanwhile.
+
+The part `deciding` runs replicas on the loopback interface (consensus_costs.py). The other parts run a lab with many
+simulated nodes (check_costs.py).
 """
 
 import json
@@ -41,6 +42,7 @@ TURN_MS = 50
 
 
 def target(case: str, figure: str) -> float | None:
+    """Return the highest acceptable value of a figure, or None if it has no target."""
     return TURN_MS if figure == "worst_turn_ms" else TARGETS.get((case, figure))
 
 
@@ -49,19 +51,21 @@ def show(figures: dict[str, Figures]) -> None:
     for case, values in figures.items():
         for figure, value in values.items():
             most = target(case, figure)
-            verdict = "" if most is None else "reached" if value <= most else "MISSED"
-            table.add_row(case, figure, f"{value:,.2f}", "" if most is None else f"{most:g}", verdict)
+            if most is None:
+                table.add_row(case, figure, f"{value:,.2f}", "", "")
+            else:
+                table.add_row(case, figure, f"{value:,.2f}", f"{most:g}", "reached" if value <= most else "MISSED")
     Console(width=120).print(table)
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="Fewer rounds, 100 nodes.")
-@click.option("--tls/--no-tls", default=True, show_default=True, help="Mutual TLS between the load balancers.")
-@click.option("--part", "parts", multiple=True, type=click.Choice(list(PARTS)), help="Only these; all unless given.")
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Run fewer rounds, with 100 nodes.")
+@click.option("--tls/--no-tls", default=True, show_default=True, help="Use mutual TLS between the load balancers.")
+@click.option("--part", "parts", multiple=True, type=click.Choice(list(PARTS)), help="Run only this part.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path | None) -> None:
-    """How fast the cluster decides, and what gale-lb costs."""
+    """Measure how fast the cluster makes decisions, and what gale-lb costs."""
     figures: dict[str, Figures] = {}
     disk.mkdir(parents=True, exist_ok=True)
     try:
@@ -73,7 +77,7 @@ def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path 
         raise click.ClickException(str(error)) from error
     if file:
         rounded = {case: {name: round(value, 3) for name, value in values.items()} for case, values in figures.items()}
-        metadata = about("python -m bench.control" + " --quick" * quick)
+        metadata = about("python -m bench.control", quick=quick)
         written = {"about": metadata, "tls": tls, "quick": quick, "results": rounded}
         file.write_text(json.dumps(written, indent=2) + "\n")
 

@@ -1,4 +1,4 @@
-"""Measures how long open connections wait when a floating address moves. The faults are those of the tests."""
+"""Measures how long open connections stall when a floating address moves, with the same faults as the tests."""
 
 import json
 import time
@@ -14,7 +14,7 @@ from e2e.waiting import until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
-FLOWS = {True: 100, False: 1_000}  # by `quick`
+FLOWS = {True: 100, False: 1_000}  # The key is `quick`.
 DEATHS = {True: 1, False: 3}
 WATCHED_S = 2.0
 FOLLOWER_DIES, LEADER_DIES = "the holder's machine dies", "the same when it was the leader too"
@@ -22,6 +22,7 @@ WAIT, BROKEN = "longest wait, s", "broken connections"
 
 
 def move(lab: Lab, to: str) -> None:
+    """Move the floating address to a load balancer, and wait until it holds it."""
     address = lab.topology.endpoints[0].partition(":")[0]
 
     def missing() -> str | None:
@@ -32,17 +33,18 @@ def move(lab: Lab, to: str) -> None:
 
 
 def holding(lab: Lab, as_leader: bool) -> str:
-    """The holder, after the address has been moved to a load balancer in this role."""
+    """Make the leader, or else a follower, hold the floating address, and return its name."""
     first = wait_for_holder(lab)
-    name = next(each for each in (first, *others(lab, first)) if is_leader(lab, each) == as_leader)
+    name = next(candidate for candidate in (first, *others(lab, first)) if is_leader(lab, candidate) == as_leader)
     if name != first:
         move(lab, name)
     return name
 
 
 def measure(lab: Lab, quick: bool) -> Iterator[tuple[str, float, int]]:
-    """Event, longest wait and broken connections."""
-    faults, dead = HostFaults(lab), list[str]()
+    """Cause each event under open connections, and yield its name, the longest stall and the broken connections."""
+    faults = HostFaults(lab)
+    dead: list[str] = []
 
     def kill(*names: str, machine: bool = True) -> None:
         for name in names:
@@ -71,8 +73,8 @@ def measure(lab: Lab, quick: bool) -> Iterator[tuple[str, float, int]]:
 
 
 @click.command(help=__doc__)
-@click.option("--quick", is_flag=True, help="Each event once, with 100 connections.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Cause each event once, with 100 connections.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, file: Path | None) -> None:
     results: dict[str, dict[str, float]] = {}
     lab = Lab("gale-failover")

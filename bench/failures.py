@@ -1,4 +1,4 @@
-"""Measures retries and least_connections, through gale and through HAProxy at the same time."""
+"""Measures retries and `least_connections`, through gale and through HAProxy at the same time."""
 
 import time
 from collections import Counter
@@ -22,7 +22,7 @@ from gale.lab.options import LabOptions
 from gale.lab.topology import endpoint
 
 CONNECTIONS, RATE = 10_000, 500
-CLIENTS = 400  # so that those who wait hold no others back
+CLIENTS = 400  # There are so many that clients which are waiting do not hold the others back.
 LONG, FURTHER = 300, 100
 PREFIX = "gale-fail"
 
@@ -31,7 +31,10 @@ Rows = dict[str, dict[str, int]]
 
 @contextmanager
 def running(nodes: int, agentless: bool, balance: str = "roundrobin") -> Iterator[Setup]:
-    """Both remove a dead node after five seconds. HAProxy connects to the port of the service in l2."""
+    """Run a lab in which gale and HAProxy both remove a dead node after five seconds.
+
+    HAProxy connects to the nodes' port of the l2 service.
+    """
     lab = Lab(PREFIX)
     lab.down()
     try:
@@ -49,24 +52,29 @@ def endpoints(lab: Lab) -> Mapping[str, str]:
 
 
 def dead_server(setup: Setup, case: str, die: Callable[[str], None], scale: int) -> Rows:
+    """Kill a node under traffic with `die`, and count the refused, failed and slow connections."""
     wait_recovered(setup)
-    at, count = endpoints(setup.lab), CONNECTIONS // scale
+    at = endpoints(setup.lab)
+    count = CONNECTIONS // scale
     with setup.lab.traffic(list(at.values()), rate=RATE / scale, concurrency=CLIENTS, interval_s=0.1) as traffic:
 
         def wait_for(answers: int) -> None:
-            until(lambda: None if min((t.ok for t in traffic.totals.values()), default=0) >= answers else case, 60)
+            until(
+                lambda: None if min((totals.ok for totals in traffic.totals.values()), default=0) >= answers else case,
+                60,
+            )
 
         wait_for(count // 10)
         die(NODE)
         wait_for(count)
     rows: Rows = {}
-    for name, place in at.items():
-        counts = traffic.totals[place]
+    for name, address in at.items():
+        counts = traffic.totals[address]
         figures = {
             "connections": counts.ok + counts.failed,
             "refused": counts.failures["refused"],
             "failed otherwise": counts.failed - counts.failures["refused"],
-            "slower than 100 ms": sum(many for index, many in counts.buckets.items() if index >= bucket(0.1)),
+            "slower than 100 ms": sum(requests for index, requests in counts.buckets.items() if index >= bucket(0.1)),
         }
         for label, figure in figures.items():
             rows.setdefault(f"{case}: {label}", {})[name] = figure
@@ -74,7 +82,9 @@ def dead_server(setup: Setup, case: str, die: Callable[[str], None], scale: int)
 
 
 def joining_member(setup: Setup) -> Rows:
-    lab, stack = setup.lab, ExitStack()
+    """Open connections to three members, add a fourth, and count where further connections go."""
+    lab = setup.lab
+    stack = ExitStack()
 
     def opened(at: str, count: int) -> Counter[str]:
         flows = stack.enter_context(keep_flows(lab, at, count, seed=str(count)))
@@ -108,10 +118,10 @@ def measure(scale: int) -> Iterator[Rows]:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="A tenth of the connections, for trying.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Use a tenth of the connections, as a trial.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, file: Path | None) -> None:
-    """One of three servers dies, and a fourth joins three busy ones."""
+    """Measure what happens when one of three servers dies, and when a fourth joins three busy ones."""
     report(measure(10 if quick else 1), file)
 
 

@@ -1,4 +1,4 @@
-"""Prints the figures of a benchmark as they come, and stores them."""
+"""Prints the figures of a benchmark as they are measured, and stores them."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -10,7 +10,10 @@ from gale.errors import GaleError
 
 
 def report(parts: Iterable[Mapping[str, float | Mapping[str, float]]], file: Path | None, rounds: int = 1) -> None:
-    """Each part has some rows: a label with one figure, or with one for each column."""
+    """Print all rows, and write them to `file` if one is given.
+
+    Each part maps the labels of some rows to either one figure or one figure per column.
+    """
     results = {}
     try:
         for part in parts:

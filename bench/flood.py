@@ -1,4 +1,4 @@
-"""Real connections amid SYNs from made-up addresses, for the lab of bench/connections.py."""
+"""Opens real connections during a flood of SYNs from forged addresses, in the lab of bench/connections.py."""
 
 import os
 import selectors
@@ -11,14 +11,14 @@ from itertools import count, islice
 from e2e.faults.flood import SYN, Forger
 
 CLIENTS_PER_S = 200
-TIMEOUT_S = 0.9  # TCP repeats a SYN after a second
+TIMEOUT_S = 0.9  # TCP retransmits a SYN after one second, so this allows only the first try.
 BURST = 32
 PORTS = range(1024, 65_535)
 _PORTS_AND_SEQUENCE = struct.Struct("!HHI")
 
 
 def forged_syns(host: str, port: int, seed: int) -> Iterator[bytes]:
-    """All differ. Source port and sequence number add up to a constant, so one checksum serves each address."""
+    """Yield SYNs that all differ. Source port and sequence number have a constant sum, so the checksum is reused."""
     forger = Forger(host, port, seed)
     for number in count():
         packet = forger.segment(forger.source()[0], 0, SYN)
@@ -28,16 +28,19 @@ def forged_syns(host: str, port: int, seed: int) -> Iterator[bytes]:
 
 
 class Flood:
+    """A Flood sends `rate` forged SYNs per second to one endpoint, and tries real connections in between."""
+
     def __init__(self, at: str, rate: int) -> None:
         host, _, port = at.rpartition(":")
         self._to, self._rate = (host, int(port)), rate
 
     def run(self, seconds: int) -> tuple[float, float]:
-        """The share of clients that got an answer in time, and the SYNs sent each second.
+        """Return the share of real clients that got a response in time, and the SYNs that were sent per second.
 
-        Clients come in the last three seconds, when tables have filled.
+        The clients connect only in the last three seconds, when the tables have filled up.
         """
-        syns, sent, tried, served = forged_syns(*self._to, seed=self._rate), 0, 0, 0
+        syns = forged_syns(*self._to, seed=self._rate)
+        sent = tried = served = 0
         with (
             socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw,
             selectors.DefaultSelector() as waiting,
@@ -49,7 +52,7 @@ class Flood:
                     for syn in islice(syns, BURST):
                         raw.send(syn)
                     sent += BURST
-                    os.sched_yield()  # the nodes share this core
+                    os.sched_yield()  # The nodes run on this core too.
                 else:
                     time.sleep(BURST / self._rate)
                 if now_s < seconds and tried < (now_s - max(0, seconds - 3)) * CLIENTS_PER_S:
@@ -68,7 +71,7 @@ class Flood:
 
 
 def _step(waiting: selectors.BaseSelector, key: selectors.SelectorKey) -> bool:
-    """Send the request, or read the answer. True if that came in time."""
+    """Send a client's request, or read its response. Return True if a response has arrived in time."""
     client, deadline_s = key.data
     try:
         if key.events == selectors.EVENT_WRITE:

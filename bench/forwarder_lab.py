@@ -1,4 +1,4 @@
-"""The lab that all contestants are measured in, with the forwarder's work on a core of its own."""
+"""Builds the lab in which all contestants are compared. The forwarder's work runs on a core of its own."""
 
 import os
 import re
@@ -23,11 +23,12 @@ FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on
 
 
 class ForwarderLab:
-    """A lab of one load balancer, whose gale-lb is not needed by most of those who are measured in its place."""
+    """A ForwarderLab is a lab with one load balancer machine, the forwarder, on which the contestants take turns."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        topology, self.options = lab.topology, lab.options
+        topology = lab.topology
+        self.options = lab.options
         self.forwarder = topology.instance(FORWARDER)
         self.nodes = topology.node_instances
         self.bulk_node = topology.instance(IPERF_NODE)
@@ -35,15 +36,15 @@ class ForwarderLab:
 
     @property
     def address(self) -> str:
-        """What clients ask."""
+        """Return the address that clients connect to."""
         return str(self.forwarder.public)
 
     def run(self, name: str, command: Sequence[str], stdin: str = "") -> str:
-        """What a command says in an instance's namespace. Raises HostError when it fails."""
+        """Run a command in an instance's namespace and return its output. Raises HostError if it fails."""
         return _run(self.lab.command(name, command), stdin)
 
     def sysctl(self, setting: str) -> None:
-        """Of the forwarder."""
+        """Set a sysctl on the forwarder."""
         self.run(FORWARDER, ["sysctl", "-qw", setting])
 
     def port(self, mode: str) -> int:
@@ -53,8 +54,10 @@ class ForwarderLab:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
     def tune_links(self, nice: int = 0) -> None:
-        """The wires as the module's text has them. To be done again when a program was attached or taken off."""
-        # The client's frames have whole checksums, and the switch must not compute them again.
+        """Configure the forwarder's links as `forwarder_lab` describes. Repeat it after attaching or detaching a
+        program.
+        """
+        # The client's frames have complete checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
         _run(namespace_command(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
@@ -62,50 +65,53 @@ class ForwarderLab:
             _pin_receive_work(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", LOAD_CORE, nice)
 
     def pin(self, name: str = FORWARDER) -> None:
-        """A load balancer's programs to the forwarder's core."""
+        """Pin the programs of a load balancer to the forwarder's core."""
         for process in self.lab.running(name).values():
             pin(process.pid, FORWARDER_CORE)
 
 
 @contextmanager
 def forwarder_lab(prefix: str = "gale-traffic") -> Iterator[ForwarderLab]:
-    """Raises HostError where there are no two cores.
+    """Run the lab, with nginx on its nodes. Raises HostError unless cores 0 and 1 are available.
 
-    client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
-    └────── core 0 ──────┘     └────── core 1 ─────┘       └────────────── core 0 ─────────────┘
+      client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
+      └────── core 0 ──────┘     └────── core 1 ─────┘       └────────────── core 0 ─────────────┘
 
-    The core that sends into a veth also does the receiver's work, unless NAPI does it in a kernel thread, which can be
-    bound to a core. So the ends of the forwarder's two wires use NAPI threads.
+    The core that sends into a veth normally also does the receiver's work. With threaded NAPI, a kernel thread does it
+    instead, and that thread can be pinned to a core. So both ends of the forwarder's two links use NAPI threads.
 
-    The wires carry frames of the MTU, like real ones: no end has TSO, and each may merge what it receives (GRO).
+    Like real links, they carry frames no larger than the MTU: no end has TSO, and each may merge what it receives
+    (GRO).
     """
-    here = os.sched_getaffinity(0)
-    if not {LOAD_CORE, FORWARDER_CORE} <= here:
-        raise HostError(f"this process may use cores {sorted(here)}: 0 and 1 are needed, one for the forwarder")
+    allowed_cores = os.sched_getaffinity(0)
+    if not {LOAD_CORE, FORWARDER_CORE} <= allowed_cores:
+        raise HostError(
+            f"this process may use cores {sorted(allowed_cores)}: 0 and 1 are needed, one for the forwarder"
+        )
     lab = Lab(prefix)
     lab.down()
-    os.sched_setaffinity(0, {LOAD_CORE})  # whatever is started from here inherits it
+    os.sched_setaffinity(0, {LOAD_CORE})  # Every process that is started from here inherits this.
     try:
         lab.up(LabOptions(load_balancers=1, modes=MODES, iperf=True))
-        lab.wait_routing(within_s=180)  # a first start compiles
-        made = ForwarderLab(lab)
-        for node in made.nodes:
+        lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
+        testbed = ForwarderLab(lab)
+        for node in testbed.nodes:
             start_nginx(lab, node)
-        yield made
+        yield testbed
     finally:
         lab.down()
-        os.sched_setaffinity(0, here)
+        os.sched_setaffinity(0, allowed_cores)
 
 
 def pin(pid: int, core: int) -> None:
-    """Every thread that it has."""
+    """Pin every thread of a process to one core."""
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):
             os.sched_setaffinity(int(task.name), {core})
 
 
 def start_nginx(lab: Lab, node: Instance) -> None:
-    """nginx in the place of the node's server."""
+    """Replace a node's server with nginx."""
     processes.kill([lab.running(node.name)["server"]])
     ports = {NODE_HTTP_PORT, *(service.target_port for service in lab.options.services)}
     ports -= {service.target_port for service in lab.options.services if service.name.startswith(IPERF)}
@@ -122,7 +128,7 @@ def start_nginx(lab: Lab, node: Instance) -> None:
 
 
 def nginx_head(lab: Lab, instance: Instance) -> str:
-    """What any nginx of the lab is told: one process, which stays in the foreground and has files of its own."""
+    """Return the settings of every nginx in a lab: a single process in the foreground, with its own files."""
     errors = lab.store.log(f"{instance.name}-nginx")
     pid = lab.store.config(f"{instance.name}-nginx").with_suffix(".pid")
     return (
@@ -135,13 +141,13 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
     deadline = time.monotonic() + WITHIN_S
     while not lab.run(instance.name, ["ss", "-Hltn", f"sport = :{port}"]).stdout:
         if not processes.alive(process) or time.monotonic() > deadline:
-            words = lab.log(instance.name).strip().splitlines()
-            raise HostError(f"nothing listens on port {port} of {instance.name}: {words[-1] if words else ''}")
+            lines = lab.log(instance.name).strip().splitlines()
+            raise HostError(f"nothing listens on port {port} of {instance.name}: {lines[-1] if lines else ''}")
         time.sleep(0.02)
 
 
 def _pin_receive_work(namespace: str, interface: str, core: int, nice: int) -> None:
-    """What an interface receives is worked on by this core. Raises HostError when the kernel has it otherwise."""
+    """Make one core process everything that an interface receives. Raises HostError if the kernel cannot do that."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
     if features != {"generic-receive-offload": "on", "tcp-segmentation-offload": "off"}:
@@ -152,7 +158,7 @@ def _pin_receive_work(namespace: str, interface: str, core: int, nice: int) -> N
     _inside(namespace, f"echo 1 >{threaded}")
     threads = _napi_threads(interface) - before
     if not threads:
-        raise HostError(f"{interface} in {namespace}: no thread of NAPI has come; Linux 5.12 or newer is needed")
+        raise HostError(f"{interface} in {namespace}: no NAPI thread has started; Linux 5.12 or newer is needed")
     for pid in threads:
         os.sched_setaffinity(pid, {core})
         os.setpriority(os.PRIO_PROCESS, pid, nice)
@@ -168,7 +174,7 @@ def _napi_threads(interface: str) -> set[int]:
 
 
 def _inside(namespace: str, script: str) -> str:
-    """`ip netns exec` shows the namespace's own /sys."""
+    """Run a shell script with `ip netns exec`, which shows the namespace's own /sys."""
     return _run(["ip", "netns", "exec", namespace, "sh", "-ec", script])
 
 

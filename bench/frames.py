@@ -1,4 +1,4 @@
-"""Sends 64-byte frames through veths on one core: gale, a bare redirect, the kernel's forwarding and nftables."""
+"""Sends 64-byte frames through veths on one core, comparing gale with a bare redirect, routing and nftables."""
 
 import ctypes
 import json
@@ -43,7 +43,7 @@ PACKETS, QUICK_PACKETS = 1_000_000, 200_000
 ROUNDS, WITHIN_S = 5, 300
 MODES = ("l2", "l3", "l4")
 FORWARDER_MAC, NODE_MAC = MACS[6:], MACS[:6]
-"""Alike in their first two bytes, which the source of frames does not write anew."""
+"""Both addresses have the same first two bytes, because the frame generator does not rewrite those."""
 HOP, NODES_NET = "10.9.2.2", "10.0.0.0/16"
 TABLE = "gale_bench"
 WARM_UP_FRAMES = 20_000
@@ -53,7 +53,10 @@ _VETH_PAIRS = {"sender": "clients", "nodes": "sink"}
 
 
 def live_frames_refused() -> str:
-    """Why the kernel makes no frames for the wires; empty if it does. Some refuse with EPERM whatever one may do."""
+    """Return why the kernel refuses to send live frames in a test run, or an empty string if it sends them.
+
+    Some kernels refuse with EPERM whatever the caller's privileges are.
+    """
     program = load_program("live", "xdp", RETURN_DROP)
     try:
         run_repeatedly(program, bytes(64), 1, live=True)
@@ -65,11 +68,11 @@ def live_frames_refused() -> str:
 
 
 def frames(rounds: int, quick: bool) -> Iterator[tuple[str, float]]:
-    """Contestant and millions of packets a second, round by round. Raises HostError.
+    """Yield each contestant with its millions of packets per second, round by round. Raises HostError.
 
-    sender ── veth ──> gale_public, or bench_redirect, or the kernel's own path ── veth ──> sink, which counts
+      sender ── veth ──> gale_public, or bench_redirect, or the kernel's own path ── veth ──> sink, which counts
 
-    The kernel makes the frames (BPF_F_TEST_XDP_LIVE_FRAMES), so the figures include drivers and NAPI.
+    The kernel generates the frames (BPF_F_TEST_XDP_LIVE_FRAMES), so the figures include the drivers and NAPI.
     """
     packets = QUICK_PACKETS if quick else PACKETS
     command = [sys.executable, "-m", "bench.frames", "--child", str(rounds), str(packets)]
@@ -77,11 +80,12 @@ def frames(rounds: int, quick: bool) -> Iterator[tuple[str, float]]:
     pinned = ["taskset", "-c", str(FORWARDER_CORE), *command]
     done = subprocess.run(pinned, stdout=subprocess.PIPE, timeout=WITHIN_S, cwd=root, check=False)
     if done.returncode:
-        raise HostError(f"{' '.join(command)}: exit code {done.returncode}, it says why above")
+        raise HostError(f"{' '.join(command)} exited with code {done.returncode}; see its output above")
     yield from json.loads(done.stdout)
 
 
 def measure(rounds: int, packets: int) -> Iterator[tuple[str, float]]:
+    """Do the work of `frames`. This runs in a child process, because it moves to a new network namespace."""
     _enter_namespace()
     rigs = {f"gale {mode}": _linked_rig(mode) for mode in MODES}
     _prepare_kernel()
@@ -96,12 +100,12 @@ def measure(rounds: int, packets: int) -> Iterator[tuple[str, float]]:
 
 
 def _enter_namespace() -> None:
-    """A new one with two wires, for as long as this process lives."""
+    """Move this process to a new network namespace with two veth pairs. The namespace ends with the process."""
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "unshare")
     Path("/proc/sys/net/ipv6/conf/default/disable_ipv6").write_text("1")
-    for here, there in _VETH_PAIRS.items():
-        _ip("link", "add", here, "type", "veth", "peer", "name", there)
+    for name, peer in _VETH_PAIRS.items():
+        _ip("link", "add", name, "type", "veth", "peer", "name", peer)
     for name in [*_VETH_PAIRS, *_VETH_PAIRS.values(), "lo"]:
         _ip("link", "set", name, "up")
 
@@ -111,7 +115,7 @@ def _ip(*arguments: str) -> None:
 
 
 def _linked_rig(mode: str) -> Rig:
-    """With flows of these clients that are open, ready to be sent, and the sink behind the other wire."""
+    """Return a rig whose clients' flows are open and ready to send, and whose output goes to the sink."""
     rig = Rig(mode, links=(socket.if_nametoindex("clients"), socket.if_nametoindex("nodes")))
     service = SERVICES[4], PORT
     rig.store_flows(TO_NODE, fast_frames(UDP, CLIENTS, service))
@@ -119,14 +123,14 @@ def _linked_rig(mode: str) -> Rig:
         rig.run(
             "bench_public4", "gale_public", frame(UDP, CLIENTS[0], service, SYN), TO_NODE, len(CLIENTS), len(CLIENTS)
         )
-    rig.map["bench_wires"].update(0, socket.if_nametoindex("sender").to_bytes(4, sys.byteorder))
-    rig.map["bench_wires"].update(1, socket.if_nametoindex("nodes").to_bytes(4, sys.byteorder))
+    rig.map["bench_links"].update(0, socket.if_nametoindex("sender").to_bytes(4, sys.byteorder))
+    rig.map["bench_links"].update(1, socket.if_nametoindex("nodes").to_bytes(4, sys.byteorder))
     _attach_sink(rig)
     return rig
 
 
 def _attach_sink(rig: Rig) -> None:
-    """Its own, in the place of another rig's."""
+    """Attach this rig's sink program, replacing that of any other rig."""
     detach_xdp("sink", "bench_sink")
     attach_xdp("sink", rig.program.fds["bench_sink"], "bench_sink")
 
@@ -140,7 +144,7 @@ def _through_program(rig: Rig, name: str, packets: int) -> float:
 
 
 def _through_kernel(rig: Rig, packets: int) -> float:
-    """Millions a second."""
+    """Send frames through whatever is set up on the links, and return millions of packets per second."""
     _attach_sink(rig)
     sent = bytearray(frame(UDP, CLIENTS[0], (SERVICES[4], PORT)))
     sent[:12] = FORWARDER_MAC + NODE_MAC
@@ -150,11 +154,14 @@ def _through_kernel(rig: Rig, packets: int) -> float:
 
 
 def _send(rig: Rig, sent: bytes, packets: int) -> float:
-    """Nanoseconds for each packet that arrived. Nearly all must: the wires are on one core, so nothing queues up."""
+    """Send frames, and return the nanoseconds per frame that arrived.
+
+    Nearly all must arrive: both links run on one core, so no queue can build up.
+    """
     rig.prepare(sent, 4, TO_NODE, FLOWS)
-    begin = time.perf_counter_ns()
+    start = time.perf_counter_ns()
     run_repeatedly(rig.program.fds["bench_send"], sent, packets, live=True)
-    took = time.perf_counter_ns() - begin
+    took = time.perf_counter_ns() - start
     arrived = rig.frames_arrived()
     if arrived < 0.99 * packets:
         raise SystemExit(f"{rig.mode}: {arrived} of {packets} frames arrived: {rig.counters()}")
@@ -162,7 +169,7 @@ def _send(rig: Rig, sent: bytes, packets: int) -> float:
 
 
 def checksum(header: bytes) -> int:
-    """Of an IPv4 header whose own checksum is zero."""
+    """Return the checksum of an IPv4 header whose checksum field is zero."""
     total = sum(int.from_bytes(header[at : at + 2], "big") for at in range(0, len(header), 2))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
@@ -170,7 +177,7 @@ def checksum(header: bytes) -> int:
 
 
 def _prepare_kernel() -> None:
-    """Its path leads from `clients` to `nodes`, as a router's whose next hop is the sink. NAPI is there with GRO."""
+    """Make the kernel route from `clients` to `nodes`, with the sink as its next hop. GRO turns NAPI on."""
     for command_line in (
         f"ip link set clients address {FORWARDER_MAC.hex(':')}",
         "ip address add 10.9.1.1/24 dev clients",
@@ -186,7 +193,7 @@ def _prepare_kernel() -> None:
 
 @contextmanager
 def _nftables() -> Iterator[None]:
-    """Destination NAT to as many nodes as gale has."""
+    """Set up destination NAT to as many nodes as gale has."""
     nodes = ", ".join(f"{number} : {node_addresses(number + 1)[0]}" for number in range(NODES))
     rule = f"ip daddr {SERVICES[4]} udp dport {PORT} dnat to numgen inc mod {NODES} map {{ {nodes} }}"
     hook = "type nat hook prerouting priority dstnat;"
@@ -202,15 +209,15 @@ def _run(command_line: str, stdin: str = "") -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--quick", is_flag=True, help="One short round.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Run one short round.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 @click.option("--child", type=(int, int), hidden=True)
 def main(quick: bool, file: Path | None, child: tuple[int, int] | None) -> None:
     if child:
         print(json.dumps(list(measure(*child))))
         return
     if reason := live_frames_refused():
-        print(f"not measured: this kernel makes no live frames for a test run: {reason}")
+        print(f"not measured: this kernel does not send live frames in a test run: {reason}")
         sys.exit(UNSUPPORTED_EXIT_CODE)
     rounds = 1 if quick else ROUNDS
     runs = list(frames(rounds, quick))

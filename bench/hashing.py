@@ -1,4 +1,4 @@
-"""Three ways to assign flows to nodes: gale's slots, Maglev's table, and a hash ring."""
+"""Implements three ways to assign flows to nodes: gale's slot table, Maglev hashing and a hash ring."""
 
 import hashlib
 from collections.abc import Iterator, Mapping
@@ -12,15 +12,15 @@ RING_POINTS = 100
 CIRCLE = 1 << 64
 
 Circle = list[tuple[int, int]]
-"""Ends of arcs in ascending order, the last is the whole circle's length; and the owner of each."""
+"""A Circle lists the end and the owner of each arc, in ascending order. The last end is the circle's length."""
 Weights = Mapping[int, int]
 
 
 class Scheme(Protocol):
-    """`change` says what the circle is with these nodes, now. `remembers`: that depends on what it was before.
+    """A Scheme divides a circle into arcs that belong to nodes.
 
-    Each is a circle of arcs that belong to nodes. A flow's hash is a place on the circle. So shares and moves are exact
-    sums of arcs.
+    A flow's hash is a point on the circle, so shares and moved flows can be computed exactly as sums of arcs. `change`
+    returns the circle for a new set of nodes. `remembers` says whether that depends on the previous circle.
     """
 
     name: str
@@ -30,6 +30,8 @@ class Scheme(Protocol):
 
 
 class Slots:
+    """Slots is gale's own scheme, which rebalances a slot table and moves as few slots as possible."""
+
     name, remembers = "gale", True
 
     def __init__(self, seed: int) -> None:
@@ -41,9 +43,12 @@ class Slots:
 
 
 class Maglev:
-    """Eisenbud et al., NSDI 2016, 3.4. Each node prefers all entries in an order of its own. Nodes take turns, and each
-    takes its best free entry. The heaviest node has a turn in every round, the others one whenever their weight adds up
-    to its."""
+    """Maglev is the scheme of Eisenbud et al., NSDI 2016, section 3.4.
+
+    Each node has its own order of preference over all entries. The nodes take turns, and each takes its best free
+    entry. The heaviest node has a turn in every round, and another one whenever its accumulated weight reaches the
+    heaviest.
+    """
 
     name, remembers = "Maglev", False
 
@@ -51,22 +56,25 @@ class Maglev:
         self._seed = seed
 
     def change(self, weights: Weights) -> Circle:
-        size, most = MAGLEV_ENTRIES, max(weights.values())
+        """Fill a new lookup table for these nodes."""
+        size = MAGLEV_ENTRIES
+        heaviest = max(weights.values())
         owners = [0] * size
         turns = {node: (self._hash(node, 1) % size, 1 + self._hash(node, 2) % (size - 1)) for node in sorted(weights)}
-        place = {node: offset for node, (offset, _) in turns.items()}
+        next_index = {node: offset for node, (offset, _) in turns.items()}
         credit = dict.fromkeys(turns, 0)
         left = size
         while True:
             for node, (_, step) in turns.items():
                 credit[node] += weights[node]
-                if credit[node] < most:
+                if credit[node] < heaviest:
                     continue
-                credit[node] -= most
-                at = place[node]
-                while owners[at]:
-                    at = (at + step) % size
-                owners[at], place[node] = node, at
+                credit[node] -= heaviest
+                index = next_index[node]
+                while owners[index]:
+                    index = (index + step) % size
+                owners[index] = node
+                next_index[node] = index
                 left -= 1
                 if not left:
                     return table(owners)
@@ -76,8 +84,10 @@ class Maglev:
 
 
 class Ring:
-    """Karger et al., STOC 1997. Each node has points on the circle, a hundred times its weight. The arc up to a
-    point is its own."""
+    """Ring is the consistent hashing of Karger et al., STOC 1997.
+
+    Each node has a hundred points on the circle per unit of weight, and owns the arcs that end at its points.
+    """
 
     name, remembers = "ring", False
 
@@ -98,30 +108,30 @@ def hashed(text: str) -> int:
 
 
 def table(owners: list[int]) -> Circle:
-    return [(place + 1, owner) for place, owner in enumerate(owners)]
+    return [(index + 1, owner) for index, owner in enumerate(owners)]
 
 
 def shares(circle: Circle) -> dict[int, float]:
-    """Of every node that has any."""
+    """Return the share of the circle that each node owns. Nodes without any arc are left out."""
     shares: dict[int, int] = {}
-    begin = 0
+    start = 0
     for end, owner in circle:
-        shares[owner] = shares.get(owner, 0) + end - begin
-        begin = end
-    return {owner: length / begin for owner, length in shares.items()}
+        shares[owner] = shares.get(owner, 0) + end - start
+        start = end
+    return {owner: length / start for owner, length in shares.items()}
 
 
 def moved(before: Circle, after: Circle) -> float:
-    """The share of flows that have another node than before."""
+    """Return the share of flows whose node differs between two circles."""
     return sum(length for length, was, now in _pieces(before, after) if was != now) / before[-1][0]
 
 
 def _pieces(before: Circle, after: Circle) -> Iterator[tuple[int, int, int]]:
-    """Both circles cut at the ends of both: length, owner before, owner after."""
-    first, second, begin = 0, 0, 0
+    """Cut both circles at the ends of all arcs, and yield each piece's length, previous owner and new owner."""
+    first, second, start = 0, 0, 0
     while first < len(before):
         end = min(before[first][0], after[second][0])
-        yield end - begin, before[first][1], after[second][1]
-        begin = end
+        yield end - start, before[first][1], after[second][1]
+        start = end
         first += before[first][0] == end
         second += after[second][0] == end

@@ -1,4 +1,4 @@
-"""The few figures that README.md quotes, each with its condition."""
+"""Builds the table of figures in README.md, with the conditions under which each was measured."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,23 +14,29 @@ TRAFFIC = {
     (LIMIT_CASE, "requests"): "requests/s between minimal clients and servers, on open connections",
     (LIMIT_CASE, "forwarder's CPU"): "the load balancer's CPU time for each of those requests, µs",
 }
-"""Case and metric -> the words of README.md."""
+"""TRAFFIC maps a case and a metric to the label of its row in README.md."""
 
 
 def headline(results: Mapping[str, Any]) -> str:
-    medians = {(it["contestant"], it["case"], it["metric"]): it["median"] for it in results["traffic"]["results"]}
-    rows = {label: {who: medians[who, *key] for who in CONTESTANTS} for key, label in TRAFFIC.items()}
+    """Return the table, followed by the version of gale that was measured."""
+    medians = {
+        (record["contestant"], record["case"], record["metric"]): record["median"]
+        for record in results["traffic"]["results"]
+    }
+    rows = {
+        label: {contestant: medians[contestant, *key] for contestant in CONTESTANTS} for key, label in TRAFFIC.items()
+    }
     if "connections" in results:
-        found = results["connections"]["results"]
-        rows["new connections/s between minimal clients and servers"] = found[RATE]
-        sent = [round(found[sent_label(max(FLOODS))][who], -3) for who in CONTESTANTS]
+        connections = results["connections"]["results"]
+        rows["new connections/s between minimal clients and servers"] = connections[RATE]
+        sent = [round(connections[sent_label(max(FLOODS))][contestant], -3) for contestant in CONTESTANTS]
         rates = " to ".join(map(short, sorted({min(sent), max(sent)})))
-        rows[f"clients served at the first try during a flood of {rates} forged SYNs/s, %"] = found[
+        rows[f"clients served at the first try during a flood of {rates} forged SYNs/s, %"] = connections[
             served_label(max(FLOODS))
         ]
     text = grid(
         ["on one core, with three servers and virtual links", *CONTESTANTS],
-        ([label, *(short(row[who]) for who in CONTESTANTS)] for label, row in rows.items()),
+        ([label, *(short(row[contestant]) for contestant in CONTESTANTS)] for label, row in rows.items()),
     )
     abouts = [results[part]["about"] for part in ("traffic", "connections") if part in results]
     versions = " and ".join(sorted({about["version"] for about in abouts}))

@@ -1,6 +1,7 @@
-"""Measures what it costs one load balancer when a reload lists ten thousand new nodes, by turns with release 0.3.0.
+"""Measures what it costs one load balancer when a reload adds ten thousand nodes, compared with release 0.3.0.
 
-It reports gale-lb's CPU time until all nodes route, and how often a node failed meanwhile. All nodes are healthy.
+It reports gale-lb's CPU time until all nodes receive traffic, and how often a node was wrongly marked as failed
+meanwhile. All nodes are healthy.
 """
 
 import json
@@ -26,16 +27,16 @@ from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
 BASELINE = "b15b232"
-NODES = {True: 200, False: 10_000}  # by `quick`
+NODES = {True: 200, False: 10_000}  # The key is `quick`.
 TIMEOUT_S = 60
 STARTS_WITHIN_S, JOINS_WITHIN_S = 180.0, 400.0
-POLL_S = 2.0  # each look costs gale-lb some CPU time
+POLL_S = 2.0  # Every poll costs gale-lb some CPU time.
 FETCH_SCRIPT = "import urllib.request as u; print(u.build_opener(u.ProxyHandler({})).open('%s').read().decode())"
 METRICS = "http://127.0.0.1:5556/metrics?nodes="
 
 
 def metrics(lab: Lab, nodes: str = "no") -> dict[str, float]:
-    """Series -> value. It is empty while gale-lb does not answer."""
+    """Return gale-lb's metrics as a value per series. The result is empty while gale-lb does not respond."""
     lines = lab.run(
         "lb-0", [sys.executable, "-S", "-c", FETCH_SCRIPT % (METRICS + nodes)], STARTS_WITHIN_S
     ).stdout.splitlines()
@@ -43,7 +44,7 @@ def metrics(lab: Lab, nodes: str = "no") -> dict[str, float]:
 
 
 def wait_routing(lab: Lab, count: int, within_s: float) -> float:
-    """Return the seconds until so many nodes route, and the kernel's maps have them."""
+    """Wait until this many nodes are healthy and in the BPF maps, and return the seconds that this took."""
 
     def missing() -> str | None:
         seen = metrics(lab)
@@ -55,7 +56,7 @@ def wait_routing(lab: Lab, count: int, within_s: float) -> float:
 
 
 def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
-    """Let the nodes join a new gale-lb of this source tree."""
+    """Start a new gale-lb from a source tree, add the nodes with a reload, and measure how they join."""
     options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
     with large_lab(options, disk, prefix) as lab, services(lab), lab.store.log("joining").open("w") as log:
         config = lab.store.config("lb-0")
@@ -84,27 +85,27 @@ def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
 
 def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> dict[str, Any]:
     runs: dict[str, list[dict[str, float]]] = {BASELINE: [], "this tree": []}
-    with tree_of(BASELINE) as earlier:
+    with tree_of(BASELINE) as baseline:
         for _ in range(rounds):
-            for name, tree in zip(runs, (earlier, ROOT), strict=True):
+            for name, tree in zip(runs, (baseline, ROOT), strict=True):
                 runs[name].append(join(tree, nodes, disk, prefix))
                 print(f"{name}: {runs[name][-1]}", file=sys.stderr, flush=True)
     figures: dict[str, Any] = {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, "rounds": rounds}
-    for name, each in runs.items():
-        medians = {key: statistics.median(run[key] for run in each) for key in ("cpu_s", "seconds")}
-        figures[name] = {**medians, "failures": sum(run["failures"] for run in each)}
+    for name, tree_runs in runs.items():
+        medians = {key: statistics.median(run[key] for run in tree_runs) for key in ("cpu_s", "seconds")}
+        figures[name] = {**medians, "failures": sum(run["failures"] for run in tree_runs)}
     return figures
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help=f"With {NODES[True]} nodes and one round.")
-@click.option("--nodes", type=click.IntRange(1, 16_000), help=f"How many join.  [default: {NODES[False]}]")
+@click.option("--quick", is_flag=True, help=f"Run one round with {NODES[True]} nodes.")
+@click.option("--nodes", type=click.IntRange(1, 16_000), help=f"How many nodes join.  [default: {NODES[False]}]")
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
-@click.option("--prefix", default="gale-bench", show_default=True, help="First part of the namespaces' names.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
+@click.option("--prefix", default="gale-bench", show_default=True, help="The prefix of the lab's namespaces.")
 def main(quick: bool, nodes: int | None, rounds: int, disk: Path, file: Path | None, prefix: str) -> None:
-    """Measure what joining nodes cost. It fails if a node of this tree has failed."""
+    """Measure what joining nodes cost. The command fails if this tree marks a healthy node as failed."""
     disk.mkdir(parents=True, exist_ok=True)
     try:
         figures = measure(nodes or NODES[quick], 1 if quick else rounds, disk, prefix)
@@ -112,7 +113,7 @@ def main(quick: bool, nodes: int | None, rounds: int, disk: Path, file: Path | N
         raise click.ClickException(str(error)) from error
     print(json.dumps(figures, indent=1))
     if file:
-        metadata = about("python -m bench.joining" + " --quick" * quick)
+        metadata = about("python -m bench.joining", quick=quick)
         file.write_text(json.dumps({"about": metadata, "results": figures}, indent=1) + "\n")
     if failures := figures["this tree"]["failures"]:
         raise click.ClickException(f"healthy nodes failed {failures} times")

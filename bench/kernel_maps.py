@@ -1,4 +1,4 @@
-"""What the kernel's maps of one gale-lb hold, read from outside, without asking it: when a write has truly happened."""
+"""Reads the BPF maps of a running gale-lb from outside, to see when a change has really reached the kernel."""
 
 import ctypes
 import os
@@ -12,31 +12,31 @@ from gale.linux.bpf.syscall import OBJ_GET_INFO_BY_FD, bpf
 
 MAP_LOOKUP = 1
 MAP_FD_BY_ID = 14
-NODE_BYTES, ADDRESS_AT = 64, 56  # struct node of bpf/abi.h, and its IPv4 address
+NODE_BYTES, ADDRESS_AT = 64, 56  # These are the size of struct node in bpf/abi.h and the offset of its IPv4 address.
 NODES = 65_536
-NAME_OFFSET = 24  # of `name`, 16 bytes, in struct bpf_map_info
+NAME_OFFSET = 24  # This is the offset of the 16-byte `name` in struct bpf_map_info.
 
 
 class NodeTable:
-    """The map `nodes` of the gale-lb that runs as `pid`. Must be closed."""
+    """A NodeTable is the map `nodes` of the gale-lb that runs as `pid`. It must be closed."""
 
     def __init__(self, pid: int) -> None:
         self._fd = _map_of(pid, b"nodes")
         self._value = ctypes.create_string_buffer(NODE_BYTES)
 
     def address(self, number: int) -> str:
-        """The address in a node's entry; "0.0.0.0" when there is no such node."""
+        """Return the address in a node's entry, or "0.0.0.0" if there is no such node."""
         key = ctypes.c_uint32(number)
         attribute = struct.pack("=IIQQQ", self._fd, 0, ctypes.addressof(key), ctypes.addressof(self._value), 0)
         bpf(MAP_LOOKUP, attribute)
         return socket.inet_ntoa(self._value.raw[ADDRESS_AT : ADDRESS_AT + 4])
 
     def number(self, address: str, most: int = NODES - 1) -> int | None:
-        """The number whose entry has this address, among the first `most`."""
+        """Return the number of the node with this address, searching the first `most` entries."""
         return next((number for number in range(1, most + 1) if self.address(number) == address), None)
 
     def count(self, most: int = NODES - 1) -> int:
-        """How many entries there are among the first `most`."""
+        """Count the nodes in the first `most` entries."""
         return sum(self.address(number) != "0.0.0.0" for number in range(1, most + 1))
 
     def close(self) -> None:
@@ -44,8 +44,10 @@ class NodeTable:
 
 
 def held_since_ns(pid: int, number: int = 1) -> int:
-    """When the lease of this floating address last began there; 0 if it never did."""
-    descriptor, key, lease = _map_of(pid, b"leases"), ctypes.c_uint32(number), (ctypes.c_uint64 * 2)()  # struct lease
+    """Return when this gale-lb last acquired the lease of a floating address, or 0 if it never did."""
+    descriptor = _map_of(pid, b"leases")
+    key = ctypes.c_uint32(number)
+    lease = (ctypes.c_uint64 * 2)()  # This is a struct lease.
     try:
         bpf(MAP_LOOKUP, struct.pack("=IIQQQ", descriptor, 0, ctypes.addressof(key), ctypes.addressof(lease), 0))
     finally:
@@ -54,7 +56,7 @@ def held_since_ns(pid: int, number: int = 1) -> int:
 
 
 def _map_of(pid: int, name: bytes) -> int:
-    """A file descriptor of the newest map of that name which a process holds: replaced ones stay open for a minute."""
+    """Open the newest map with this name that a process holds. A replaced map stays open for another minute."""
     ids = set[int]()
     for entry in Path(f"/proc/{pid}/fdinfo").iterdir():
         with suppress(FileNotFoundError):

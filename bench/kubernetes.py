@@ -1,5 +1,7 @@
-"""Measures gale-kubernetes with a real API server and kube-proxy: how soon Services answer, what many of them cost,
-and whether connections survive."""
+"""Measures gale-kubernetes with a real API server and kube-proxy.
+
+It reports how soon new Services respond, what many of them cost, and whether connections survive changes.
+"""
 
 import re
 import statistics
@@ -26,6 +28,7 @@ def answered(cluster: Cluster, address: str) -> None:
 
 
 def first_answers(cluster: Cluster, rounds: int) -> Figures:
+    """Measure the time from creating a Service to its first response, for both traffic policies."""
     for policy in ("Cluster", "Local"):
         took_s = []
         for name in (f"{policy.lower()}-{number}" for number in range(rounds)):
@@ -38,9 +41,12 @@ def first_answers(cluster: Cluster, rounds: int) -> Figures:
 
 
 def survival(cluster: Cluster) -> Figures:
-    old, faults = {cluster.add_pod("rolled", node, 3) for node in (0, 1)}, Faults(cluster.lab)
+    """Count the connections that break when all pods are replaced, and when the holder dies."""
+    old = {cluster.add_pod("rolled", node, 3) for node in (0, 1)}
+    faults = Faults(cluster.lab)
     cluster.add_service("rolled", app="rolled", externalTrafficPolicy="Local")
-    cluster.wait_pods(address := cluster.served("rolled"), old)
+    address = cluster.served("rolled")
+    cluster.wait_pods(address, old)
     with cluster.connections(address, 100) as kept:
         cluster.roll("rolled", address, old, [(2, 4), (0, 4)])
         yield "all pods are replaced: broken connections, of 100", broken(kept)
@@ -50,7 +56,7 @@ def survival(cluster: Cluster) -> Figures:
 
 
 def many_services(cluster: Cluster) -> Figures:
-    """Each has its own address, and every fifth one is Local."""
+    """Measure many Services that each have their own address. Every fifth has the traffic policy Local."""
     cluster.call("DELETE", "services?labelSelector=!component")
     wait_for(lambda: not cluster.committed_services())
     cluster.kill_controllers()
@@ -60,8 +66,8 @@ def many_services(cluster: Cluster) -> Figures:
         cluster.add_service(f"s{number}", {"gale/pool": "large"}, externalTrafficPolicy=policy)
 
     def addresses() -> set[str]:
-        statuses = (each["status"]["loadBalancer"] for each in cluster.call("GET", "services")["items"])
-        found = {each["ingress"][0]["ip"] for each in statuses if each}
+        statuses = (service["status"]["loadBalancer"] for service in cluster.call("GET", "services")["items"])
+        found = {status["ingress"][0]["ip"] for status in statuses if status}
         return found if len(found) == SERVICES else set()
 
     with ThreadPoolExecutor(4) as threads:
@@ -76,7 +82,7 @@ def many_services(cluster: Cluster) -> Figures:
         return sum(e.routing == nodes for e in cluster.gale("GetServices").services if "." in e.name) == SERVICES
 
     wait_for(lambda: routing(3), pause_s=0.5)
-    time.sleep(5)  # the last load balancer reports its checks
+    time.sleep(5)  # This lets the last load balancer report its checks.
     index = cluster.gale("GetLocalStatus").applied_index
     time.sleep(QUIET_S)
     entries = cluster.gale("GetLocalStatus").applied_index - index
@@ -87,17 +93,20 @@ def many_services(cluster: Cluster) -> Figures:
     time.sleep(2)
     since_ns = [held_since_ns(pid_of(cluster.lab, lb), 1 + number) for lb in LBS for number in range(FLOATING)]
     assert sum(map(bool, since_ns)) >= FLOATING, "not all leases were found"
-    yield f"{SERVICES} Services: leases that ended when a node died", sum(each > began_ns for each in since_ns)
+    yield (
+        f"{SERVICES} Services: leases that ended when a node died",
+        sum(acquired_ns > began_ns for acquired_ns in since_ns),
+    )
     states = "".join(Path(f"/proc/{cluster.running[f'{lb}-kubernetes'].pid}/status").read_text() for lb in LBS)
     peak_kib = max(map(int, re.findall(r"VmHWM:\s+(\d+)", states)))
     yield f"{SERVICES} Services: peak memory of gale-kubernetes, MB", peak_kib * 1_024 / 1e6
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="With fewer rounds.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Run fewer rounds.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, file: Path | None) -> None:
-    """What Kubernetes' Services cost."""
+    """Measure what Kubernetes Services cost."""
     if reason := not_installed():
         raise click.ClickException(reason)
     rounds = 2 if quick else 7

@@ -1,5 +1,7 @@
-"""The lab of a measurement with many nodes: states on a real disk, and routes to the crowd
-(bench/node_simulator.py)."""
+"""Builds a lab for measurements with many nodes.
+
+Its state directories are on a real disk, and it has routes to the addresses of simulated nodes (node_simulator.py).
+"""
 
 import os
 import sys
@@ -28,9 +30,9 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @contextmanager
 def large_lab(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> Iterator[Lab]:
-    """A lab of these options that runs, and is removed in the end."""
+    """Run a lab with its files below `disk`, and remove it at the end."""
     lab = Lab(prefix)
-    lab.down()  # what a killed measurement has left
+    lab.down()  # A measurement that was killed may have left a lab behind.
     lab.store = Store(prefix, disk)
     lab.down()
     try:
@@ -38,7 +40,7 @@ def large_lab(options: LabOptions, disk: Path, prefix: str = "gale-bench") -> It
         netns.inside(lab.topology.switch_namespace, _make_local)
         for lb in lab.topology.lbs:
             netns.inside(lb.namespace, _route_to_simulator)
-        lab.wait_routing(within_s=180)  # a first start compiles
+        lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
         yield lab
     finally:
         lab.down()
@@ -50,14 +52,16 @@ def _make_local() -> None:
 
 
 def _route_to_simulator() -> None:
-    """The crowd is in the switch's namespace, where all of 10.78.0.0/16 is local. Load balancers reach it by the
-    operator's address."""
+    """Route the simulated nodes' network to the switch's namespace, where all of its addresses are local."""
     with IPRoute() as route:
         route.route("add", dst=SIMULATED_NETWORK, gateway=OPERATOR_ADDRESS)
 
 
 class SimulatedNodes(Feed):
-    """Many nodes that check into these load balancers. `line` are the last second's, `total` their sums."""
+    """SimulatedNodes is a running node simulator whose nodes send checks to the given load balancers.
+
+    `line` is its most recent line of statistics, and `lines` has all of them.
+    """
 
     def __init__(self, lab: Lab, lbs: tuple[Instance, ...], nodes: int, interval_s: float, first: int = 1) -> None:
         self.nodes, self.lbs = nodes, lbs
@@ -68,7 +72,9 @@ class SimulatedNodes(Feed):
         program = [sys.executable, "-P", str(Path(__file__).with_name("node_simulator.py")), "--servers", servers]
         arguments = ["--nodes", str(nodes), "--interval", str(interval_s), "--reports-to", str(len(lbs))]
         arguments += ["--first", str(first)]
-        super().__init__(lab.topology.switch_namespace, [*program, *arguments], lab.store.log("crowd"), self._receive)
+        super().__init__(
+            lab.topology.switch_namespace, [*program, *arguments], lab.store.log("node-simulator"), self._receive
+        )
 
     def _receive(self, line: Any) -> None:
         if "silent" in line:
@@ -83,26 +89,26 @@ class SimulatedNodes(Feed):
         self._process.stdin.flush()
 
     def silence(self, node: str) -> float:
-        """Let a node send nothing more; the moment of its last check (CLOCK_MONOTONIC)."""
+        """Make a node stop sending checks, and return the monotonic time of its last one."""
         self.send(f"silence {node}")
-        wait(lambda: None if node in self._silenced else f"{node} still speaks", 5)
+        wait(lambda: None if node in self._silenced else f"{node} still sends checks", 5)
         return self._silenced[node]
 
     def wait_routing(self, within_s: float) -> float:
-        """Seconds until every node has heard from every load balancer that it routes."""
+        """Wait until every load balancer reports every node as healthy, and return the seconds that this took."""
         wanted = self.nodes * len(self.lbs)
 
         def missing() -> str | None:
             if not self.running:
-                raise LabError("the crowd has ended, its log says why")
+                raise LabError("the node simulator has exited; see node-simulator.log in the lab's logs")
             standing = self.line.get("standing", {})
-            return None if standing.get("routing", 0) == wanted else f"of {wanted} conversations: {self.line}"
+            return None if standing.get("routing", 0) == wanted else f"of {wanted} streams: {self.line}"
 
         return wait(missing, within_s, pause_s=0.1)
 
 
 def wait(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.002) -> float:
-    """Seconds until nothing is missing."""
+    """Wait until `missing` returns None, and return the seconds that this took. Raises LabError after `within_s`."""
     began_s = time.monotonic()
     while what := missing():
         if time.monotonic() - began_s > within_s:
@@ -113,7 +119,7 @@ def wait(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Of a process so far: seconds of CPU; megabytes that are resident now."""
+    """A Usage is a process's CPU time so far and its resident memory, at the monotonic time `at_s`."""
 
     at_s: float
     cpu_s: float

@@ -1,4 +1,4 @@
-"""Runs wrk or iperf3 on the clients, and measures the CPU time of the forwarder's core meanwhile."""
+"""Runs wrk or iperf3 on the client, and measures the CPU time of the forwarder's core meanwhile."""
 
 import json
 import os
@@ -22,16 +22,16 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 NICE, IDLE, IOWAIT, STEAL = 1, 3, 4, 7
 
 Figures = dict[str, tuple[str, float]]
-"""By metric: unit and value."""
+"""Figures maps the name of a metric to its unit and its value."""
 
 
 @dataclass(frozen=True, slots=True)
 class CpuSample:
-    """`unused_s`: what a core has not worked for us so far.
+    """A CpuSample records how much time a core had not spent on the benchmark at the monotonic time `at_s`.
 
-    CPU time is all time of /proc/stat in which the core was not idle. That includes interrupts and softirqs, but not
-    work at a lower priority (`nice`) or on another machine (`steal`). The kernel counts idle time to the microsecond,
-    and the clock gives the rest.
+    All other time counts as CPU time. That includes interrupts and softirqs, but not work at a lower priority (`nice`)
+    or for another virtual machine (`steal`). It is measured this way round because the kernel counts idle time to the
+    microsecond, and the clock gives the rest.
     """
 
     at_s: float
@@ -46,16 +46,16 @@ def cpu_sample(core: int = FORWARDER_CORE) -> CpuSample:
 
 
 def unused_s(stat: str, core: int) -> float:
-    """Of a text of /proc/stat. Raises HostError when it does not tell of that core."""
+    """Return a core's idle, waiting, nice and stolen time from the text of /proc/stat. Raises HostError without it."""
     line = re.search(rf"^cpu{core} (.+)$", stat, re.MULTILINE)
     if line is None:
-        raise HostError(f"/proc/stat has no cpu{core}: a core that is on line is needed")
+        raise HostError(f"/proc/stat has no cpu{core}: that core must be online")
     times = [int(word) for word in line[1].split()]
     return sum(times[kind] for kind in (NICE, IDLE, IOWAIT, STEAL)) / TICKS_PER_S
 
 
 def requests(testbed: ForwarderLab, target: Target, seconds: int, *, kind: str) -> Figures:
-    """Raises HostError when any request failed: then there is no figure."""
+    """Measure HTTP requests with wrk. Raises HostError if any request fails."""
     wrk = ["wrk", f"-t{THREADS}", f"-c{CONNECTIONS}", f"-d{seconds}s", "-s", str(SCRIPT), *KINDS[kind]]
     targets = "TARGETS=" + " ".join(target.web)
     output, busy_s = _run_client(testbed, ["env", targets, *wrk, f"http://{target.web[0]}/"], seconds)
@@ -63,12 +63,12 @@ def requests(testbed: ForwarderLab, target: Target, seconds: int, *, kind: str) 
 
 
 def wrk_summary(output: str) -> dict[str, float]:
-    """What bench/requests.lua says at the end of wrk's output."""
+    """Parse the JSON line that bench/requests.lua prints at the end of wrk's output."""
     try:
-        words: dict[str, float] = json.loads(output.splitlines()[-1])
+        summary: dict[str, float] = json.loads(output.splitlines()[-1])
     except (IndexError, ValueError):
-        raise HostError(f"wrk: {' '.join(output.split()) or 'it said nothing'}") from None
-    return words
+        raise HostError(f"wrk: {' '.join(output.split()) or 'it printed nothing'}") from None
+    return summary
 
 
 def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
@@ -84,6 +84,7 @@ def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
 
 
 def bulk(testbed: ForwarderLab, target: Target, seconds: int, *, direction: str) -> Figures:
+    """Measure the throughput of one TCP stream with iperf3."""
     host, port = target.bulk
     iperf = ["iperf3", "--client", host, "--port", str(port), *DIRECTIONS[direction], "--json"]
     output, busy_s = _run_client(testbed, [*iperf, "--time", str(seconds)], seconds)
@@ -101,7 +102,7 @@ def bulk_figures(report: Mapping[str, Any], busy_s: float) -> Figures:
 
 
 def _run_client(testbed: ForwarderLab, command: list[str], seconds: int) -> tuple[str, float]:
-    """What a client says, and how long the forwarder's core worked meanwhile."""
+    """Run a command on the client. Return its output, and how long the forwarder's core was busy meanwhile."""
     before = cpu_sample()
     done = testbed.lab.run("client", command, timeout_s=seconds + 20)
     busy_s = cpu_sample().busy_s(before)
@@ -114,8 +115,8 @@ Measurement = Callable[[ForwarderLab, Target, int], Figures]
 
 
 def client_cases() -> dict[str, Measurement]:
-    """By name, of real clients."""
-    made: dict[str, Measurement] = {f"requests, {kind}": partial(requests, kind=kind) for kind in KINDS}
+    """Return the measurements that use wrk and iperf3, by name."""
+    cases: dict[str, Measurement] = {f"requests, {kind}": partial(requests, kind=kind) for kind in KINDS}
     for direction in DIRECTIONS:
-        made[f"bulk {direction}, 1 stream"] = partial(bulk, direction=direction)
-    return made
+        cases[f"bulk {direction}, 1 stream"] = partial(bulk, direction=direction)
+    return cases

@@ -1,7 +1,7 @@
-"""Measures a packet with one flow, many flows and new flows: `python -m bench.load_table`, as root.
+"""Times a packet with one flow, many flows and new flows. Run `python -m bench.load_table` as root.
 
-All modes run by turns with l4 of version 0.3.0, and with programs that only read random places of the flow tables.
-Figures are medians for TCP over IPv4, in nanoseconds above an empty program.
+All modes alternate with l4 of version 0.3.0, and with programs that only read random entries of the flow tables. The
+figures are medians for TCP over IPv4, in nanoseconds above an empty program.
 """
 
 import argparse
@@ -23,14 +23,17 @@ ROWS = (
     ("new flow", "new", 1, 21),
     ("new flow, in used tables", USED, 1, 15),
 )
-"""Label, case of bench/growth.py, open flows, rounds."""
+"""Each row has a label, a case of bench/growth.py, a number of open flows, and a number of rounds."""
 NOW, THEN = "`l4`, floating", "the same in 0.3.0"
 READS = {"one random read": "bench_read", "one in each table": "bench_read_both"}
 COLUMNS = {"`l2`": "l2", "`l3`": "l3", "`l4`": "l4", NOW: "floating"}
 
 
 def row(sides: Mapping[str, PathProcess], case: str, flows: int, rounds: int) -> dict[str, float]:
-    """l2 and l3 keep no flows. To them, a quiet flow is an established one, and no table is used."""
+    """Time one case for every column.
+
+    l2 and l3 keep no flows, so for them a quiet flow is an established one, and used tables make no difference.
+    """
     stateless = {QUIET: "established", USED: "new"}
     turns: dict[str, tuple[PathProcess, str, str | None]] = {
         name: (side, case if case in side.call("prepare", 4, "tcp", flows) else stateless[case], None)
@@ -44,13 +47,13 @@ def row(sides: Mapping[str, PathProcess], case: str, flows: int, rounds: int) ->
             whole, floor = side.call("run", *request)
             runs[name].append(max(whole - floor, 1))
     ratio = median(now / then for now, then in zip(runs[NOW], runs[THEN], strict=True))
-    return {name: median(each) for name, each in runs.items()} | {"floating over 0.3.0": round(ratio, 2)}
+    return {name: median(times) for name, times in runs.items()} | {"floating over 0.3.0": round(ratio, 2)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
-    parser.add_argument("--quick", action="store_true", help="one round: a try, not a figure")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
+    parser.add_argument("--quick", action="store_true", help="run one round, as a trial only")
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     results = {}

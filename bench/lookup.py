@@ -1,7 +1,7 @@
-"""What many services cost a packet: `python -m bench.lookup`, as root.
+"""Measures what many services cost a packet. Run `python -m bench.lookup` as root.
 
-The same open flows run by turns through one service of 10 members, through one of 1,000 such services, and spread over
-all 1,000. A quarter of the services have port 443. Members are ports of their own on ten machines.
+The same open flows alternate between three setups: a single service with 10 members, one of 1,000 such services, and
+all 1,000 at once. A quarter of the services use port 443. The members are separate ports on ten machines.
 """
 
 import os
@@ -35,7 +35,7 @@ from gale.linux.bpf.test_run import run_program
 SERVICES, ADDRESSES, MEMBERS, SLOTS, FLOWS = 1_000, 250, 10, 1_024, 10_000
 ROUNDS, PACKETS = 60, 50_000
 FAMILY = Family(4, "tcp")
-_ENDS = struct.Struct("!30x4sHH")  # destination and ports of a frame
+_ENDS = struct.Struct("!30x4sHH")  # This reads the destination address and both ports of a frame.
 
 
 def destination(service: int) -> Endpoint:
@@ -43,8 +43,9 @@ def destination(service: int) -> Endpoint:
 
 
 def prepared(mode: str, services: int, used: int) -> packet.Timing:
-    """With open flows at the first `used` services."""
-    rig, hop = Rig(mode), Hop(MACS, NODE_LINK, 0, MTU, True)
+    """Load a packet path with this many services, and open flows to the first `used` of them."""
+    rig = Rig(mode)
+    hop = Hop(MACS, NODE_LINK, 0, MTU, True)
     for service in range(services):
         first, port = (1 + service * MEMBERS, 10_000 + service) if mode == "l4" else (1, 0)
         for member in range(MEMBERS):
@@ -52,7 +53,7 @@ def prepared(mode: str, services: int, used: int) -> packet.Timing:
         rig.maps.slots.assign(
             f"s{service}", struct.pack(f"={SLOTS}H", *(first + slot % MEMBERS for slot in range(SLOTS)))
         )
-    listeners = tuple(Listener(f"s{each}", *destination(each), "tcp", 443, mode) for each in range(services))
+    listeners = tuple(Listener(f"s{number}", *destination(number), "tcp", 443, mode) for number in range(services))
     wanted = replace(settings(mode, 1), listeners=listeners)
     rig.maps.write_directory(with_changed_services(rig.maps.directory, wanted, ("bench", *wanted.services), 0, 0))
     for flow in range(FLOWS):

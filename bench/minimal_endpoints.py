@@ -1,4 +1,4 @@
-"""Requests between clients and nodes that cost next to nothing, so that the forwarder is the limit."""
+"""Generates requests with minimal clients and servers, which cost so little that the forwarder is the bottleneck."""
 
 import socket
 import struct
@@ -19,7 +19,7 @@ from gale.lab import netns
 from gale.lab.topology import NODE_HTTP_PORT, Instance
 from gale.linux.netlink.attach import attach_filter, remove_clsact, remove_filters
 
-NAME = "bench_talk"
+NAME = "bench_endpoint"
 CONNECTIONS = 96
 FIRST_PORT = 20_000
 SYN, WINDOW, NO_OPTIONS = 0x02, 0xFFFF, 0x50
@@ -28,25 +28,23 @@ LOST_SHARE_MAX = 0.02
 
 
 def minimal_requests(testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
-    """Raises HostError when connections cannot be opened.
+    """Measure requests on open connections. Raises HostError if they cannot be opened or requests are lost.
 
-    wrk and a web server need as much CPU time as a proxy. So here a small program at the TC hook (minimal_endpoints.c)
-    plays both
-    ends of every connection. Each carries one small segment at a time, there and back. This needs a forwarder through
-    which the nodes' answers return.
+    wrk and a web server need as much CPU time as a proxy. So here a small TC program (minimal_endpoints.c) plays both
+    ends of every connection. Each connection carries one small segment at a time, back and forth. The nodes' responses
+    must return through the forwarder.
     """
     with minimal_servers(testbed) as node, minimal_clients(testbed, target) as client:
         open_connections(testbed, target, client, str(testbed.client.public))
-        asked_before, answered_before, before, began_s = (
-            segments_received(node),
-            segments_received(client),
-            cpu_sample(),
-            time.monotonic(),
-        )
+        requests_before = segments_received(node)
+        answered_before = segments_received(client)
+        before = cpu_sample()
+        began_s = time.monotonic()
         time.sleep(seconds)
-        busy_s, took_s = cpu_sample().busy_s(before), time.monotonic() - began_s
+        busy_s = cpu_sample().busy_s(before)
+        took_s = time.monotonic() - began_s
         answered = segments_received(client) - answered_before
-        lost = segments_received(node) - asked_before - answered
+        lost = segments_received(node) - requests_before - answered
     if lost > LOST_SHARE_MAX * max(1, answered):
         raise HostError(f"{target.contestant}: {lost} of {answered + lost} requests have no answer: no figure")
     return {
@@ -57,11 +55,13 @@ def minimal_requests(testbed: ForwarderLab, target: Target, seconds: int) -> Fig
 
 
 def supports_minimal_endpoints(contestant: str) -> bool:
+    """Return whether responses pass through this contestant. In l2 and l3 they bypass it."""
     return contestant not in ("gale l2", "gale l3")
 
 
 @contextmanager
 def minimal_servers(testbed: ForwarderLab) -> Iterator[Program]:
+    """Attach the minimal server to every node, and yield its program."""
     node = _program("dest", NODE_HTTP_PORT, closes=False)
     with ExitStack() as stack:
         for instance in testbed.nodes:
@@ -71,7 +71,10 @@ def minimal_servers(testbed: ForwarderLab) -> Iterator[Program]:
 
 @contextmanager
 def minimal_clients(testbed: ForwarderLab, target: Target, closes: bool = False) -> Iterator[Program]:
-    """`closes`: each request has a connection of its own. Their frames have whole checksums in them anyway."""
+    """Attach the minimal client, and yield its program. With `closes`, each request has its own connection.
+
+    The program computes complete checksums, so the client's software checksums are turned off meanwhile.
+    """
     client = _program("source", int(target.web[0].rpartition(":")[2]), closes)
     with _filter(testbed.client, "public", client), ExitStack() as stack:
         testbed.run(testbed.client.name, ["ethtool", "-K", "public", "tx", "on"])
@@ -82,7 +85,7 @@ def minimal_clients(testbed: ForwarderLab, target: Target, closes: bool = False)
 def _program(port_field: str, port: int, closes: bool) -> Program:
     text = Path(__file__).with_name("minimal_endpoints.c").read_bytes()
     return load_source(
-        text, [f"-DOURS={port_field}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"}
+        text, [f"-DPORT_FIELD={port_field}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"}
     )
 
 
@@ -97,12 +100,12 @@ def _filter(instance: Instance, interface: str, program: Program) -> Iterator[No
 
 
 def open_connections(testbed: ForwarderLab, target: Target, client: Program, source: str) -> None:
-    """And wait until they talk."""
+    """Send the first SYNs, and wait until the connections exchange requests."""
     netns.inside(testbed.client.namespace, partial(_send_syns, source, target.web))
     deadline = time.monotonic() + ANSWERED_WITHIN_S
     while segments_received(client) < 10 * CONNECTIONS:
         if time.monotonic() > deadline:
-            raise HostError(f"{target.contestant}: connections that talk for themselves are not answered")
+            raise HostError(f"{target.contestant}: the minimal clients get no responses")
         time.sleep(0.02)
 
 
@@ -116,11 +119,12 @@ def _send_syns(source: str, targets: tuple[str, ...]) -> None:
 
 
 def syn(source: str, source_port: int, host: str, port: int) -> bytes:
-    """A TCP header that is right behind an IP header of these addresses."""
+    """Build a TCP SYN header whose checksum is valid for these IP addresses."""
     header = struct.pack("!HHIIBBHHH", source_port, port, 0, 0, NO_OPTIONS, SYN, WINDOW, 0, 0)
     pseudo = ip_address(source).packed + ip_address(host).packed + struct.pack("!HH", socket.IPPROTO_TCP, len(header))
     return header[:16] + checksum(pseudo + header).to_bytes(2, "big") + header[18:]
 
 
 def segments_received(program: Program) -> int:
-    return int(program.maps["bench_heard"].totals()[0][0])
+    """Return how many segments with data a minimal client or server has received."""
+    return int(program.maps["bench_received"].totals()[0][0])

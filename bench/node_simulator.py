@@ -1,4 +1,8 @@
-"""Thousands of nodes in one process, each with its own address and one stream of checks to each server."""
+"""Simulates thousands of gale-node agents in one process.
+
+Each has its own address, and one stream of checks to each load balancer. The program prints statistics as a JSON line
+every second, and reads commands from its standard input.
+"""
 
 import argparse
 import asyncio
@@ -34,7 +38,7 @@ FRAME_HEAD, MESSAGE_HEAD = 9, 5
 
 
 def address_of(number: int) -> str:
-    """Of the node with this number, 1 to 65534."""
+    """Return the address of the simulated node with this number, from 1 to 65534."""
     return f"10.78.{number >> 8}.{number & 255}"
 
 
@@ -47,12 +51,12 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def literal(name: str, value: str) -> bytes:
-    """A header as HPACK writes it that uses no table."""
+    """Encode a header as an HPACK literal that uses no table."""
     return b"\0" + bytes([len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
 
 
 def preamble(authority: str, scheme: str) -> bytes:
-    """All that is sent before the first check: windows as wide as can be, and the headers of the call, stream 1."""
+    """Return what precedes the first check: the preface, maximal windows, and the call's headers on stream 1."""
     headers = {
         ":method": "POST",
         ":scheme": scheme,
@@ -73,7 +77,7 @@ def message(check: pb.Check) -> bytes:
 
 
 class CheckCounts:
-    """What the crowd sent and got since the last line."""
+    """CheckCounts holds what all simulated nodes have sent and received since the last line of statistics."""
 
     def __init__(self) -> None:
         self.checks = self.replies = self.lost = 0
@@ -82,11 +86,11 @@ class CheckCounts:
 
 
 class CheckStream(asyncio.Protocol):
-    """One node with one server.
+    """A CheckStream is the connection of one simulated node to one load balancer.
 
-    gRPC cannot bind the addresses of its connections, and needs a fifth of a millisecond for a check. So this class
-    writes the few frames of HTTP/2 itself: settings, the headers of one request, and data. It does not count the
-    servers' windows: a check has 40 bytes, and gRPC opens them again long before they are full.
+    The gRPC library cannot bind the source address of a connection, and needs 0.2 ms per check. So this class writes
+    the few necessary HTTP/2 frames itself: settings, the headers of one request, and data. It ignores the server's flow
+    control windows, because a check has only 40 bytes and gRPC reopens them long before they are full.
     """
 
     def __init__(self, authority: str, scheme: str, counts: CheckCounts) -> None:
@@ -121,15 +125,15 @@ class CheckStream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         unread = self._unread + data if self._unread else data
-        begin = 0
-        while begin + FRAME_HEAD <= len(unread):
-            size = int.from_bytes(unread[begin : begin + 3], "big")
-            end = begin + FRAME_HEAD + size
+        start = 0
+        while start + FRAME_HEAD <= len(unread):
+            size = int.from_bytes(unread[start : start + 3], "big")
+            end = start + FRAME_HEAD + size
             if end > len(unread):
                 break
-            self._handle_frame(unread[begin + 3], unread[begin + 4], unread[begin + FRAME_HEAD : end])
-            begin = end
-        self._unread = unread[begin:]
+            self._handle_frame(unread[start + 3], unread[start + 4], unread[start + FRAME_HEAD : end])
+            start = end
+        self._unread = unread[start:]
 
     def _handle_frame(self, kind: int, flags: int, payload: bytes) -> None:
         if kind == DATA:
@@ -145,6 +149,8 @@ class CheckStream(asyncio.Protocol):
 
 
 class Node:
+    """A Node is one simulated agent, which sends the same check on all of its streams."""
+
     def __init__(self, number: int, servers: list[str], reports_to: int) -> None:
         self.name, self.address = name_of(number), address_of(number)
         self.streams: dict[str, CheckStream] = {}
@@ -152,7 +158,7 @@ class Node:
         self.last_s = 0.0
         check = pb.Check(node=self.name, weight=1, reports_to=reports_to, condition=pb.CONDITION_SERVING)
         self._messages = [message(with_answer_request(check, turn)) for turn in range(CHECKS_PER_ANSWER)]
-        self._turn = number  # not all ask for their answers at once
+        self._turn = number  # This staggers the nodes' requests for replies.
 
     def send_checks(self) -> None:
         if not self.silent:
@@ -163,6 +169,8 @@ class Node:
 
 
 class NodeSimulator:
+    """A NodeSimulator keeps all simulated nodes connected, and paces their checks."""
+
     def __init__(self, options: argparse.Namespace) -> None:
         servers = options.servers.split(",")
         self.interval_s: float = options.interval
@@ -187,6 +195,7 @@ class NodeSimulator:
         return context
 
     async def _stay_connected(self, node: Node, server: str, after_s: float) -> None:
+        """Connect a node to a server after a delay, and reconnect whenever the connection is lost."""
         await asyncio.sleep(after_s)
         loop = asyncio.get_running_loop()
         host, _, port = server.rpartition(":")
@@ -211,8 +220,9 @@ class NodeSimulator:
             await asyncio.sleep(random.uniform(*RETRY_S))
 
     async def send_checks(self) -> None:
-        """All nodes once an interval, spread evenly; what a late turn missed is made up for, never sent twice."""
-        turn, done = time.monotonic(), 0
+        """Send one check per node and interval, spread evenly. After a delay it catches up, but sends nothing twice."""
+        turn = time.monotonic()
+        done = 0
         while True:
             elapsed = (time.monotonic() - turn) / self.interval_s
             due = min(len(self.nodes), int(elapsed * len(self.nodes)))
@@ -220,21 +230,24 @@ class NodeSimulator:
                 node.send_checks()
             done = due
             if done == len(self.nodes):
-                turn, done = turn + self.interval_s, 0
+                turn += self.interval_s
+                done = 0
             await asyncio.sleep(TICK_S)
 
     async def report(self) -> None:
         while True:
             await asyncio.sleep(1.0)
-            emit(self.words())
+            emit(self.take_statistics())
 
-    def words(self) -> dict[str, object]:
-        counts, streams = self._counts, [c for node in self.nodes for c in node.streams.values()]
+    def take_statistics(self) -> dict[str, object]:
+        """Return the statistics since the previous call, and reset the counts."""
+        counts = self._counts
+        streams = [stream for node in self.nodes for stream in node.streams.values()]
         standing: Counter[str] = Counter()
         for reply, count in Counter(stream.reply for stream in streams).items():
             standing[phase(reply)] += count
         reply_s = sorted(counts.reply_s) or [0.0]
-        words = {
+        take_statistics = {
             "at_s": time.monotonic(),
             "connections": len(streams),
             "checks": counts.checks,
@@ -248,9 +261,10 @@ class NodeSimulator:
         }
         counts.checks = counts.replies = counts.lost = 0
         counts.reply_s.clear()
-        return words
+        return take_statistics
 
     def run_command(self, command: str) -> None:
+        """Carry out one line of standard input: "interval SECONDS" or "silence NODE"."""
         match command.split():
             case ["interval", seconds]:
                 self.interval_s = float(seconds)
@@ -261,14 +275,15 @@ class NodeSimulator:
 
 
 def phase(reply: bytes) -> str:
+    """Return the phase or the refusal that a load balancer's reply reports."""
     if not reply:
         return "unanswered"
     answer = pb.CheckReply.FromString(reply[MESSAGE_HEAD:])
     return f"refused: {answer.refusal}" if answer.refusal else answer.phase
 
 
-def emit(words: dict[str, object]) -> None:
-    print(json.dumps(words), flush=True)
+def emit(take_statistics: dict[str, object]) -> None:
+    print(json.dumps(take_statistics), flush=True)
 
 
 async def stdin_reader() -> asyncio.StreamReader:
@@ -283,7 +298,7 @@ async def run(options: argparse.Namespace) -> None:
     hard = max(files, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     simulator = NodeSimulator(options)
-    gc.disable()  # its pauses would be taken for the load balancers'
+    gc.disable()  # Its pauses would be mistaken for delays of the load balancers.
     tasks = [asyncio.create_task(simulator.send_checks()), asyncio.create_task(simulator.report())]
     reader = await stdin_reader()
     while line := await reader.readline():
@@ -293,14 +308,14 @@ async def run(options: argparse.Namespace) -> None:
 
 
 def main(arguments: Iterable[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description="be many nodes")
-    parser.add_argument("--servers", required=True, help="IP:PORT,IP:PORT,… of node_port")
+    parser = argparse.ArgumentParser(description="Simulate many nodes that send checks.")
+    parser.add_argument("--servers", required=True, help="the load balancers' node ports, as IP:PORT,IP:PORT,…")
     parser.add_argument("--nodes", type=int, default=1000)
-    parser.add_argument("--first", type=int, default=1, help="number of the first node, for a second process")
+    parser.add_argument("--first", type=int, default=1, help="the number of the first node, for a second process")
     parser.add_argument("--interval", type=float, default=5 / 3, help="seconds between two checks of a node")
-    parser.add_argument("--connections-per-s", type=float, default=400, help="to each server, at the start")
-    parser.add_argument("--reports-to", type=int, default=3, help="how many load balancers a node says it checks into")
-    parser.add_argument("--certificates", type=Path, help="ca.crt, and NODE.crt and NODE.key of each node: with TLS")
+    parser.add_argument("--connections-per-s", type=float, default=400, help="how fast nodes connect to each server")
+    parser.add_argument("--reports-to", type=int, default=3, help="how many load balancers a node claims to report to")
+    parser.add_argument("--certificates", type=Path, help="use TLS, with ca.crt, NODE.crt and NODE.key from here")
     uvloop.run(run(parser.parse_args(list(arguments) if arguments is not None else None)))
 
 

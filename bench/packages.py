@@ -1,6 +1,7 @@
-"""Installs the packages of those that gale is measured beside, and of what measures, when one of them is missing.
+"""Installs the missing packages of the load balancers that gale is compared with, and of the load generators.
 
-By name, with apt, as scripts/install does. None of their services is started: the measurement runs the programs itself.
+They are installed by name with apt, as in scripts/install. Their services are not started, because the benchmarks run
+the programs themselves.
 """
 
 import os
@@ -29,7 +30,7 @@ NO_SERVICES = Path("/usr/sbin/policy-rc.d")
 
 
 def missing() -> list[str]:
-    """Packages whose programs are not there."""
+    """Return the packages whose programs are not installed."""
     path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
     return [
         package
@@ -39,13 +40,13 @@ def missing() -> list[str]:
 
 
 def install() -> None:
-    """Raises HostError when apt cannot."""
+    """Install the missing packages. Raises HostError if apt fails."""
     wanted = missing()
     if not wanted:
         return
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C.UTF-8"}
-    ours = not NO_SERVICES.exists()
-    if ours:
+    created_policy = not NO_SERVICES.exists()
+    if created_policy:
         NO_SERVICES.write_text("#!/bin/sh\nexit 101\n")
         NO_SERVICES.chmod(0o755)
     try:
@@ -58,5 +59,5 @@ def install() -> None:
                     f"apt-get {' '.join(arguments)}: {(done.stderr or done.stdout).strip().splitlines()[-1]}"
                 )
     finally:
-        if ours:
+        if created_policy:
             NO_SERVICES.unlink()

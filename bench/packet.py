@@ -1,4 +1,4 @@
-"""Measures what gale costs a packet, in nanoseconds: `python -m bench.packet [--json FILE]`, as root."""
+"""Measures the nanoseconds that gale spends on a packet. Run `python -m bench.packet [--json FILE]` as root."""
 
 import argparse
 import json
@@ -30,14 +30,19 @@ from bench.packet_slots import change_slots_ns
 MANY = 1 << 20
 MODES, FLOWS = ("l2", "l3", "l4"), (1, 10_000, 1 << 17, MANY)
 MOVED_FLOWS_MAX = 10_000
-"""More flows than that need not be known at a time, in slots that have moved."""
+"""Moved slots are measured with at most this many flows, since no more need to be tracked in them at a time."""
 CAPACITY, CAPACITY_FOR_MANY = 1 << 18, 1 << 21
-"""Flows that the tables of l4 are made for: as configured by default, and for a million."""
+"""The l4 tables are sized for this many flows: the default, and a larger size for the case with a million."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """`first`, `flows`: the section of flows that take turns. `verdicts`: what nearly every packet must end in."""
+    """A Case is one kind of packet to time.
+
+    `program` rewrites the frame for each run and jumps into `target`, or into the empty program `floor`. The packets
+    cycle through `flows` flows of the rig's flow list, starting at `first`. Nearly every packet must end with one of
+    the `verdicts`.
+    """
 
     name: str
     family: Family
@@ -52,7 +57,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Figure:
-    """One line of the report: `ns` is what the packet path adds to `floor_ns`; both per packet."""
+    """A Figure is one line of the report. `ns` is what the packet path adds to `floor_ns`, both per packet."""
 
     mode: str
     ip: int
@@ -65,35 +70,38 @@ class Figure:
 
 
 def cases(mode: str, family: Family, flows: Iterable[int], sources: Mapping[int, str] = SOURCES) -> list[Case]:
-    """With so many flows at a time; what has nothing to do with flows comes with the single one. `sources`: what nodes
-    answer to."""
+    """Return the cases of a mode for each number of concurrent flows.
+
+    Cases that do not depend on flows are included with the count 1. `sources` are the addresses that nodes reply to.
+    """
     public = f"bench_public{family.ip}"
-    open_flow, service = client(family.ip, 0), (SERVICES[family.ip], PORT)
+    open_flow = client(family.ip, 0)
+    service = (SERVICES[family.ip], PORT)
     forwarded = frozenset({{"l2": "bridged", "l3": "tunnelled", "l4": "forwarded"}[mode]})
     packet = frame(family, open_flow, service)
 
     def inward(name: str, sent: bytes, first: int, count: int, ends: frozenset[str]) -> Case:
         return Case(name, family, public, "gale_public", "bench_empty", sent, first, count, ends)
 
-    made = []
+    result = []
     for count in flows:
-        made.append(inward("established", packet, TO_NODE, count, forwarded))
+        result.append(inward("established", packet, TO_NODE, count, forwarded))
         if mode == "l4":
             answer = frame(family, (node_addresses(1)[family.ip == 6], PORT), (sources[family.ip], 1))
             for name, program in (("back to the client", "private"), ("back, verified by the card", "verified")):
                 back = f"bench_{program}{family.ip}", "gale_private", "bench_empty_tc"
-                made.append(Case(name, family, *back, answer, TO_CLIENT, count, frozenset({"returned"})))
+                result.append(Case(name, family, *back, answer, TO_CLIENT, count, frozenset({"returned"})))
         if count == 1:
-            parse = frozenset({"forwarded", "returned"})  # the counters that bench_parse uses
-            made.append(Case("parse only", family, public, "bench_parse", "bench_empty", packet, TO_NODE, 1, parse))
+            parse = frozenset({"forwarded", "returned"})  # bench_parse happens to count with these two.
+            result.append(Case("parse only", family, public, "bench_parse", "bench_empty", packet, TO_NODE, 1, parse))
             elsewhere = frame(family, open_flow, (NON_SERVICES[family.ip], PORT))
-            made.append(inward("no service", elsewhere, TO_NO_SERVICE, 1, frozenset({"no_service"})))
-            made.append(inward("malformed", truncated(packet), TO_NODE, 1, frozenset({"malformed"})))
-    return made
+            result.append(inward("no service", elsewhere, TO_NO_SERVICE, 1, frozenset({"no_service"})))
+            result.append(inward("malformed", truncated(packet), TO_NODE, 1, frozenset({"malformed"})))
+    return result
 
 
 def new_flows(family: Family) -> Case:
-    """Each packet is of a flow never seen before."""
+    """Return the case in which every packet opens a new flow."""
     base = "10.0.0.0" if family.ip == 4 else "2001:db8:2::"
     sent = frame(family, (base, 1024), (SERVICES[family.ip], PORT), SYN)
     ends = frozenset({"opened"})
@@ -101,7 +109,7 @@ def new_flows(family: Family) -> Case:
 
 
 def floating(rounds: int, packets: int) -> list[Figure]:
-    """l4 by turns with a floating address and without one."""
+    """Measure l4 with and without a floating address, in alternation."""
     rigs = {"l4": Rig("l4", CAPACITY), "floating": Rig("l4", CAPACITY, floating=True)}
     figures = []
     for family in FAMILIES:
@@ -120,7 +128,7 @@ def floating(rounds: int, packets: int) -> list[Figure]:
 
 
 def moved_slot(family: Family, flows: int) -> Case:
-    """Connections that have stayed with the node before, in l2 and l3."""
+    """Return the l2 and l3 case of connections that stay with their previous node after their slot has moved."""
     sent = frame(family, client(family.ip, 0), (SERVICES[family.ip], PORT))
     ends = frozenset({"stayed"})
     return Case(
@@ -129,14 +137,14 @@ def moved_slot(family: Family, flows: int) -> Case:
 
 
 def truncated(packet: bytes) -> bytes:
-    """Its IP header says that it is longer than the frame."""
+    """Return the frame with an IP header that claims more bytes than the frame has."""
     longer = bytearray(packet)
     longer[16 if packet[12:14] == b"\x08\x00" else 18] = 0x05
     return bytes(longer)
 
 
 class Timing:
-    """Net figures and floors of cases, as rounds go by."""
+    """A Timing runs cases on a rig and collects, for each run, the case's time and the time of its floor."""
 
     def __init__(self, rig: Rig, packets: int) -> None:
         self._rig = rig
@@ -144,7 +152,9 @@ class Timing:
         self.runs: dict[Case, list[tuple[int, int]]] = {}
 
     def once(self, case: Case) -> None:
-        rig, packets = self._rig, max(self._packets, case.flows)
+        """Time a case and its floor once, and check that the packets got the expected verdicts."""
+        rig = self._rig
+        packets = max(self._packets, case.flows)
         if not case.flows:
             rig.forget_flows()
             packets = min(packets, CAPACITY // 2)
@@ -173,11 +183,11 @@ def _figure(mode: str, case: Case, runs: Sequence[tuple[int, int]]) -> Figure:
 def measure(
     mode: str, rounds: int, packets: int, flows: Sequence[int], families: Sequence[Family] = FAMILIES
 ) -> list[Figure]:
-    """All cases of a mode. Flows of l4 share their tables, so a version and protocol has them to itself.
+    """Measure all cases of a mode. l4 flows share their tables, so each IP version and protocol is measured alone.
 
-    Each case runs in the kernel by BPF_PROG_TEST_RUN on one CPU, many packets at a time (bench/packet.c). Cases
-    take turns, because a machine's speed drifts. A figure is the median over the rounds of the case minus its floor,
-    which is the same without the packet path.
+    Each case runs in the kernel through BPF_PROG_TEST_RUN, on one CPU and with many packets at a time (bench/packet.c).
+    The cases alternate, because a machine's speed drifts. A figure is the median, over all rounds, of the case's time
+    minus its floor, which is the same run without the packet path.
     """
     rig = Rig(mode, CAPACITY_FOR_MANY if mode == "l4" and max(flows) == MANY else CAPACITY)
     figures = []
@@ -202,6 +212,7 @@ def measure(
 
 
 def fill(rig: Rig, family: Family, flows: int) -> None:
+    """Prepare this many established flows in a rig, and one flow that matches no service."""
     rig.store_flows(TO_NO_SERVICE, [frame(family, client(family.ip, 0), (NON_SERVICES[family.ip], PORT))])
     if rig.mode == "l4":
         rig.open_flows(family, flows)
@@ -231,12 +242,13 @@ def format_figures(figures: Iterable[Figure]) -> str:
 
 
 def main() -> None:
+    """Pin this process to one CPU, run the measurements, and print them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
-    parser.add_argument("--quick", action="store_true", help="3 rounds of 100,000 packets: a try, not a figure")
-    parser.add_argument("--floating", action="store_true", help="only l4, with a floating address and without")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
+    parser.add_argument("--quick", action="store_true", help="run 3 rounds of 100,000 packets, as a trial only")
+    parser.add_argument("--floating", action="store_true", help="measure only l4, with and without a floating address")
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--packets", type=int, help="per run, 200,000 unless given")
+    parser.add_argument("--packets", type=int, help="packets per run, by default 200,000")
     parser.add_argument("--cpu", type=int, default=max(os.sched_getaffinity(0)))
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {arguments.cpu})

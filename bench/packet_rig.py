@@ -1,4 +1,7 @@
-"""The packet path of one mode with bench/packet.c behind it, filled with nodes and flows, for bench/packet.py."""
+"""Loads the packet path of one mode together with bench/packet.c, and fills its maps with nodes and flows.
+
+bench/growth.py also drives the Rig of older revisions, so the names that it uses here and in packet.py must stay.
+"""
 
 import ctypes
 import socket
@@ -22,7 +25,7 @@ from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
 
 SLOTS = 16384
 NODES = 256
-"""So many that a new flow seldom finds its port taken: all clients of bench/packet.c share 64,512 ports."""
+"""With this many nodes, a new flow seldom finds its port taken. All clients of bench/packet.c share 64,512 ports."""
 PORT = 80
 SERVICES = {4: "192.0.2.80", 6: "2001:db8::80"}
 NON_SERVICES = {4: "192.0.2.81", 6: "2001:db8::81"}
@@ -35,7 +38,10 @@ SYN, ACK = 0x02, 0x10
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
 TO_NODE, TO_CLIENT, TO_NO_SERVICE = 0, 1 << 20, 1 << 21
-"""Sections of the map of flows that take turns: to the nodes, to the clients, and one flow to no service."""
+"""These are the first indexes of the three sections of the flow list that the packets cycle through.
+
+They hold the flows to the nodes, the flows to the clients, and one flow that matches no service.
+"""
 
 _STATE = struct.Struct("=9Q4IQ")
 _START = {4: 2, 6: 6}
@@ -49,7 +55,7 @@ Endpoint = tuple[str, int]
 
 @dataclass(frozen=True)
 class Family:
-    """Frames of one IP version and transport protocol."""
+    """A Family is a combination of an IP version and a transport protocol."""
 
     ip: int
     protocol: str
@@ -59,7 +65,10 @@ FAMILIES = tuple(Family(version, protocol) for version in (4, 6) for protocol in
 
 
 def settings(mode: str, flows: int, interface: str = "lo", floating: bool = False) -> DataplaneSettings:
-    """Mode l3 tunnels each version in its own. `floating`: the service has a floating address."""
+    """Return the data plane's settings for one service. `floating` gives it a floating address.
+
+    In l3, each IP version is tunnelled in the same version.
+    """
     listeners = tuple(
         Listener("bench", SERVICES[family.ip], PORT, family.protocol, PORT, mode, family.ip) for family in FAMILIES
     )
@@ -69,8 +78,10 @@ def settings(mode: str, flows: int, interface: str = "lo", floating: bool = Fals
 
 
 class Rig:
-    """`first` and `flows` of a run choose the section of flows that take turns; 0 flows: never seen before.
-    `path` stands in for the text of the packet path."""
+    """A Rig is a loaded packet path that can be timed without any network interface.
+
+    `path`, if given, replaces the source text of the packet path.
+    """
 
     def __init__(
         self,
@@ -108,17 +119,21 @@ class Rig:
         self._flows = memoryview(self.map["bench_flows"].mmap()).cast("Q")
 
     def move_slots(self) -> None:
-        """Each to the next node; the first time to the one that it begins with."""
+        """Move every slot to the next node. The first call makes the initial assignment."""
         self._moves += 1
         owners = (1 + (slot + self._moves) % NODES for slot in range(SLOTS))
         self.maps.slots.assign("bench", struct.pack(f"={SLOTS}H", *owners))
 
     def settle_slots(self) -> None:
-        """As if none had moved."""
+        """End the learning phase of all moved slots, as if none had moved."""
         self.maps.slots.settle("bench", self.maps.slots.tables["bench"].moved)
 
     def run(self, program: str, target: str, frame: bytes, first: int, flows: int, packets: int) -> int:
-        """Nanoseconds per packet. `program` renews frames, `target` is what it jumps into."""
+        """Send packets, and return the nanoseconds per packet.
+
+        `program` rewrites the frame each time and jumps into `target`. The packets cycle through `flows` flows of the
+        flow list, starting at `first`. With 0 flows, every packet belongs to a new flow.
+        """
         self.prepare(frame, 6 if frame[12:14] == b"\x86\xdd" else 4, first, flows)
         jumps = self.map[
             "bench_tc" if program.endswith(("private4", "private6", "verified4", "verified6")) else "bench_xdp"
@@ -127,17 +142,17 @@ class Rig:
         return run_repeatedly(self.program.fds[program], frame, packets)
 
     def prepare(self, frame: bytes, version: int, first: int, flows: int) -> None:
-        """The frame as bench/packet.c writes it anew."""
+        """Store the frame that bench/packet.c rewrites for each packet, and the flows to cycle through."""
         words = struct.unpack_from(f"={_WORDS[version]}Q", frame, _START[version])
         state = [*words, *[0] * (9 - len(words)), len(frame), first, flows, self._turn() if not flows else 0, 0]
         self.map["bench_state"].update(0, _STATE.pack(*state))
 
     def frames_arrived(self) -> int:
-        """Frames that came out of the last wire since `prepare`."""
+        """Return how many frames have reached the sink since `prepare`."""
         return int(self._state()[-1])
 
     def _turn(self) -> int:
-        """Never seen before means: not in an earlier run either."""
+        """Return the count of new flows so far, so that a run does not repeat the new flows of a previous one."""
         return int(self._state()[-2])
 
     def _state(self) -> tuple[int, ...]:
@@ -150,11 +165,11 @@ class Rig:
 
     def counters(self) -> dict[str, int]:
         totals = self.map["verdicts"].totals()
-        known = enumerate(verdicts()[: len(totals)])  # an earlier path lacks the last ones
+        known = enumerate(verdicts()[: len(totals)])  # An older packet path lacks the last verdicts.
         return {verdict.name: totals[index][0] for index, verdict in known}
 
     def store_flows(self, first: int, frames: Iterable[bytes]) -> None:
-        """Flows that take turns, by a frame of each."""
+        """Write the addresses and ports of these frames into the flow list, starting at index `first`."""
         words = array("Q")
         for frame in frames:
             version = 6 if frame[12:14] == b"\x86\xdd" else 4
@@ -164,7 +179,7 @@ class Rig:
         self._flows[2 * first : 2 * first + len(words)] = memoryview(words)
 
     def open_flows(self, family: Family, flows: int) -> None:
-        """As many established flows: opened, answered, and acknowledged, in turn."""
+        """Establish this many flows in empty tables, by sending all SYNs, then all SYN-ACKs, and then all ACKs."""
         self.forget_flows()
         service = SERVICES[family.ip], PORT
         clients = [client(family.ip, number) for number in range(flows)]
@@ -179,7 +194,7 @@ class Rig:
         self.run(public, "gale_public", frame(family, clients[0], service, ACK), TO_NODE, flows, flows)
 
     def _reply_sources(self, family: Family, clients: Sequence[Endpoint]) -> list[Endpoint]:
-        """The node that answers each flow, and the port it answers to."""
+        """Return, for each client's flow, the address of its node and the SNAT port that the node replies to."""
         returns = self.map["returns"]
         source_ports = _column(returns, "source_port")
         ports = _column(returns, "client_port")
@@ -189,22 +204,22 @@ class Rig:
             (int.from_bytes(ip_address(address).packed[-4:], "little"), _swapped(port)): index
             for index, (address, port) in enumerate(clients)
         }
-        found: list[Endpoint] = [("", 0)] * len(clients)
+        by_client: list[Endpoint] = [("", 0)] * len(clients)
         for last, port, number, source_port in zip(last_words, ports, numbers, source_ports, strict=True):
             if number and (index := wanted.get((last, port))) is not None:
-                found[index] = node_addresses(number)[family.ip == 6], _swapped(source_port)
-        there = [end for end in found if end[0]]
-        if len(there) < 0.98 * len(clients):
-            raise SystemExit(f"{len(clients)} flows, of which only {len(there)} are open: the tables are too full")
-        return there + there[: len(clients) - len(there)]
+                by_client[index] = node_addresses(number)[family.ip == 6], _swapped(source_port)
+        opened = [end for end in by_client if end[0]]
+        if len(opened) < 0.98 * len(clients):
+            raise SystemExit(f"{len(clients)} flows, of which only {len(opened)} are open: the tables are too full")
+        return opened + opened[: len(clients) - len(opened)]
 
 
 def _column(table: BpfMap, name: str, offset: int = 0, size: int = 2) -> list[int]:
-    """One field of every value of an array."""
+    """Return one field of every entry of an array map."""
     whole = memoryview(table.mmap())
     view = whole.cast("H") if size == 2 else whole.cast("I")
-    begin = (int(getattr(table.Leaf, name).offset) + offset) // size
-    return view[begin : table.stride * table.max_entries // size : table.stride // size].tolist()
+    start = (int(getattr(table.Leaf, name).offset) + offset) // size
+    return view[start : table.stride * table.max_entries // size : table.stride // size].tolist()
 
 
 def _swapped(port: int) -> int:
@@ -219,13 +234,13 @@ CLIENTS = {4: (socket.AF_INET, ip_address("100.64.0.0")), 6: (socket.AF_INET6, i
 
 
 def client(version: int, number: int) -> Endpoint:
-    """The same as bench/packet.c makes of a number, from another network."""
+    """Return the address and port of a numbered client. bench/packet.c numbers new flows alike, in another network."""
     family, base = CLIENTS[version]
     return socket.inet_ntop(family, (int(base) + number).to_bytes(base.max_prefixlen // 8)), 1024 + number % 64512
 
 
 def frame(family: Family, source: Endpoint, destination: Endpoint, flags: int = ACK) -> bytes:
-    """A small frame, of 64 bytes in IPv4. Its checksums are not right, which costs the same."""
+    """Build a small frame, 64 bytes for IPv4. Its checksums are wrong, which makes no difference to the time."""
     if family.protocol == "tcp":
         inside = struct.pack("!HHIIBBHHH", source[1], destination[1], 1, 2, 0x50, flags, 1024, 0, 0) + bytes(10)
     else:
@@ -240,7 +255,10 @@ def frame(family: Family, source: Endpoint, destination: Endpoint, flags: int = 
 
 
 def fast_frames(family: Family, sources: Sequence[Endpoint], destination: Endpoint) -> Iterable[bytes]:
-    """Frames from each source. A destination without a port has that of the source, and the source the service's."""
+    """Yield a frame from each source, much faster than `frame` would.
+
+    If the destination's port is 0, the frames are replies: they go from the service's port to the source's port.
+    """
     whole = bytearray(frame(family, sources[0], (destination[0], 1)))
     at = 14 + (12 if family.ip == 4 else 8)
     size = 4 if family.ip == 4 else 16
@@ -253,7 +271,7 @@ def fast_frames(family: Family, sources: Sequence[Endpoint], destination: Endpoi
 
 
 def run_repeatedly(program_fd: int, packet: bytes, packets: int, live: bool = False) -> int:
-    """Nanoseconds per packet, as the kernel says; of live frames it says nothing."""
+    """Run a program on many packets, and return the kernel's nanoseconds per packet. Live frames are not timed."""
     data = ctypes.create_string_buffer(packet, len(packet))
     flags = (LIVE_FRAMES, 0, LIVE_BATCH) if live else (0, 0, 0)
     request = _RUN.pack(program_fd, 0, len(packet), 0, ctypes.addressof(data), 0, packets, 0, 0, 0, 0, 0, *flags)

@@ -1,4 +1,4 @@
-"""Writes the measured figures into the DOCUMENTS, between <!-- begin: NAME --> and <!-- end -->."""
+"""Writes the measured figures into the documents, between <!-- begin: NAME --> and <!-- end -->."""
 
 import argparse
 import json
@@ -33,17 +33,18 @@ TABLES: dict[str, Callable[[Any], str]] = {
     "spread": tables.spread,
     "agentless": agentless,
 }
-"""Of the parts whose results have a form of their own. The others have rows of named cells."""
+"""TABLES formats the parts whose results have a form of their own. All others have rows of named cells."""
 
 
 def load(directory: Path = RESULTS) -> dict[str, Any]:
-    """By part. Faults have their own page."""
+    """Read the stored results, by part. Those of the fault tests are left out, because they have their own page."""
     return {
         file.stem: json.loads(file.read_text()) for file in sorted(directory.glob("*.json")) if file.stem != "faults"
     }
 
 
 def section(name: str, results: Results) -> str:
+    """Return the text that belongs between the markers with this name."""
     if name in SUMMARIES:
         return SUMMARIES[name](results)
     if name not in results:
@@ -56,14 +57,14 @@ def filled(text: str, results: Results) -> str:
 
 
 def rendered(results: Results) -> dict[Path, str]:
-    """Every file that follows from the results."""
+    """Return the text that each document should have with these results."""
     return {document: filled(document.read_text(), results) for document in (*DOCUMENTS, FAILOVER)}
 
 
 def stale(results: Results) -> list[str]:
-    """Files that are not as the results say.
+    """Return the documents that do not match the results.
 
-    Equal results give equal texts, so a test compares them with what is committed.
+    Equal results give equal texts, so a test can compare them with what is committed.
     """
     wanted = rendered(results)
     differ = [file for file, text in wanted.items() if not file.exists() or file.read_text() != text]
@@ -72,8 +73,9 @@ def stale(results: Results) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--check", action="store_true", help="write nothing, and say what would change")
-    check, results = parser.parse_args().check, load()
+    parser.add_argument("--check", action="store_true", help="write nothing, and list the files that would change")
+    check = parser.parse_args().check
+    results = load()
     if check:
         print(*stale(results), sep="\n")
         return bool(stale(results))

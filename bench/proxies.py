@@ -1,4 +1,4 @@
-"""HAProxy beside gale-lb on every load balancer of a lab, for the same changes."""
+"""Runs HAProxy next to gale-lb on the load balancers of a lab, so that both face the same changes."""
 
 import socket
 import time
@@ -15,21 +15,23 @@ CONNECTIONS_MAX = 4_000
 
 
 class Proxies:
-    """By the name of their load balancer. They live in its namespace, so they end with the lab at the latest.
+    """Proxies controls one HAProxy per load balancer. They run in its namespace, so they end with the lab.
 
-    HAProxy listens on the load balancers' virtual addresses, at its own port. It connects to the nodes' port of a
-    service in mode l2, because its connections would share addresses and ports with the flows of l4. It checks nodes as
-    often as gale does, and needs three checks too. It is drained through its runtime interface, and reloaded by a new
-    process that takes over the listeners.
+    HAProxy listens on the load balancers' virtual addresses, on a port of its own. It connects to the nodes' port of
+    the l2 service, because on the l4 port its connections would compete with gale's flows for source ports. It checks
+    nodes as often as gale does, and also needs three checks. Nodes are drained through its runtime API, and a reload
+    starts a new process that takes over the listeners.
     """
 
     def __init__(self, lab: Lab, balance: str = "roundrobin", interval_ms: int = CHECKS_INTERVAL_MS) -> None:
-        self._lab, self._balance, self._interval_ms = lab, balance, interval_ms
+        self._lab = lab
+        self._balance = balance
+        self._interval_ms = interval_ms
         self._running: dict[str, processes.Process] = {}
         self._old: list[processes.Process] = []
 
     def start(self, name: str, *more: str) -> None:
-        """And wait until it listens and has all nodes that are there."""
+        """Start HAProxy on a load balancer, with `more` arguments, and wait until its runtime API responds."""
         lab = self._lab
         file = lab.store.config(f"{name}-haproxy").with_suffix(".cfg")
         file.write_text(self._configuration(name))
@@ -51,7 +53,7 @@ class Proxies:
         self.start(name, "-x", self._socket(name), "-sf", str(before.pid))
 
     def end_old(self) -> None:
-        """Those that a reload has left to their connections."""
+        """Kill the processes that reloads have left running for their open connections."""
         processes.kill(self._old)
         self._old = []
 
@@ -62,7 +64,7 @@ class Proxies:
                 raise HostError(f"haproxy on {name}: {reply.strip()}")
 
     def wait_up(self) -> None:
-        """Until every one has all nodes."""
+        """Wait until every HAProxy considers all nodes up."""
         deadline = time.monotonic() + WITHIN_S
         for name in self._running:
             while missing := self._down(name):
@@ -75,7 +77,7 @@ class Proxies:
         return [line[1] for line in lines if len(line) > 17 and line[1].startswith("node-") and line[17] != "UP"]
 
     def _is_ready(self, name: str) -> bool:
-        """The process that was started last, and none before it."""
+        """Return whether the runtime API is served by the most recently started process, and not by a previous one."""
         try:
             return f"Pid: {self._pid(name)}\n" in self._runtime_command(name, "show info")
         except OSError:
@@ -84,11 +86,11 @@ class Proxies:
     def _pid(self, name: str) -> int:
         return self._running[name].pid
 
-    def _runtime_command(self, name: str, words: str) -> str:
+    def _runtime_command(self, name: str, command: str) -> str:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as runtime:
             runtime.settimeout(WITHIN_S)
             runtime.connect(self._socket(name))
-            runtime.sendall(words.encode() + b"\n")
+            runtime.sendall(command.encode() + b"\n")
             reply = b""
             while piece := runtime.recv(65_536):
                 reply += piece
@@ -98,6 +100,7 @@ class Proxies:
         return str(self._lab.store.state(name) / "haproxy.sock")
 
     def _configuration(self, name: str) -> str:
+        """Return the configuration of the HAProxy on one load balancer."""
         topology = self._lab.topology
         binds = "\n".join(f"    bind {endpoint(lb, PORT)}" for lb in topology.lbs)
         port = self._lab.options.service("l2").target_port

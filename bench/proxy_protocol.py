@@ -1,4 +1,7 @@
-"""What the PROXY protocol costs: for a packet after the handshake, and for requests beside HAProxy's send-proxy-v2."""
+"""Measures the cost of the PROXY protocol: per packet after the handshake, and per request against HAProxy.
+
+HAProxy uses `send-proxy-v2`.
+"""
 
 import argparse
 import json
@@ -20,7 +23,8 @@ from gale.lab import processes
 from gale.lab.topology import Instance
 
 WITH, WITHOUT, HAPROXY = "gale", "gale without the header", "HAProxy"
-PORTS = {WITH: 8101, HAPROXY: 8102}  # on the nodes too, so that HAProxy's connections meet no flow of gale
+# The nodes use these ports too, so that HAProxy's connections collide with no flow of gale.
+PORTS = {WITH: 8101, HAPROXY: 8102}
 PACKETS = 20_000
 DIRECTIONS = {"established": "to the node", "back to the client": "to the client"}
 
@@ -28,16 +32,18 @@ Table = dict[str, dict[str, float]]
 
 
 def packet_costs(rounds: int) -> Table:
-    """One program and one established flow, whose listener has the option by turns."""
-    rig, family, table = Rig("l4", packet.CAPACITY), Family(4, "tcp"), Table()
+    """Time the packets of one established flow, while its listener's option is switched on and off."""
+    rig = Rig("l4", packet.CAPACITY)
+    family = Family(4, "tcp")
+    table = Table()
     packet.fill(rig, family, 1)
     listeners = rig.map["directory"].Leaf.from_buffer(rig.map["directory"].mmap()).listeners
-    for case in (each for each in packet.cases("l4", family, [1]) if each.name in DIRECTIONS):
+    for case in (candidate for candidate in packet.cases("l4", family, [1]) if candidate.name in DIRECTIONS):
         timings = {name: packet.Timing(rig, PACKETS) for name in (WITH, WITHOUT)}
         for _ in range(rounds):
             for name, timing in timings.items():
                 for number in rig.maps.directory.entries:
-                    listeners[number].options = ListenerOption.PROXY_PROTOCOL * (name == WITH)
+                    listeners[number].options = ListenerOption.PROXY_PROTOCOL if name == WITH else 0
                 timing.once(case)
         table[f"ns for a packet {DIRECTIONS[case.name]}, after the handshake"] = {
             name: median(whole - floor for whole, floor in timing.runs[case]) for name, timing in timings.items()
@@ -46,7 +52,7 @@ def packet_costs(rounds: int) -> Table:
 
 
 def start(testbed: ForwarderLab, instance: Instance, command: list[str], text: str) -> None:
-    """The program ends with the lab."""
+    """Start a program with `text` as its configuration file. It runs until the lab is removed."""
     name = f"{instance.name}-proxied"
     file = testbed.lab.store.config(name).with_suffix(".conf")
     file.write_text(text)
@@ -55,7 +61,9 @@ def start(testbed: ForwarderLab, instance: Instance, command: list[str], text: s
 
 
 def prepare(testbed: ForwarderLab) -> None:
-    lab, listens = testbed.lab, "".join(f"listen {port} proxy_protocol backlog=4096; " for port in PORTS.values())
+    """Start nginx and HAProxy, add gale's service, and check that nginx sees the client's address through both."""
+    lab = testbed.lab
+    listens = "".join(f"listen {port} proxy_protocol backlog=4096; " for port in PORTS.values())
     http = f"access_log off; keepalive_requests 1000000000; server {{ {listens}return 200 $proxy_protocol_addr; }}"
     proxy = "global\n nbthread 1\n maxconn 4000\nlisten web\n mode tcp\n option splice-auto\n"
     proxy += f" bind {testbed.address}:{PORTS[HAPROXY]} backlog 4096\n"
@@ -75,7 +83,7 @@ def prepare(testbed: ForwarderLab) -> None:
 
 
 def request_costs(rounds: int) -> Table:
-    """gale is detached before HAProxy's rounds, which would pay for its programs."""
+    """Measure requests through gale and then HAProxy. gale is detached first, so that HAProxy does not pay for it."""
     seen = defaultdict[str, defaultdict[str, list[float]]](lambda: defaultdict(list))
 
     def measure(ports: dict[str, int]) -> None:

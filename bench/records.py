@@ -1,5 +1,8 @@
-"""Flat records of what was measured again and again: {"case", "contestant", "metric", "unit", "median", "low", "high",
-"runs"}. `low` and `high` are the least and the most of all runs."""
+"""Collects repeated measurements as flat records.
+
+A record has the keys "case", "contestant", "metric", "unit", "median", "low", "high" and "runs". "low" and "high" are
+the minimum and the maximum of all runs.
+"""
 
 import statistics
 from collections.abc import Iterator, Mapping
@@ -10,7 +13,7 @@ DIGITS = 4
 
 
 class Records:
-    """Values by case, contestant and metric, in the order in which these came first."""
+    """Records holds all measured values by case, contestant and metric, in the order in which they first appeared."""
 
     def __init__(self) -> None:
         self._values: dict[tuple[str, str, str, str], list[float]] = {}
@@ -26,7 +29,7 @@ class Records:
         ]
 
     def ratios(self, case: str, metric: str, one: str, other: str) -> Iterator[float]:
-        """Round by round, so that both have met the same mood of the machine."""
+        """Yield the ratio of two contestants in each round, so that both were measured under the same conditions."""
         for (its_case, contestant, its_metric, unit), values in self._values.items():
             if (its_case, contestant, its_metric) == (case, one, metric):
                 others = self._values.get((case, other, metric, unit), [])
@@ -43,5 +46,5 @@ def spread(values: list[float]) -> Record:
 
 
 def rounded(value: float) -> float:
-    """To four digits that mean something."""
+    """Round to four significant digits."""
     return float(f"{value:.{DIGITS}g}")

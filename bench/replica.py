@@ -1,4 +1,7 @@
-"""One load balancer's consensus as a process, without kernel and nodes. It takes commands on standard input."""
+"""Runs the Raft replica of one load balancer as a process, without data plane or nodes.
+
+It reads commands from its standard input.
+"""
 
 import argparse
 import asyncio
@@ -38,15 +41,15 @@ def info(number: int) -> NodeInfo:
 
 
 class Replica:
-    """Runs commands. Each is a line, and each answer is a line of JSON.
+    """A Replica carries out the benchmark's commands. Each command is a line, and each reply is a line of JSON.
 
-    status            the leader, the applied index, the longest turn of the loop since the last status
-    commit N          N commands one after the other: how long each took
-    flood S N         for S seconds, one report of N observations after the other: how many commands
-    order S           for S seconds, one command after the other: how many
-    next              one command, until it is committed: when that was (CLOCK_MONOTONIC)
-    fill N            report N nodes as well, until they route
-    snapshot          write one: how long it took
+    status            report the leader, the applied index, and the event loop's longest stall since the last status
+    commit N          commit N commands in sequence, and report how long each took
+    flood S N         commit reports of N observations for S seconds, and report how many
+    throughput S      commit commands in sequence for S seconds, and report how many
+    next              commit one command, and report when it was committed (CLOCK_MONOTONIC)
+    fill N            report N nodes as healthy, and report how many receive traffic
+    snapshot          write a snapshot, and report how long that took
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -54,11 +57,9 @@ class Replica:
         self._quorum = tuple(sorted(options.quorum.split(",")))
         self._file: Path = options.directory / "snapshot"
         self._longest_s = 0.0
-        hello, disk, refusals = (
-            Hello(self._me, self._quorum, SHARED),
-            Disk(options.directory),
-            Refusals("refused"),
-        )
+        hello = Hello(self._me, self._quorum, SHARED)
+        disk = Disk(options.directory)
+        refusals = Refusals("refused")
         ip = self._me.rpartition(":")[0]
         own = None
         if options.certificates:
@@ -67,14 +68,15 @@ class Replica:
         self.consensus = RaftConsensus(hello, disk, LogCodec(), streams, SystemClock(), refusals)
 
     async def probe(self) -> None:
-        """Note the longest turn of the loop."""
+        """Keep track of the event loop's longest stall."""
         while True:
             began_s = time.monotonic()
             await asyncio.sleep(PROBE_S)
             self._longest_s = max(self._longest_s, time.monotonic() - began_s - PROBE_S)
 
     async def status(self) -> dict[str, Any]:
-        status, longest_s = self.consensus.status(), self._longest_s
+        status = self.consensus.status()
+        longest_s = self._longest_s
         self._longest_s = 0.0
         return {
             "leader": status.leader,
@@ -93,7 +95,7 @@ class Replica:
             taken_ms.append(1000 * (time.perf_counter() - began_s))
         return {"taken_ms": taken_ms}
 
-    async def order(self, seconds: str) -> dict[str, Any]:
+    async def throughput(self, seconds: str) -> dict[str, Any]:
         return await self._count(float(seconds), self._no_op)
 
     async def flood(self, seconds: str, observations: str) -> dict[str, Any]:
@@ -102,7 +104,8 @@ class Replica:
         return await self._count(float(seconds), lambda: Report(_wall_ms(), self._me, seen))
 
     async def _count(self, seconds: float, command: Callable[[], Command]) -> dict[str, Any]:
-        done, began_s = 0, time.monotonic()
+        done = 0
+        began_s = time.monotonic()
         while time.monotonic() - began_s < seconds:
             await self._propose(command())
             done += 1
@@ -136,7 +139,7 @@ class Replica:
         await self._propose(me)
 
     def _no_op(self) -> Command:
-        """A command that goes the whole way and changes nothing."""
+        """Return a command that is replicated and applied like any other, but changes nothing."""
         return Drain(_wall_ms(), "nobody", on=True)
 
     async def _propose(self, command: Command) -> None:
@@ -147,7 +150,7 @@ class Replica:
                 await asyncio.sleep(RETRY_S)
                 continue
             if isinstance(command, Report) and not isinstance(outcome, Applied):
-                raise RuntimeError(f"a report came to nothing: {outcome}")
+                raise RuntimeError(f"a report was not applied: {outcome}")
             return
 
 
@@ -166,22 +169,22 @@ async def run(options: argparse.Namespace) -> None:
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
     while line := await reader.readline():
-        order, *arguments = line.decode().split()
-        emit(await getattr(replica, order)(*arguments))
+        command, *arguments = line.decode().split()
+        emit(await getattr(replica, command)(*arguments))
     probe.cancel()
     await replica.consensus.stop()
 
 
-def emit(words: dict[str, Any]) -> None:
-    print(json.dumps(words), flush=True)
+def emit(reply: dict[str, Any]) -> None:
+    print(json.dumps(reply), flush=True)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="be one replica")
-    parser.add_argument("--me", required=True, help="IP:PORT")
-    parser.add_argument("--quorum", required=True, help="IP:PORT,IP:PORT,…")
+    parser = argparse.ArgumentParser(description="Run one Raft replica for a benchmark.")
+    parser.add_argument("--me", required=True, help="this replica, as IP:PORT")
+    parser.add_argument("--quorum", required=True, help="all replicas, as IP:PORT,IP:PORT,…")
     parser.add_argument("--directory", type=Path, required=True)
-    parser.add_argument("--certificates", type=Path, help="ca.crt, and IP.crt and IP.key of each replica: with TLS")
+    parser.add_argument("--certificates", type=Path, help="use TLS, with ca.crt, IP.crt and IP.key from here")
     configure("info")
     uvloop.run(run(parser.parse_args()))
 

@@ -1,4 +1,4 @@
-"""Several replicas (bench/replica.py) on loopback, with journals on a real disk."""
+"""Runs several Raft replicas (bench/replica.py) on the loopback interface, with their journals on a real disk."""
 
 import json
 import shutil
@@ -18,6 +18,8 @@ CONVERGES_WITHIN_S = 20.0
 
 
 class Replica:
+    """A Replica is the handle of one replica's process. It sends commands and reads the replies."""
+
     def __init__(self, address: str, quorum: list[str], directory: Path, certificates: Path | None) -> None:
         self.address, self.directory = address, directory
         program = [sys.executable, "-P", str(Path(__file__).with_name("replica.py"))]
@@ -29,24 +31,24 @@ class Replica:
             )
         self.started_s = float(self.read_reply()["started_s"])
 
-    def send(self, *words: object) -> None:
+    def send(self, *command: object) -> None:
         assert self._process.stdin is not None
-        print(*words, file=self._process.stdin, flush=True)
+        print(*command, file=self._process.stdin, flush=True)
 
     def read_reply(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise LabError(f"replica {self.address} has ended, {self.directory}.log says why")
-        words: dict[str, Any] = json.loads(line)
-        return words
+            raise LabError(f"replica {self.address} has exited; see {self.directory}.log")
+        reply: dict[str, Any] = json.loads(line)
+        return reply
 
-    def call(self, *words: object) -> dict[str, Any]:
-        self.send(*words)
+    def call(self, *command: object) -> dict[str, Any]:
+        self.send(*command)
         return self.read_reply()
 
     def kill(self) -> float:
-        """SIGKILL; the moment it was sent (CLOCK_MONOTONIC)."""
+        """Kill the process with SIGKILL, and return the monotonic time just before the signal."""
         now_s = time.monotonic()
         self._process.kill()
         self._process.wait()
@@ -61,7 +63,7 @@ def addresses(replicas: int = 3) -> list[str]:
 
 
 class ReplicaCluster:
-    """They cost what agreement costs: the Raft library, gale's transport, journal and state."""
+    """A ReplicaCluster runs only consensus: the Raft library, and gale's transport, journal and state."""
 
     def __init__(self, disk: Path, certificates: Path | None = None, replicas: int = 3) -> None:
         self._disk, self._certificates = disk, certificates
@@ -80,23 +82,30 @@ class ReplicaCluster:
         return self.running.pop(address).kill()
 
     def read_replies(self) -> list[dict[str, Any]]:
-        """To the order that all that run were given."""
+        """Read every running replica's reply to a command that was sent to all of them."""
         return [replica.read_reply() for replica in self.running.values()]
 
     def wait_converged(self) -> None:
         self.converge_ms()
 
     def converge_ms(self) -> float:
-        """Wait until all that run are ready, name one leader and have applied the same; the longest turn till then."""
+        """Wait until all running replicas are ready and agree on the leader and the applied index.
+
+        Return the longest stall of any event loop until then, in milliseconds.
+        """
         longest_ms = 0.0
 
         def missing() -> str | None:
             nonlocal longest_ms
             statuses = [replica.call("status") for replica in self.running.values()]
-            longest_ms = max(longest_ms, *(float(words["longest_ms"]) for words in statuses))
-            if not all(words["ready"] and words["quorum"] for words in statuses):
-                return "not all are ready"
-            return None if len({(w["leader"], w["applied_index"]) for w in statuses}) == 1 else "they differ"
+            longest_ms = max(longest_ms, *(float(status["longest_ms"]) for status in statuses))
+            if not all(status["ready"] and status["quorum"] for status in statuses):
+                return "not all replicas are ready"
+            return (
+                None
+                if len({(reply["leader"], reply["applied_index"]) for reply in statuses}) == 1
+                else "the replicas differ"
+            )
 
         wait(missing, CONVERGES_WITHIN_S)
         return longest_ms
@@ -106,12 +115,13 @@ class ReplicaCluster:
         return str(next(iter(self.running.values())).call("status")["leader"])
 
     def longest_ms(self) -> float:
-        """The longest turn of any loop since this, or a status, was asked last."""
+        """Return the longest stall of any replica's event loop since its status was last read."""
         return max(float(replica.call("status")["longest_ms"]) for replica in self.running.values())
 
 
 @contextmanager
 def replica_cluster(disk: Path, certificates: Path | None = None, replicas: int = 3) -> Iterator[ReplicaCluster]:
+    """Run a cluster with empty journals. Its files are kept if the block fails."""
     shutil.rmtree(disk, ignore_errors=True)
     disk.mkdir(parents=True)
     cluster = ReplicaCluster(disk, certificates, replicas)

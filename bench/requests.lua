@@ -1,4 +1,4 @@
--- wrk's script: its threads take turns among the addresses in TARGETS, and its last line is JSON.
+-- This wrk script spreads the threads over the addresses in TARGETS, and prints the results as a last line of JSON.
 
 local started = 0
 local targets = {}

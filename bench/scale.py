@@ -20,7 +20,7 @@ from bench.large_lab import SimulatedNodes, large_lab, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
-NODES = {True: (10,), False: (10, 1_000, 3_000)}  # by `quick`; more fill two slow cores
+NODES = {True: (10,), False: (10, 1_000, 3_000)}  # The key is `quick`. More nodes would saturate two slow cores.
 USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
@@ -28,7 +28,7 @@ NODES_EACH_SECOND = 500
 
 @dataclass(frozen=True)
 class Point:
-    """One figure with so many nodes: the median, least and most of the load balancers."""
+    """A Point is one figure for one number of nodes: the median, minimum and maximum over the load balancers."""
 
     figure: str
     unit: str
@@ -44,15 +44,15 @@ def point(figure: str, unit: str, nodes: int, values: Sequence[float]) -> Point:
 
 
 def sizes(quick: bool) -> list[int]:
-    """Open files are the bound: gale-lb gives nodes half of those that it may have.
-
-    From 500 nodes on, `checks_timeout` grows with their number, so that no load balancer gets many more than 1,500
-    checks a second. All processes share the cores of one machine.
-    """
+    """Return the numbers of nodes to measure. gale-lb allows nodes only half of its limit of open files."""
     return [min(nodes, open_files() // 2 - 10) for nodes in NODES[quick]]
 
 
 def checks_timeout_s(nodes: int) -> int:
+    """Return a timeout that grows with the nodes, so that no load balancer gets far over 1,500 checks a second.
+
+    The limit is needed because all processes share the cores of one machine.
+    """
     return max(1, nodes // NODES_EACH_SECOND)
 
 
@@ -61,51 +61,57 @@ def open_files() -> int:
 
 
 def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
-    """A crowd is one process, so it takes some for many nodes."""
+    """Measure one size. A node simulator is one process with limited open files, so many nodes need several."""
     timeout_s = checks_timeout_s(nodes)
     options = LabOptions(nodes=1, checks_before_routing=1, checks_timeout=f"{timeout_s}s")
     with large_lab(options, disk) as lab, ExitStack() as stack:
-        lbs, pids = lab.topology.lbs, [pid_of(lab, lb.name) for lb in lab.topology.lbs]
-        each = (open_files() - 200) // len(lbs)
+        lbs = lab.topology.lbs
+        pids = [pid_of(lab, lb.name) for lb in lbs]
+        per_process = (open_files() - 200) // len(lbs)
         simulators = [
             stack.enter_context(
-                SimulatedNodes(lab, lbs, min(each, nodes - first), timeout_s / CHECKS_EACH_TIMEOUT, first + 1)
+                SimulatedNodes(lab, lbs, min(per_process, nodes - first), timeout_s / CHECKS_EACH_TIMEOUT, first + 1)
             )
-            for first in range(0, nodes, each)
+            for first in range(0, nodes, per_process)
         ]
         for simulator in simulators:
             simulator.wait_routing(WITHIN_S)
         time.sleep(SETTLE_S)
-        since, before = [len(simulator.lines) for simulator in simulators], [usage(pid) for pid in pids]
+        since = [len(simulator.lines) for simulator in simulators]
+        before = [usage(pid) for pid in pids]
         time.sleep(USAGE_S[quick])
         after = [usage(pid) for pid in pids]
         lines = [simulator.lines[first:] for simulator, first in zip(simulators, since, strict=True)]
-    rate = sum(sum(line["checks"] for line in own) / len(own) for own in lines) / len(lbs)
+    rate = sum(
+        sum(line["checks"] for line in simulator_lines) / len(simulator_lines) for simulator_lines in lines
+    ) / len(lbs)
     yield point("checks each second", "1/s", nodes, [rate])
     yield point("CPU", "cores", nodes, list(map(cores_between, before, after)))
-    yield point("resident", "MB", nodes, [one.resident_mb for one in after])
+    yield point("resident", "MB", nodes, [sample.resident_mb for sample in after])
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="In some minutes: fewer rounds and sizes. A try, not a figure.")
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Measure only the smallest size, briefly, as a trial.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, disk: Path, file: Path | None) -> None:
-    """What the checks of many nodes cost."""
+    """Measure what the checks of many nodes cost."""
     disk.mkdir(parents=True, exist_ok=True)
     table = Table("figure", "unit", "nodes", "median", "least", "most", box=None)
     points = []
     try:
         for nodes in sizes(quick):
-            for one in measure(disk, nodes, quick):
-                points.append(one)
-                table.add_row(*map(str, asdict(one).values()))
+            for measured in measure(disk, nodes, quick):
+                points.append(measured)
+                table.add_row(*map(str, asdict(measured).values()))
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     Console(width=140).print(table)
     if file:
-        metadata = about("python -m bench.scale" + " --quick" * quick)
-        file.write_text(json.dumps({"about": metadata, "results": [asdict(one) for one in points]}, indent=1) + "\n")
+        metadata = about("python -m bench.scale", quick=quick)
+        file.write_text(
+            json.dumps({"about": metadata, "results": [asdict(measured) for measured in points]}, indent=1) + "\n"
+        )
 
 
 if __name__ == "__main__":

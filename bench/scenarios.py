@@ -1,6 +1,6 @@
-"""What happens to a lab while it is asked: one act after the other, to gale and to HAProxy in the same moment.
+"""Defines the failures and changes that bench/change.py applies to gale and HAProxy at the same moment.
 
-Each act is undone, and everything is whole again, before the next.
+Each scenario is undone, and the lab has recovered, before the next one starts.
 """
 
 import sys
@@ -15,13 +15,15 @@ from gale.lab.faults import Faults
 
 NODE, LOAD_BALANCER, NEXT = "node-2", "lb-0", "lb-1"
 ROUTES_MOVE_S = 0.3
-"""As soon as that a network's routing would notice a machine that is gone, as with BFD."""
+"""A network with BFD takes about this long to route around a dead machine."""
 RESTART_S = 1.0
 RECOVERS_WITHIN_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
+    """A Setup is what a scenario acts on: the lab, its fault injector, and the HAProxy processes in it."""
+
     lab: Lab
     faults: Faults
     proxies: Proxies
@@ -29,9 +31,10 @@ class Setup:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """`trigger` is the act, during which clients go on asking; `before` and `after` are not looked at.
+    """A Scenario is one event that clients may notice.
 
-    dead: the node that dies, whose connections are lost with it
+    Clients are observed during and after `trigger`, but not during `before` and `after`, which prepare and undo it.
+    `dead` names the node that dies, if any, because its connections are expected to break.
     """
 
     name: str
@@ -42,6 +45,7 @@ class Scenario:
 
 
 def scenarios() -> list[Scenario]:
+    """Return the scenarios that apply to both gale and HAProxy."""
     return [
         Scenario("nothing happens", lambda setup: None, lambda setup: None),
         Scenario("a node's programs die", lambda setup: setup.lab.kill(NODE), _start_node, dead=NODE),
@@ -67,6 +71,7 @@ HOLDER_DIES = Scenario(
 
 
 def wait_recovered(setup: Setup) -> None:
+    """Wait until gale and HAProxy both send traffic to all nodes again."""
     setup.lab.wait_routing(RECOVERS_WITHIN_S)
     setup.proxies.wait_up()
 

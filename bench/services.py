@@ -1,5 +1,8 @@
-"""Measures changes of services on three running load balancers: how soon a new one answers, what a thousand
-changes do to the others' clients, and what a thousand services cost."""
+"""Measures changes of services on three running load balancers.
+
+It reports how soon a new service responds, what a thousand changes do to the clients of another service, and what a
+thousand services cost.
+"""
 
 import json
 import os
@@ -31,7 +34,7 @@ from gale.rpc.client import in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 
-ROUNDS = {True: 5, False: 30}  # by `quick`
+ROUNDS = {True: 5, False: 30}  # The key is `quick`.
 CHANGES = {True: 100, False: 1_000}
 SERVICES, MEMBERS, ON_443 = 1_000, 10, 250
 TIMEOUT_S = 2
@@ -44,7 +47,7 @@ Figures = dict[str, float]
 
 @contextmanager
 def apis(lab: Lab) -> Iterator[dict[str, ManagementServiceStub]]:
-    """By the name of the load balancer. Its socket is a file, so it is reached from any namespace."""
+    """Yield an API client for each load balancer, by name. They use Unix sockets, which work from any namespace."""
     with ExitStack() as stack:
         sockets = {lb.name: f"unix:{lab.store.state(lb.name)}.sock" for lb in lab.topology.lbs}
         yield {
@@ -53,7 +56,7 @@ def apis(lab: Lab) -> Iterator[dict[str, ManagementServiceStub]]:
 
 
 def apply(api: ManagementServiceStub, services: list[dict[str, Any]]) -> None:
-    """Repeats the call while there is no leader, as docs/REFERENCE.md asks."""
+    """Replace the benchmark's services. The call is retried while there is no leader, as docs/REFERENCE.md advises."""
     request = pb.ApplyConfigRequest(owner="bench", prune=True, tables=json.dumps({"service": services}))
 
     def missing() -> str | None:
@@ -73,6 +76,8 @@ def service(number: int, **keys: Any) -> dict[str, Any]:
 
 
 def wait_answered(lab: Lab, endpoints: list[tuple[str, int]]) -> None:
+    """Wait until the client has got an HTTP response from every endpoint. This empties the list."""
+
     def missing() -> str | None:
         while endpoints:
             try:
@@ -90,28 +95,30 @@ def wait_answered(lab: Lab, endpoints: list[tuple[str, int]]) -> None:
 
 
 def first_answers(lab: Lab, api: ManagementServiceStub, rounds: int) -> Figures:
+    """Measure the time from creating a service until it responds on every load balancer."""
     took_ms = []
     for number in range(rounds):
         began_s = time.monotonic()
         apply(api, [service(number)])
         wait_answered(lab, [(lb.public, FIRST_PORT + number) for lb in lab.topology.lbs])
         took_ms.append(1_000 * (time.monotonic() - began_s))
-        time.sleep(0.137)  # out of step with the timers of gale-lb
+        time.sleep(0.137)  # This odd pause avoids getting in step with gale-lb's timers.
     label = "from the call to the first answer at every load balancer"
     return {f"{label}, median, ms": statistics.median(took_ms), f"{label}, worst, ms": max(took_ms)}
 
 
 def changes_under_traffic(lab: Lab, by_name: Mapping[str, ManagementServiceStub], count: int) -> Figures:
-    """Services come, change and go beside the one that has traffic. Half way, the leader is killed and started."""
+    """Add, change and remove services while another one has traffic. Halfway, the leader is killed and restarted."""
     leads = by_name["lb-0"].GetLocalStatus(pb.GetLocalStatusRequest()).leader
     leader = next(lb.name for lb in lab.topology.lbs if leads.startswith(f"{lb.private}:"))
-    api = next(each for name, each in by_name.items() if name != leader)
-    counted, fallen = dict[str, int](), 0
+    api = next(stub for name, stub in by_name.items() if name != leader)
+    counted: dict[str, int] = {}
+    fallen = 0
     with lab.traffic(rate=50) as traffic, ExitStack() as stack:
         kept = [stack.enter_context(keep_flows(lab, at, 30, seed=at)) for at in lab.topology.endpoints]
-        wait(lambda: None if all(each.last for each in kept) else "the flows are not open", WITHIN_S)
+        wait(lambda: None if all(flows.last for flows in kept) else "the flows are not open", WITHIN_S)
         for number in range(count):
-            apply(api, [service(each, target_port=NODE_HTTP_PORT + number % 2) for each in range(number, number + 5)])
+            apply(api, [service(index, target_port=NODE_HTTP_PORT + number % 2) for index in range(number, number + 5)])
             if number == count // 2:
                 lab.kill(leader)
                 lab.start(leader)
@@ -123,18 +130,19 @@ def changes_under_traffic(lab: Lab, by_name: Mapping[str, ManagementServiceStub]
                         packets = part.services["default"].in_packets
                         fallen += packets < counted.get(part.address, 0)
                         counted[part.address] = packets
-        time.sleep(3)  # requests that hang run into their timeout
+        time.sleep(3)  # This lets hanging requests reach their timeout.
         return {
-            f"{count:,} changes: answered requests": sum(each.ok for each in traffic.totals.values()),
-            f"{count:,} changes: failed requests": sum(each.failed for each in traffic.totals.values()),
-            f"{count:,} changes: broken connections, of 90": sum(len(each.broken) for each in kept),
+            f"{count:,} changes: answered requests": sum(counts.ok for counts in traffic.totals.values()),
+            f"{count:,} changes: failed requests": sum(counts.failed for counts in traffic.totals.values()),
+            f"{count:,} changes: broken connections, of 90": sum(len(flows.broken) for flows in kept),
             f"{count:,} changes: counters that fell": fallen,
         }
 
 
 def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Figures:
-    """The members' weights differ, so no two services have equal slot tables."""
-    api, nodes = by_name["lb-0"], lab.topology.node_instances
+    """Measure a thousand services. Their members' weights differ, so that no two have the same slot table."""
+    api = by_name["lb-0"]
+    nodes = lab.topology.node_instances
     floating = lab.topology.endpoints[0].rpartition(":")[0]
     route = ["route", "add", f"{VIRTUAL_NET}.0/24", "via", floating]
     subprocess.run(["ip", "-n", lab.topology.client.namespace, *route], check=True)
@@ -154,7 +162,7 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
     began_s = time.monotonic()
     apply(api, services)
     wait(lambda: lagging(by_name), WITHIN_S, pause_s=0.05)
-    wait_answered(lab, [(each.get("addresses", [floating])[0], each["port"]) for each in services])
+    wait_answered(lab, [(table.get("addresses", [floating])[0], table["port"]) for table in services])
     applied_s = time.monotonic() - began_s
     time.sleep(5)
     with tables(lab) as kernels:
@@ -178,6 +186,7 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
 
 
 def lagging(by_name: Mapping[str, ManagementServiceStub]) -> str | None:
+    """Name a load balancer whose maps are behind the cluster's generation, or return None if there is none."""
     status = by_name["lb-0"].GetClusterStatus(pb.GetClusterStatusRequest())
     return next((f"{lb.address} is behind" for lb in status.load_balancers if lb.generation < status.generation), None)
 
@@ -192,11 +201,11 @@ def measure(disk: Path, quick: bool) -> Iterator[Figures]:
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="With fewer changes.")
-@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Where journals go.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--quick", is_flag=True, help="Make fewer changes.")
+@click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, disk: Path, file: Path | None) -> None:
-    """What changes of services cost."""
+    """Measure what changes of services cost."""
     disk.mkdir(parents=True, exist_ok=True)
     report(measure(disk, quick), file)
 

@@ -1,4 +1,4 @@
-"""The table of docs/PERFORMANCE.md: what a load balancer needs for its nodes, from bench/results/."""
+"""Builds the tables in docs/PERFORMANCE.md that show what a load balancer needs for its number of nodes."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -19,7 +19,8 @@ FIGURES = "checks each second", "CPU", "resident"
 
 
 def sizing(results: Mapping[str, Any]) -> str:
-    measured = {(it["nodes"], it["figure"]): it["median"] for it in results["scale"]["results"]}
+    """Return the table for nodes with gale-node."""
+    measured = {(record["nodes"], record["figure"]): record["median"] for record in results["scale"]["results"]}
     rows = [
         [nodes, checks_timeout_s(nodes), *(measured[nodes, figure] for figure in FIGURES)]
         for nodes in sorted({nodes for nodes, _ in measured})
@@ -34,5 +35,5 @@ def sizing(results: Mapping[str, Any]) -> str:
 
 
 def agentless(measured: Mapping[str, float]) -> str:
-    """Of nodes without gale-node."""
+    """Return the table for nodes without gale-node."""
     return grid(list(AGENTLESS.values()), [[short(measured[key]) for key in AGENTLESS]])

@@ -1,5 +1,6 @@
-"""Computes how evenly flows are spread, and how many move when nodes change: gale, Maglev and a ring.
-Nothing is timed or sampled. Runs differ in the nodes' names and weights, and in which node leaves.
+"""Computes how evenly gale, Maglev and a hash ring spread flows, and how many flows move when nodes change.
+
+Nothing is timed or sampled. The runs differ in the nodes' names and weights, and in which node leaves.
 """
 
 import argparse
@@ -14,7 +15,7 @@ from bench.about import about
 from bench.hashing import Maglev, Ring, Scheme, Slots, Weights, moved, shares
 
 SCHEMES: tuple[type[Slots] | type[Maglev] | type[Ring], ...] = (Slots, Maglev, Ring)
-SIZES = {True: (2, 10, 100), False: (2, 3, 10, 30, 100, 300, 1_000)}  # by `quick`
+SIZES = {True: (2, 10, 100), False: (2, 3, 10, 30, 100, 300, 1_000)}  # The key is `quick`.
 RUNS = {True: 2, False: 5}
 WEIGHTS = {"equal": 1, "1 to 10": 10}
 CHANGES = 20
@@ -22,6 +23,8 @@ CHANGES = 20
 
 @dataclass(frozen=True)
 class Line:
+    """A Line is one figure of one scheme and size: the median, minimum and maximum over all runs."""
+
     contestant: str
     weights: str
     nodes: int
@@ -49,53 +52,59 @@ def line(contestant: str, weights: str, nodes: int, figure: str, values: Sequenc
 def figures(
     scheme: type[Slots] | type[Maglev] | type[Ring], weights: str, nodes: int, seed: int
 ) -> Iterator[tuple[str, float]]:
-    """The figures of one line of the table:
+    """Yield the figures of one run.
 
-    worst share         of the node that gets most for its weight, over its fair share; 1 is best
-    removal, addition   flows that have another node afterwards, over those that must; 1 is best
-    flap, twenty flaps  share of the flows that are elsewhere after nodes have gone and come back; 0 is best
+    - "worst share" is the share of the node that gets the most for its weight, divided by its fair share. 1 is best.
+    - "removal" and "addition" are the flows that change their node, divided by those that have to. 1 is best.
+    - "flap" and "twenty flaps" are the share of flows with another node after nodes have left and returned. 0 is best.
     """
     rng = random.Random(f"{weights} {nodes} {seed}")
-    every = {number: rng.randint(1, WEIGHTS[weights]) for number in range(1, nodes + 1)}
-    total, one = sum(every.values()), scheme(seed)
-    begin = one.change(every)
-    yield "worst share", max(share / (every[node] / total) for node, share in shares(begin).items())
+    all_nodes = {number: rng.randint(1, WEIGHTS[weights]) for number in range(1, nodes + 1)}
+    total = sum(all_nodes.values())
+    assigner = scheme(seed)
+    initial = assigner.change(all_nodes)
+    yield "worst share", max(share / (all_nodes[node] / total) for node, share in shares(initial).items())
 
-    gone = rng.choice(list(every))
-    without = one.change({number: weight for number, weight in every.items() if number != gone})
-    yield "removal", moved(begin, without) / shares(begin)[gone]
-    again = one.change(every)
-    yield "flap", moved(begin, again)
-    more = one.change({**every, nodes + 1: 1})
+    gone = rng.choice(list(all_nodes))
+    without = assigner.change({number: weight for number, weight in all_nodes.items() if number != gone})
+    yield "removal", moved(initial, without) / shares(initial)[gone]
+    again = assigner.change(all_nodes)
+    yield "flap", moved(initial, again)
+    more = assigner.change({**all_nodes, nodes + 1: 1})
     yield "addition", moved(again, more) / shares(more)[nodes + 1]
-    yield "twenty flaps", moved(*_flapped(scheme(seed), every, rng))
+    yield "twenty flaps", moved(*_flapped(scheme(seed), all_nodes, rng))
 
 
-def _flapped(one: Scheme, every: Weights, rng: random.Random) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-    """Before, and after nodes have gone and come back by chance."""
-    begin, away = one.change(every), set[int]()
+def _flapped(
+    assigner: Scheme, all_nodes: Weights, rng: random.Random
+) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+    """Return the circle before and after random nodes have left and returned."""
+    initial = assigner.change(all_nodes)
+    away: set[int] = set()
     for _ in range(CHANGES):
-        if away and (rng.random() < 0.5 or len(away) >= max(1, len(every) // 10)):
+        if away and (rng.random() < 0.5 or len(away) >= max(1, len(all_nodes) // 10)):
             away.remove(rng.choice(sorted(away)))
         else:
-            away.add(rng.choice([number for number in every if number not in away]))
-        if one.remembers:
-            one.change({number: weight for number, weight in every.items() if number not in away})
-    return begin, one.change(every)
+            away.add(rng.choice([number for number in all_nodes if number not in away]))
+        if assigner.remembers:
+            assigner.change({number: weight for number, weight in all_nodes.items() if number not in away})
+    return initial, assigner.change(all_nodes)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="fewer sizes and runs")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
+    parser.add_argument("--quick", action="store_true", help="use fewer sizes and runs")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
     arguments = parser.parse_args()
-    made = list(lines(arguments.quick))
-    for it in made:
-        print(f"{it.contestant:<8}{it.weights:<9}{it.nodes:>6}  {it.figure:<14}{it.median:>10.4f}{it.high:>10.4f}")
+    rows = list(lines(arguments.quick))
+    for row in rows:
+        print(
+            f"{row.contestant:<8}{row.weights:<9}{row.nodes:>6}  {row.figure:<14}{row.median:>10.4f}{row.high:>10.4f}"
+        )
     if arguments.json:
-        metadata = about("python -m bench.spread" + " --quick" * arguments.quick)
+        metadata = about("python -m bench.spread", quick=arguments.quick)
         arguments.json.write_text(
-            json.dumps({"about": metadata, "results": [asdict(it) for it in made]}, indent=1) + "\n"
+            json.dumps({"about": metadata, "results": [asdict(row) for row in rows]}, indent=1) + "\n"
         )
 
 

@@ -1,4 +1,4 @@
-"""The tables of docs/PERFORMANCE.md, from what stands in bench/results/: pure functions."""
+"""Formats the results in bench/results/ as the Markdown tables of docs/PERFORMANCE.md. It does no I/O."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -46,22 +46,23 @@ def grid(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def short(value: float) -> str:
-    """Three digits that count; more of a large number, whose parts stand in groups."""
+    """Format a number with three significant digits. Large numbers keep all digits, with thousands separators."""
     if value == 0:
         return "0"
     if abs(value) >= 100:
         return f"{value:,.0f}"
-    return f"{value:#.3g}".rstrip("0").rstrip(".") if abs(value) < 10 else f"{value:.1f}".removesuffix(".0")
+    if abs(value) >= 10:
+        return f"{value:.1f}".removesuffix(".0")
+    return f"{value:#.3g}".rstrip("0").rstrip(".")
 
 
 def machines(abouts: Mapping[str, Figure]) -> str:
-    """Each machine once, with the parts of the benchmark that it ran."""
+    """Return a table that lists each machine once, with the benchmarks that ran on it."""
     parts: dict[str, list[str]] = {}
     versions: dict[str, str] = {}
     for part, about in abouts.items():
-        parts.setdefault(f"{about['machine']}, Linux {about['kernel']}, {about['system']}, {about['date']}", []).append(
-            part
-        )
+        machine = f"{about['machine']}, Linux {about['kernel']}, {about['system']}, {about['date']}"
+        parts.setdefault(machine, []).append(part)
         versions |= about["versions"]
     rows = [[", ".join(names), machine] for machine, names in parts.items()]
     software = ", ".join(f"{name} {version}" for name, version in versions.items())
@@ -69,12 +70,16 @@ def machines(abouts: Mapping[str, Figure]) -> str:
 
 
 def packets(figures: Sequence[Figure]) -> str:
-    """IPv4 and TCP, by the number of flows that take turns. New flows have no such number."""
-    costs = {(it["mode"], it["case"], it["flows"]): it for it in figures if (it["ip"], it["protocol"]) == (4, "tcp")}
+    """Return the packet costs for TCP over IPv4, by the number of concurrent flows. New flows have no such number."""
+    costs = {
+        (record["mode"], record["case"], record["flows"]): record
+        for record in figures
+        if (record["ip"], record["protocol"]) == (4, "tcp")
+    }
 
     def cell(mode: str, case: str, flows: int) -> str:
-        found = costs.get((mode, case, flows)) or (costs.get((mode, case, 0)) if flows == 1 else None)
-        return short(found["ns"]) if found else ""
+        cost = costs.get((mode, case, flows)) or (costs.get((mode, case, 0)) if flows == 1 else None)
+        return short(cost["ns"]) if cost else ""
 
     return grid(
         ["nanoseconds per packet", *(f"{flows:,} flows" if flows > 1 else "one flow" for flows in FLOWS)],
@@ -83,27 +88,27 @@ def packets(figures: Sequence[Figure]) -> str:
 
 
 def traffic(figures: Sequence[Figure]) -> str:
-    """Medians: a row for each contestant, a column for each measurement."""
-    medians = {(it["contestant"], it["case"], it["metric"]): it["median"] for it in figures}
+    """Return a table of medians, with a row for each contestant and a column for each measurement."""
+    medians = {(record["contestant"], record["case"], record["metric"]): record["median"] for record in figures}
     return grid(
         ["", *TRAFFIC.values()],
         (
             [name, *(short(medians[name, *column]) if (name, *column) in medians else "" for column in TRAFFIC)]
-            for name in dict.fromkeys(it["contestant"] for it in figures)
+            for name in dict.fromkeys(record["contestant"] for record in figures)
         ),
     )
 
 
 def change(figures: Sequence[Figure]) -> str:
-    """Medians: a row for each event, a column for each contestant."""
-    medians = {(it["case"], it["metric"], it["contestant"]): it["median"] for it in figures}
-    contestants = dict.fromkeys(it["contestant"] for it in figures)
+    """Return a table of medians, with a row for each event and a column for each metric and contestant."""
+    medians = {(record["case"], record["metric"], record["contestant"]): record["median"] for record in figures}
+    contestants = dict.fromkeys(record["contestant"] for record in figures)
     columns = [(metric, contestant) for metric in CHANGE for contestant in contestants]
     return grid(
         ["event", *(f"{CHANGE[metric]}, {contestant}" for metric, contestant in columns)],
         (
             [case, *(short(medians[case, *column]) if (case, *column) in medians else "" for column in columns)]
-            for case in dict.fromkeys(it["case"] for it in figures)
+            for case in dict.fromkeys(record["case"] for record in figures)
         ),
     )
 
@@ -119,22 +124,26 @@ def control(figures: Mapping[str, Mapping[str, float]]) -> str:
 
 
 def spread(figures: Sequence[Figure]) -> str:
-    """Of equal weights."""
-    found = {(it["nodes"], it["figure"], it["contestant"]): it["median"] for it in figures if it["weights"] == "equal"}
-    contestants = dict.fromkeys(it["contestant"] for it in figures)
+    """Return the table of the hashing schemes, for nodes of equal weight."""
+    medians = {
+        (record["nodes"], record["figure"], record["contestant"]): record["median"]
+        for record in figures
+        if record["weights"] == "equal"
+    }
+    contestants = dict.fromkeys(record["contestant"] for record in figures)
     columns = [(figure, contestant) for figure in ("worst share", "removal") for contestant in contestants]
-    words = {"worst share": "largest share", "removal": "moved flows"}
+    labels = {"worst share": "largest share", "removal": "moved flows"}
     return grid(
-        ["nodes", *(f"{words[figure]}, {contestant}" for figure, contestant in columns)],
+        ["nodes", *(f"{labels[figure]}, {contestant}" for figure, contestant in columns)],
         (
-            [f"{nodes:,}", *(f"{found[nodes, *column]:.2f}" for column in columns)]
-            for nodes in sorted({nodes for nodes, *_ in found})
+            [f"{nodes:,}", *(f"{medians[nodes, *column]:.2f}" for column in columns)]
+            for nodes in sorted({nodes for nodes, *_ in medians})
         ),
     )
 
 
 def by_row(figures: Mapping[str, Figure] | list[Mapping[str, Figure]]) -> str:
-    """Rows of named cells, which are numbers or text. A list gives several tables."""
+    """Return a table from rows of named cells, which are numbers or text. A list gives several tables."""
     if isinstance(figures, list):
         return "\n".join(map(by_row, figures))
     columns = dict.fromkeys(key for row in figures.values() for key in row)

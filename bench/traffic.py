@@ -1,4 +1,4 @@
-"""Measures requests and bulk through gale and through other load balancers, by turns."""
+"""Measures requests and bulk transfers through gale and through other load balancers, in turn."""
 
 import json
 import time
@@ -26,7 +26,10 @@ LIMIT_CASE = "requests, as many as the forwarder can"
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """`contestant` beside `other`: at least so many times as much, or at most (`least` false)."""
+    """An Aim is a target for the ratio of `contestant` to `other`.
+
+    `bound` is a minimum, or a maximum if `least` is false.
+    """
 
     case: str
     metric: str
@@ -36,7 +39,7 @@ class Aim:
     least: bool = True
 
     def evaluate(self, records: Records) -> Record | None:
-        """None when it was not measured."""
+        """Compare the results with this aim. Return None if the metric was not measured."""
         ratios = list(records.ratios(self.case, self.metric, self.contestant, self.other))
         if not ratios:
             return None
@@ -48,7 +51,7 @@ class Aim:
 
 
 def cases() -> dict[str, Measurement]:
-    """By name, in the order in which they are measured."""
+    """Return the measurements by name, in the order in which they run."""
     return {**client_cases(), LIMIT_CASE: minimal_requests}
 
 
@@ -67,11 +70,10 @@ def aims() -> list[Aim]:
 def measure(
     records: Records, names: Sequence[str], wanted: str, rounds: int, seconds: int, progress: Callable[[str], None]
 ) -> None:
-    """Requests and bulk, of the cases whose names begin with what is wanted.
+    """Measure the cases whose names start with `wanted`.
 
-    All contestants run in the same lab (forwarder_lab.py), one after the other, round after round, so that changes of
-    the
-    machine's speed concern all alike. Aims are ratios, computed for each round.
+    All contestants run in the same lab (forwarder_lab.py), one after another in every round, so that changes in the
+    machine's speed affect them all alike. Aims are ratios, which are computed for each round.
     """
     chosen = {case: measurement for case, measurement in cases().items() if case.startswith(wanted)}
     with forwarder_lab() as testbed:
@@ -91,13 +93,13 @@ def measure(
 
 
 def _with_retry(measurement: Measurement, progress: Callable[[str], None]) -> Measurement:
-    """A measurement that fails gets a second chance, which is told: a long run is not lost to one bad moment."""
+    """Make a measurement report a failure and try once more, so that one bad moment does not ruin a long run."""
 
     def measure_with_retry(testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
         try:
             return measurement(testbed, target, seconds)
         except HostError as error:
-            progress(f"{target.contestant}, once more: {error}")
+            progress(f"{target.contestant}: trying again after: {error}")
             time.sleep(PAUSE_S)
             return measurement(testbed, target, seconds)
 
@@ -106,29 +108,38 @@ def _with_retry(measurement: Measurement, progress: Callable[[str], None]) -> Me
 
 def table(records: Sequence[Record]) -> Table:
     shown = Table("case", "contestant", "metric", "median", "least and most", "unit", box=None)
-    for it in records:
-        between = f"{it['low']:g} to {it['high']:g}"
-        shown.add_row(it["case"], it["contestant"], it["metric"], f"{it['median']:g}", between, it["unit"])
+    for record in records:
+        between = f"{record['low']:g} to {record['high']:g}"
+        shown.add_row(
+            record["case"], record["contestant"], record["metric"], f"{record['median']:g}", between, record["unit"]
+        )
     return shown
 
 
-def aims_table(evaluate: Sequence[Record]) -> Table:
+def aims_table(verdicts: Sequence[Record]) -> Table:
     shown = Table("", "case", "aim", "bound", "median", "least and most", box=None)
-    for it in evaluate:
-        bound = f"≥ {it['at least']:g}" if "at least" in it else f"≤ {it['at most']:g}"
-        mark = "held" if it["held"] else "MISSED"
-        shown.add_row(mark, it["case"], it["aim"], bound, f"{it['median']:g}", f"{it['low']:g} to {it['high']:g}")
+    for verdict in verdicts:
+        bound = f"≥ {verdict['at least']:g}" if "at least" in verdict else f"≤ {verdict['at most']:g}"
+        mark = "held" if verdict["held"] else "MISSED"
+        shown.add_row(
+            mark,
+            verdict["case"],
+            verdict["aim"],
+            bound,
+            f"{verdict['median']:g}",
+            f"{verdict['low']:g} to {verdict['high']:g}",
+        )
     return shown
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="One round, for trying.")
+@click.option("--quick", is_flag=True, help="Run one round, as a trial.")
 @click.option("--rounds", default=ROUNDS, show_default=True)
 @click.option("--contestants", default=",".join(CONTESTANTS), show_default=True)
-@click.option("--only", default="", help="Cases whose names begin so.")
-@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--only", default="", help="Run only the cases whose names start with this.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | None) -> None:
-    """Gale and its peers through the same box, by turns."""
+    """Measure gale and other load balancers in turn, in the same lab."""
     console = Console(width=140)
     records = Records()
     rounds = 1 if quick else rounds
@@ -137,12 +148,12 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
         measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    evaluate = [verdict for aim in aims() if (verdict := aim.evaluate(records))]
+    verdicts = [verdict for aim in aims() if (verdict := aim.evaluate(records))]
     console.print(table(records.all()))
-    console.print(aims_table(evaluate))
+    console.print(aims_table(verdicts))
     if file:
         machine = about("python -m bench.traffic", versions())
-        file.write_text(json.dumps({"about": machine, "results": records.all(), "aims": evaluate}, indent=1) + "\n")
+        file.write_text(json.dumps({"about": machine, "results": records.all(), "aims": verdicts}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Requests and bulk through gale over WireGuard (l4), beside WireGuard alone: `python -m bench.wireguard`.
+"""Compares requests and bulk transfers through gale (l4) over WireGuard with WireGuard alone.
 
-    gale    client -> load balancer -> tunnel -> node
-    router  the same way, and the load balancer's kernel only routes
-    alone   load balancer -> tunnel -> node: two machines, and nobody between them
+  gale    client -> load balancer -> tunnel -> node
+  router  the same path, but the load balancer's kernel only routes
+  alone   load balancer -> tunnel -> node, with nothing in between
 
-They take turns. wireguard-go encrypts for all.
+The three take turns, and wireguard-go encrypts for all of them. Run `python -m bench.wireguard` as root.
 """
 
 import argparse
@@ -34,7 +34,7 @@ GALE, ROUTER, ALONE = "gale", "plain router", "tunnel alone"
 
 @dataclass(frozen=True, slots=True)
 class TrafficPath:
-    """Whence the traffic comes, and where it goes."""
+    """A TrafficPath names the instance that sends the traffic, and the addresses that it sends to."""
 
     source: str
     web: str
@@ -43,8 +43,8 @@ class TrafficPath:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--json", type=Path, help="write the results there, too")
+    parser.add_argument("--quick", action="store_true", help="run one round")
+    parser.add_argument("--json", type=Path, help="also write the figures to this file")
     arguments = parser.parse_args()
     rounds, seconds = (1, 1) if arguments.quick else (ROUNDS, SECONDS)
     lab = Lab("gale-wgbench")
@@ -60,18 +60,23 @@ def main() -> int:
     for name, figures in results.items():
         print(name, *(f"{key} {figure:,.4g}" for key, figure in figures.items()), sep="   ")
     if arguments.json:
-        machine = about(f"python -m bench.wireguard{' --quick' if arguments.quick else ''}")
+        machine = about("python -m bench.wireguard", quick=arguments.quick)
         arguments.json.write_text(json.dumps({"about": machine, "results": results, "rounds": rounds}, indent=1) + "\n")
     return 0
 
 
 def route(lab: Lab) -> None:
-    """Let the client reach the node by the load balancer's kernel, and the load balancer itself from an address of its
-    own: ports of the usual one belong to gale's flows. WireGuard at the node has to take both."""
-    balancer, node = lab.topology.lbs[0], lab.topology.node_instances[0]
+    """Set up the two paths that bypass gale.
+
+    The client reaches the node through the load balancer's kernel. The load balancer reaches it from an extra address,
+    because the ports of its usual one belong to gale's flows. The node's WireGuard has to accept both sources.
+    """
+    balancer = lab.topology.lbs[0]
+    node = lab.topology.node_instances[0]
     lab.enable_kernel_routing(balancer.name)
     device = GoDevice(lab.store.directory / "wireguard" / node.name / "private.sock")
-    own, more = f"{balancer.private}/32", {network(Segment.PUBLIC.number), f"{OWN_SOURCE}/32"}
+    own = f"{balancer.private}/32"
+    more = {network(Segment.PUBLIC.number), f"{OWN_SOURCE}/32"}
     (peer,) = (state.peer for state in device.read().peers.values() if own in state.peer.allowed)
     device.change(PeerChanges(written=(replace(peer, allowed=peer.allowed | more),)))
     interface = str(Segment.PRIVATE)
@@ -83,8 +88,9 @@ def route(lab: Lab) -> None:
 
 
 def compare(lab: Lab, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
-    """Of each measure: the medians, and those of gale's ratios to the others in each round."""
-    balancer, node = lab.topology.lbs[0], lab.topology.node_instances[0]
+    """Return, for each measurement, the median of every path and the medians of gale's per-round ratios to them."""
+    balancer = lab.topology.lbs[0]
+    node = lab.topology.node_instances[0]
     iperf = next(service for service in lab.options.services if service.name.startswith("iperf"))
     paths = {
         GALE: TrafficPath("client", lab.topology.endpoints[0], (str(balancer.public), iperf.port)),
@@ -98,36 +104,36 @@ def compare(lab: Lab, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
     }
     results = {}
     for name, measure in measures.items():
-        turns: dict[str, list[float]] = {who: [] for who in paths}
+        turns: dict[str, list[float]] = {contestant: [] for contestant in paths}
         for number in range(rounds):
             order = list(paths)
-            for who in order[number % 3 :] + order[: number % 3]:
-                turns[who].append(measure(paths[who]))
-        results[name] = {who: statistics.median(figures) for who, figures in turns.items()}
+            for contestant in order[number % 3 :] + order[: number % 3]:
+                turns[contestant].append(measure(paths[contestant]))
+        results[name] = {contestant: statistics.median(figures) for contestant, figures in turns.items()}
         for other in (ROUTER, ALONE):
-            ratios = [ours / theirs for ours, theirs in zip(turns[GALE], turns[other], strict=True)]
+            ratios = [with_gale / with_other for with_gale, with_other in zip(turns[GALE], turns[other], strict=True)]
             results[name][f"gale ÷ {other}"] = statistics.median(ratios)
     return results
 
 
 def requests(lab: Lab, path: TrafficPath, seconds: int) -> float:
-    """A second, on kept connections. Raises HostError when one fails."""
+    """Return the requests per second on open connections. Raises HostError if one fails."""
     output = _output(lab, path.source, ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", f"http://{path.web}/"])
-    found = re.search(r"Requests/sec:\s+([\d.]+)", output)
-    if not found or "Non-2xx" in output or "Socket errors" in output:
+    rate = re.search(r"Requests/sec:\s+([\d.]+)", output)
+    if not rate or "Non-2xx" in output or "Socket errors" in output:
         raise HostError(f"wrk at {path.web}: {' '.join(output.split())}")
-    return float(found[1])
+    return float(rate[1])
 
 
 def bulk(lab: Lab, path: TrafficPath, seconds: int, direction: list[str]) -> float:
-    """Mbit/s of one stream that arrived."""
+    """Return the Mbit/s that the receiver of one TCP stream got."""
     host, port = path.bulk
     command = ["iperf3", "--client", host, "--port", str(port), "--time", str(seconds), "--json", *direction]
     for _ in range(TRIES):
         answer = json.loads(lab.run(path.source, command, timeout_s=60).stdout)
         if "error" not in answer:
             return float(answer["end"]["sum_received"]["bits_per_second"]) / 1e6
-        time.sleep(1)  # the server has not ended the last test yet
+        time.sleep(1)  # The server has not finished the previous test yet.
     raise HostError(f"{' '.join(command)}: {answer['error']}")
 
 

@@ -1,4 +1,4 @@
-"""What is quoted is what was measured: pages follow from bench/results/; no number is typed by hand."""
+"""Tests that the figures in the documents come from bench/results/, and that none is typed by hand."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ MEASURED = re.compile(r"\d[\d,.]*\s?(?:ns|µs|ms|MB|KB|GB|Mpps|Gbit/s|cores?|%|r
 
 
 def test_pages_follow_from_the_results() -> None:
-    """`python -m bench.page` makes them so."""
+    """If this fails, run `python -m bench.page`."""
     assert page.stale(page.load()) == []
 
 

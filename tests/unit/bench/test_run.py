@@ -1,4 +1,4 @@
-"""Which results `python -m bench` stores, and where."""
+"""Tests which results `python -m bench` stores, and where."""
 
 import json
 import signal
@@ -26,7 +26,7 @@ def _parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("quiet", "options", "folder"), [(True, [], "results"), (False, [], "tries"), (True, ["--quick"], "tries")]
 )
-def test_only_whole_runs_on_a_quiet_machine_count_also_after_a_failed_part(
+def test_only_full_runs_on_a_quiet_machine_are_stored_even_after_a_failed_part(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quiet: bool, options: list[str], folder: str
 ) -> None:
     monkeypatch.setattr(runner, "is_quiet", lambda: quiet)
@@ -39,6 +39,6 @@ def test_only_whole_runs_on_a_quiet_machine_count_also_after_a_failed_part(
     assert stored["about"].keys() >= {"commit", "date", "kernel", "machine"}
 
 
-def test_a_part_without_an_end_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_part_that_hangs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "GRACE_S", 0.1)
     assert -runner.run(["sleep", "600"], 0.01) in (signal.SIGINT, signal.SIGKILL)

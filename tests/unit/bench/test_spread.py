@@ -1,4 +1,4 @@
-"""The benchmark of spread and disruption: circles are what their papers promise, and the committed lines come again."""
+"""Tests that the hashing schemes behave as their papers describe, and that the stored results can be reproduced."""
 
 import json
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ def test_moved_is_where_circles_differ(before: Circle, after: Circle, share: flo
 
 @pytest.mark.parametrize("weights", [EQUAL, MIXED])
 def test_maglev_gives_each_its_part_of_the_entries(weights: Mapping[int, int]) -> None:
-    """The turns of the heaviest differ from those of another by what their weights say, to one entry."""
+    """Each node's number of entries follows its weight, apart from the rounding of the last turns."""
     circle = Maglev(1).change(weights)
     assert len(circle) == MAGLEV_ENTRIES
     total = sum(weights.values())
@@ -48,7 +48,7 @@ def test_a_ring_moves_only_what_it_must() -> None:
     assert moved(every, without) == pytest.approx(shares(every)[7])
 
 
-def test_slots_remember() -> None:
+def test_slots_return_to_a_node_that_comes_back() -> None:
     slots = Slots(0)
     before = slots.change(MIXED)
     slots.change({number: weight for number, weight in MIXED.items() if number != 7})
@@ -56,11 +56,11 @@ def test_slots_remember() -> None:
 
 
 @pytest.mark.thorough("repeats a benchmark")
-def test_the_committed_lines_come_again() -> None:
-    """They are exact, so some of them made anew are the same."""
+def test_the_stored_results_can_be_reproduced() -> None:
+    """The figures are exact, so a sample that is computed again must match."""
     known = {
-        (it["contestant"], it["weights"], it["nodes"], it["figure"]): Line(**it)
-        for it in json.loads((RESULTS / "spread.json").read_text())["results"]
+        (record["contestant"], record["weights"], record["nodes"], record["figure"]): Line(**record)
+        for record in json.loads((RESULTS / "spread.json").read_text())["results"]
     }
     for scheme in (Slots, Maglev, Ring):
         for weights in ("equal", "1 to 10"):
@@ -70,8 +70,11 @@ def test_the_committed_lines_come_again() -> None:
 
 
 def test_every_size_is_there() -> None:
-    there = {(it["contestant"], it["nodes"]) for it in json.loads((RESULTS / "spread.json").read_text())["results"]}
-    assert there == {(name, nodes) for name in ("gale", "Maglev", "ring") for nodes in (2, 3, 10, 30, 100, 300, 1_000)}
+    stored = {
+        (record["contestant"], record["nodes"])
+        for record in json.loads((RESULTS / "spread.json").read_text())["results"]
+    }
+    assert stored == {(name, nodes) for name in ("gale", "Maglev", "ring") for nodes in (2, 3, 10, 30, 100, 300, 1_000)}
 
 
 def test_a_short_form_has_the_same_figures() -> None:

@@ -1,4 +1,4 @@
-"""The arithmetic of bench/traffic.py and bench/change.py: what programs say, what a core worked, medians and aims."""
+"""Tests the arithmetic of bench/traffic.py and bench/change.py: parsed output, CPU time, medians and aims."""
 
 import json
 
@@ -20,23 +20,25 @@ intr 1
 """
 
 
-def test_a_core_is_away_while_idle_waiting_nice_or_stolen() -> None:
+def test_a_core_is_unused_while_idle_waiting_nice_or_stolen() -> None:
     assert load_generators.unused_s(STAT, 1) == (10 + 2000 + 25 + 4) / load_generators.TICKS_PER_S
 
 
-def test_a_core_that_is_not_there_is_an_error_that_says_so() -> None:
+def test_a_missing_core_is_named_in_the_error() -> None:
     with pytest.raises(HostError, match="no cpu7"):
         load_generators.unused_s(STAT, 7)
 
 
-def test_what_a_core_was_not_away_it_was_busy() -> None:
+def test_all_other_time_of_a_core_is_busy_time() -> None:
     assert CpuSample(12.0, 7.5).busy_s(CpuSample(10.0, 7.0)) == pytest.approx(1.5)
-    assert CpuSample(12.0, 9.1).busy_s(CpuSample(10.0, 7.0)) == 0.0  # ticks are coarser than the clock
+    assert CpuSample(12.0, 9.1).busy_s(CpuSample(10.0, 7.0)) == 0.0  # Ticks are coarser than the clock.
 
 
-def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
-    words = '{"requests": 200, "seconds": 2.0, "errors": 0, "p50_us": 500, "p99_us": 1500, "p999_us": 2500}'
-    assert load_generators.request_figures(load_generators.wrk_summary(f"Running 2s test\n{words}\n"), busy_s=0.5) == {
+def test_the_figures_of_wrk_come_from_its_last_line() -> None:
+    summary = '{"requests": 200, "seconds": 2.0, "errors": 0, "p50_us": 500, "p99_us": 1500, "p999_us": 2500}'
+    assert load_generators.request_figures(
+        load_generators.wrk_summary(f"Running 2s test\n{summary}\n"), busy_s=0.5
+    ) == {
         "requests": ("/s", 100.0),
         "p50": ("ms", 0.5),
         "p99": ("ms", 1.5),
@@ -45,10 +47,10 @@ def test_the_last_line_of_wrk_is_what_its_script_says() -> None:
     }
 
 
-@pytest.mark.parametrize("said", ["", "unable to connect to 10.0.0.1:80 Connection refused\n"])
-def test_what_wrk_says_else_is_an_error(said: str) -> None:
+@pytest.mark.parametrize("output", ["", "unable to connect to 10.0.0.1:80 Connection refused\n"])
+def test_any_other_output_of_wrk_is_an_error(output: str) -> None:
     with pytest.raises(HostError, match="wrk: "):
-        load_generators.wrk_summary(said)
+        load_generators.wrk_summary(output)
 
 
 def test_requests_that_failed_give_no_figure() -> None:
@@ -56,13 +58,13 @@ def test_requests_that_failed_give_no_figure() -> None:
         load_generators.request_figures({"requests": 200, "errors": 3}, busy_s=0.5)
 
 
-def test_what_arrived_counts_of_iperf3() -> None:
+def test_iperf3_is_measured_by_what_arrived() -> None:
     sums = {"sum_sent": {"bits_per_second": 9e9, "bytes": 9e9}, "sum_received": {"bits_per_second": 4e9, "bytes": 2e9}}
     figures = load_generators.bulk_figures(json.loads(json.dumps({"end": sums})), busy_s=0.5)
     assert figures == {"throughput": ("Gbit/s", 4.0), "forwarder's CPU": ("ms per GB", 250.0)}
 
 
-def test_an_error_of_iperf3_is_ours() -> None:
+def test_an_error_of_iperf3_is_raised() -> None:
     with pytest.raises(HostError, match="the server is busy"):
         load_generators.bulk_figures({"error": "the server is busy"}, busy_s=0.5)
 
@@ -77,7 +79,7 @@ def test_every_case_has_a_name_of_its_own() -> None:
     ]
 
 
-def test_a_spread_is_the_median_the_least_and_the_most() -> None:
+def test_a_spread_is_the_median_minimum_and_maximum() -> None:
     assert spread([3.0, 1.0, 2.0, 10.0]) == {"median": 2.5, "low": 1.0, "high": 10.0, "runs": 4}
     assert rounded(123_456.0) == 123_500.0
     assert rounded(0.000123456) == 0.0001235
@@ -92,33 +94,36 @@ def records(**rates: list[float]) -> Records:
 
 
 def test_records_keep_their_order_and_their_rounds() -> None:
-    found = records(none=[4.0, 8.0], gale_l4=[3.0, 7.0]).all()
-    assert [(it["contestant"], it["median"], it["runs"]) for it in found] == [("none", 6.0, 2), ("gale l4", 5.0, 2)]
+    results = records(none=[4.0, 8.0], gale_l4=[3.0, 7.0]).all()
+    assert [(record["contestant"], record["median"], record["runs"]) for record in results] == [
+        ("none", 6.0, 2),
+        ("gale l4", 5.0, 2),
+    ]
 
 
 @pytest.mark.parametrize(("gale", "held"), [([9.5, 19.0], True), ([8.0, 19.0], True), ([8.0, 16.0], False)])
 def test_ratios_are_taken_round_by_round(gale: list[float], held: bool) -> None:
-    evaluate = traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.87).evaluate(
+    verdict = traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.87).evaluate(
         records(none=[10, 20], gale_l4=gale)
     )
-    assert evaluate is not None
-    assert evaluate["held"] is held
-    assert evaluate["low"] == min(gale[0] / 10, gale[1] / 20)
+    assert verdict is not None
+    assert verdict["held"] is held
+    assert verdict["low"] == min(gale[0] / 10, gale[1] / 20)
 
 
 def test_some_aims_are_bounds_from_above() -> None:
     aim = traffic.Aim("requests, kept", "requests", "gale l4", "HAProxy", 0.25, least=False)
     for gale, held in ((2.0, True), (3.0, False)):
-        evaluate = aim.evaluate(records(HAProxy=[10.0], gale_l4=[gale]))
-        assert evaluate is not None
-        assert (evaluate["held"], evaluate["at most"]) == (held, 0.25)
+        verdict = aim.evaluate(records(HAProxy=[10.0], gale_l4=[gale]))
+        assert verdict is not None
+        assert (verdict["held"], verdict["at most"]) == (held, 0.25)
 
 
-def test_what_was_not_measured_is_not_judged() -> None:
+def test_an_aim_that_was_not_measured_has_no_verdict() -> None:
     assert traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.9).evaluate(records(gale_l4=[1.0])) is None
 
 
-def test_aims_are_about_cases_that_there_are() -> None:
+def test_aims_refer_to_existing_cases() -> None:
     assert {aim.case for aim in traffic.aims()} == set(traffic.cases())
     assert {aim.case for aim in change.aims()} == {scenario.name for scenario in (*scenarios(), HOLDER_DIES)}
 
@@ -130,14 +135,14 @@ def test_connections_of_a_dead_node_are_counted_apart() -> None:
     counts.answered("node-0", 0.5)
     counts.fail(Failure(100.25, "refused"))
     broken = [Broken(100.1, "node-2", "reset"), Broken(100.2, "node-1", "closed")]
-    found = {
+    figures = {
         name: value for name, (_, value) in change.figures([RequestCounts(), counts], broken, 100.0, "node-2").items()
     }
-    assert found["failed requests"] == 1
-    assert found["last failed request"] == pytest.approx(0.25)
-    assert found["p99"] < 1.1
-    assert found["slowest"] > 490
-    assert (found["broken connections"], found["broken connections of living nodes"]) == (2, 1)
+    assert figures["failed requests"] == 1
+    assert figures["last failed request"] == pytest.approx(0.25)
+    assert figures["p99"] < 1.1
+    assert figures["slowest"] > 490
+    assert (figures["broken connections"], figures["broken connections of living nodes"]) == (2, 1)
     alive = change.figures([RequestCounts(), counts], broken, 100.0, "")
     assert alive["broken connections of living nodes"] == ("", 2.0)
 
