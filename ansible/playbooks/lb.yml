@@ -1,11 +1,11 @@
-# Load balancers: installed, configured, upgraded. A second run changes nothing.
+# Install, configure or upgrade the load balancers. A second run changes nothing.
 ---
-- name: Those that do not run yet are started together, for one alone has no quorum
+- name: Start new load balancers together, because one alone has no quorum
   hosts: load_balancers
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Look at what runs
+    - name: Find out which services are running
       ansible.builtin.service_facts:
 
     - name: Install, configure and start
@@ -13,7 +13,7 @@
         name: gale_lb
       when: ansible_facts.services["gale-lb.service"].state | default("") != "running"
 
-- name: Changes are made at one after the other, each when all of them take part
+- name: Update the load balancers one at a time, each while the cluster is complete
   hosts: load_balancers
   become: true
   serial: 1
@@ -31,7 +31,7 @@
     - name: Restart what has changed
       ansible.builtin.meta: flush_handlers
 
-    - name: Wait until this one takes part again
+    - name: Wait until this one has rejoined the cluster
       ansible.builtin.include_role:
         name: gale_lb
         tasks_from: whole

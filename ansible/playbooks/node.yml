@@ -1,4 +1,4 @@
-# Nodes: installed, configured, upgraded, one after the other. A second run changes nothing. The load balancers come first.
+# Install, configure or upgrade the nodes, one at a time. Run lb.yml first. A second run changes nothing.
 ---
 - name: Nodes
   hosts: nodes
@@ -6,7 +6,7 @@
   serial: 1
   any_errors_fatal: true
   tasks:
-    - name: Stop here if it is a load balancer too, whose certificate would be replaced
+    - name: Refuse a node that is also a load balancer, whose certificate would be replaced
       ansible.builtin.assert:
         that: inventory_hostname not in groups["load_balancers"]
         fail_msg: "{{ inventory_hostname }} is listed as a load balancer and as a node: a machine is one of them"

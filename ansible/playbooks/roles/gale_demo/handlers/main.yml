@@ -1,4 +1,4 @@
-# The node gets no new connections meanwhile, and those that it has may end first: gale-node drains it when it stops.
+# Stopping gale-node drains the node, so it gets no new connections and its open ones can finish before the restart.
 ---
 - name: Drain the node
   ansible.builtin.systemd_service:
@@ -12,7 +12,7 @@
     state: restarted
   listen: Restart gale-demo
 
-- name: Let the node take part again
+- name: Start the node's agent again
   ansible.builtin.systemd_service:
     name: gale-node.service
     state: started

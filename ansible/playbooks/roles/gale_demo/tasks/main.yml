@@ -1,5 +1,5 @@
 ---
-- name: Describe the service
+- name: Write the service's unit file
   ansible.builtin.template:
     src: gale-demo.service.j2
     dest: /etc/systemd/system/gale-demo.service

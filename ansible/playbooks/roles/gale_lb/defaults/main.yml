@@ -1,13 +1,13 @@
 ---
 gale_lb_clients_port: 8080
-# the port on the nodes
+# This is the port on the nodes.
 gale_lb_target_port: 80
 gale_lb_mode: l4
 gale_lb_checks_timeout: '{{ gale_checks_timeout | default("5s") }}'
 gale_lb_black_list_after_fails: 5
 gale_lb_black_list_expiry: 5m
-# further keys of [public_interface] and of [forwarding], as they stand in lb.toml
+# These are additional keys for [public_interface] and [forwarding], written as in lb.toml.
 gale_lb_public_more: ""
 gale_lb_forwarding_more: ""
-# further tables of lb.toml
+# These are additional tables for lb.toml.
 gale_lb_more: ""

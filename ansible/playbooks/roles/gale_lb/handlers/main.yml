@@ -1,5 +1,5 @@
 ---
-# One that was only just started has its configuration.
+# A gale-lb that was only just started already has the new configuration, so it is not restarted.
 - name: Restart gale-lb
   ansible.builtin.systemd_service:
     name: gale-lb.service

@@ -11,7 +11,7 @@
     gale_package_role: lb
     gale_package_holder: "{{ gale_address }}"
 
-- name: Know the WireGuard keys
+- name: Collect the WireGuard keys
   ansible.builtin.include_role:
     name: gale_package
     tasks_from: wireguard_keys

@@ -1,7 +1,7 @@
 ---
 - name: Wait for the whole cluster
   block:
-    - name: Ask until every load balancer leads or follows
+    - name: Poll until every load balancer is the leader or a follower
       ansible.builtin.command:
         argv:
           - gale-ctl
@@ -21,7 +21,7 @@
       retries: 90
       delay: 2
   rescue:
-    - name: Say what the cluster lacks
+    - name: Report why the cluster is incomplete
       ansible.builtin.fail:
         msg: >-
           The cluster is not whole:

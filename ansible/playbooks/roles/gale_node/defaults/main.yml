@@ -1,5 +1,5 @@
 ---
 gale_node_name: '{{ inventory_hostname | split(".") | first }}'
 gale_node_weight: 1
-# further tables of node.toml, as they stand there, such as [health]
+# These are additional tables for node.toml, such as [health], written as in that file.
 gale_node_more: ""

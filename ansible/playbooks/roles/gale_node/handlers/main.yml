@@ -1,5 +1,6 @@
 ---
-# One that was only just started has its configuration. A restart waits until a load balancer answers, which may be never.
+# A gale-node that was only just started already has the new configuration. A restart waits until a load balancer
+# replies, which may never happen.
 - name: Restart gale-node
   ansible.builtin.systemd_service:
     name: gale-node.service

@@ -11,7 +11,7 @@
     gale_package_role: node
     gale_package_holder: "{{ gale_node_name }}"
 
-- name: Run something to forward to
+- name: Run the demo server
   ansible.builtin.include_role:
     name: gale_demo
   when: gale_demo | default(false) | bool

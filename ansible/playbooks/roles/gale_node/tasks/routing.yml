@@ -1,7 +1,7 @@
 ---
 - name: Wait for the node
   block:
-    - name: Ask until the node gets traffic, or an operator has drained it
+    - name: Poll until the node gets traffic, or an operator has drained it
       ansible.builtin.command:
         argv:
           - gale-ctl
@@ -18,7 +18,7 @@
       retries: 60
       delay: 1
   rescue:
-    - name: Say how the node stands
+    - name: Report why the node gets no traffic
       ansible.builtin.fail:
         msg: >-
           Node {{ gale_node_name }} gets no traffic:

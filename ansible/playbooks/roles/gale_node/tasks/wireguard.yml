@@ -1,6 +1,6 @@
-# The invitation stays on the node, so that a second run changes nothing. Its key is worthless by then.
+# The invitation is kept on the node, so that a second run changes nothing. By then its key is no longer valid.
 ---
-- name: Know the WireGuard keys
+- name: Collect the WireGuard keys
   ansible.builtin.include_role:
     name: gale_package
     tasks_from: wireguard_keys

@@ -7,7 +7,7 @@
       scripts/deb on a machine with that release, and bring what it builds here
     quiet: true
 
-- name: Bring the package
+- name: Copy the package
   ansible.builtin.copy:
     src: "{{ gale_package_file }}"
     dest: /var/cache/apt/archives/{{ gale_package_file | basename }}
@@ -15,7 +15,7 @@
     group: root
     mode: "0644"
 
-- name: Install, with the lists of packages renewed only when that fails
+- name: Install, and update the package lists only if that fails
   block:
     - name: Install the package
       ansible.builtin.apt:
@@ -23,7 +23,7 @@
         install_recommends: false
       notify: Another version of gale is installed
   rescue:
-    - name: Renew the lists of packages
+    - name: Update the package lists
       ansible.builtin.apt:
         update_cache: true
 
@@ -33,7 +33,7 @@
         install_recommends: false
       notify: Another version of gale is installed
 
-- name: Make the authority
+- name: Create the certificate authority
   ansible.builtin.command:
     argv: ["{{ gale_package_ctl }}", tls, init, --directory, "{{ gale_authority }}"]
     creates: "{{ gale_authority }}/ca.key"
@@ -41,12 +41,12 @@
   become: false
   run_once: true
 
-- name: Look at the authority that the machine knows
+- name: Check which certificate authority the machine trusts
   ansible.builtin.stat:
     path: /etc/gale/tls/ca.crt
   register: gale_package_known
 
-- name: Stop here if that is another one
+- name: Stop if the machine trusts a different authority
   ansible.builtin.assert:
     that:
       - not gale_package_known.stat.exists or gale_package_known.stat.checksum ==
@@ -56,7 +56,7 @@
       there, or follow "When a key is stolen" in docs/SECURITY.md to change it.
     quiet: true
 
-- name: Make the machine's certificate, and a new one when its end is near
+- name: Issue the machine's certificate, or renew it if it expires soon
   ansible.builtin.command:
     argv:
       - "{{ gale_package_ctl }}"
@@ -71,7 +71,7 @@
   delegate_to: localhost
   become: false
 
-# Read again by what runs, without a restart.
+# Running programs reload their certificates without a restart.
 - name: Hand out certificates
   ansible.builtin.copy:
     src: "{{ gale_authority }}/{{ item.from }}"

@@ -1,4 +1,4 @@
-# gale_wireguard_keys: load balancer -> its public key
+# These tasks set gale_wireguard_keys, which maps each load balancer to its public key.
 ---
 - name: Read the WireGuard key of every load balancer, and make those that are missing
   ansible.builtin.command: gale-ctl wireguard key
