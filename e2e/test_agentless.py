@@ -23,9 +23,9 @@ REMOVED_WITHIN_S = 10.0
 
 
 def ctl(lab: Lab, *words: str) -> Any:
-    told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    assert told.returncode == 0, told.stderr
-    return json.loads(told.stdout)
+    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
 
 
 def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
@@ -33,7 +33,7 @@ def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
 
 
 def missing_phase(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str | None:
-    now = [each.get(node, "unknown") for each in phases(watch, lab)]
+    now = [by_node.get(node, "unknown") for by_node in phases(watch, lab)]
     return None if len(now) == len(lab.servers) and set(now) <= set(wanted) else f"{node} {wanted}: it is {now}"
 
 
@@ -55,7 +55,7 @@ def tables(weights: dict[str, int]) -> str:
     )
 
 
-def test_a_dead_node_is_out_and_returns(lab: Lab) -> None:
+def test_a_dead_node_is_removed_and_returns(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         lab.kill("node-1")
@@ -88,7 +88,7 @@ def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, 
 
 
 @pytest.mark.thorough("many commands")
-def test_operators_drain_ban_and_weigh_them_as_all_others(lab: Lab) -> None:
+def test_listed_nodes_can_be_drained_banned_and_weighted(lab: Lab) -> None:
     assert ctl(lab, "node", "weight", "node-0", "9")["weight"] == 9
     assert ctl(lab, "node", "weight", "node-0", "own")["weight"] == 1
     assert ctl(lab, "node", "drain", "node-1", "--wait")["ended"]
@@ -127,13 +127,13 @@ def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) ->
             settled_s = time.monotonic()
             until(lambda: None if traffic.between(settled_s).ok > 100 else "requests", within_s=10)
             assert "node-2" not in traffic.between(settled_s).nodes
-            open_ones = "requests on open connections to node-2"
-            until(lambda: None if "node-2" in kept.between(settled_s).nodes else open_ones, within_s=5)
+            awaited = "requests on open connections to node-2"
+            until(lambda: None if "node-2" in kept.between(settled_s).nodes else awaited, within_s=5)
         until(lambda: missing_phase(watch, lab, "node-2", "left"), within_s=10)
         reload_all({"node-0": 1, "node-1": 1, "node-2": 1})
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         assert weight() == 1
     assert [helpers.logged(lab, name, "to=failed") for name in order] == failed
-    for each in (kept, traffic):
-        assert each.final is not None
-        assert not each.final.total.failed, each.final.total.failures
+    for feed in (kept, traffic):
+        assert feed.final is not None
+        assert not feed.final.total.failed, feed.final.total.failures

@@ -29,15 +29,17 @@ def run_ctl(lab: Lab, at: str, *arguments: str) -> Result:
 
 
 def ctl(lab: Lab, *arguments: str, at: str = "lb-0") -> Any:
-    done = run_ctl(lab, at, *arguments)
-    assert done.exit_code == 0, done.output
-    return json.loads(done.stdout)
+    result = run_ctl(lab, at, *arguments)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
 
 
 def succeeds(lab: Lab, *arguments: str, at: str = "lb-0") -> None:
     """Repeat a command until the cluster is ready for it."""
     until(
-        lambda: done.output if (done := run_ctl(lab, at, *arguments)).exit_code else None, STARTS_WITHIN_S, pause_s=0.5
+        lambda: result.output if (result := run_ctl(lab, at, *arguments)).exit_code else None,
+        STARTS_WITHIN_S,
+        pause_s=0.5,
     )
 
 
@@ -60,7 +62,7 @@ def answers(lab: Lab, at: str, port: int, count: int, client: str = "") -> Count
 
 
 def settings(lab: Lab, at: str) -> dict[str, Any]:
-    nodes = {each["id"]: (each["phase"], each["weight"]) for each in ctl(lab, "node", "list", at=at)}
+    nodes = {node["id"]: (node["phase"], node["weight"]) for node in ctl(lab, "node", "list", at=at)}
     shown = (("service", "list"), ("config", "history"), ("client", "list"))
     return {"nodes": nodes, **{words[0]: ctl(lab, *words, at=at) for words in shown}}
 

@@ -1,4 +1,4 @@
-"""The measurement of bench/traffic.py in its shortest form: that its figures are there, and those of what it says."""
+"""Runs the measurement of bench/traffic.py in its shortest form, and checks that its figures are plausible."""
 
 import os
 
@@ -20,20 +20,22 @@ pytestmark = [
 KEPT = "requests, kept"
 
 
-def asked(testbed: ForwarderLab, name: str) -> dict[str, load_generators.Figures]:
-    """Requests through all that one contestant's turn brings."""
-    with contestants.CONTESTANTS[name](testbed) as found:
+def measure(testbed: ForwarderLab, name: str) -> dict[str, load_generators.Figures]:
+    """Measure requests on persistent connections through every setup of one contestant."""
+    with contestants.CONTESTANTS[name](testbed) as setups:
         testbed.tune_links()
-        return {it.contestant: load_generators.client_cases()[KEPT](testbed, it, 1) for it in found}
+        return {setup.contestant: load_generators.client_cases()[KEPT](testbed, setup, 1) for setup in setups}
 
 
-def test_gale_and_haproxy_take_turns_in_one_box() -> None:
+def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
     with forwarder_lab(checkout_prefix("gale-bench")) as testbed:
         contestants.detach_gale(testbed)
-        figures = asked(testbed, "HAProxy") | asked(testbed, "gale")
+        figures = measure(testbed, "HAProxy") | measure(testbed, "gale")
     assert set(figures) == {"HAProxy", "gale l2", "gale l3", "gale l4"}
-    for contestant, found in figures.items():
-        assert found["requests"][1] > 0, contestant
-        assert 0 < found["p50"][1] <= found["p99"][1] <= found["p99.9"][1], contestant
-        _, per_request_us = found["forwarder's CPU"]
-        assert 0 < per_request_us * 1e-6 * found["requests"][1] < 1.3, f"{contestant}: more than the forwarder's core"
+    for contestant, measured in figures.items():
+        assert measured["requests"][1] > 0, contestant
+        assert 0 < measured["p50"][1] <= measured["p99"][1] <= measured["p99.9"][1], contestant
+        _, per_request_us = measured["forwarder's CPU"]
+        assert 0 < per_request_us * 1e-6 * measured["requests"][1] < 1.3, (
+            f"{contestant}: more than the forwarder's core"
+        )

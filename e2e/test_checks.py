@@ -76,10 +76,12 @@ def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
 def block_floating_sources(lab: Lab, node: str) -> None:
     """Make a node's firewall drop HTTP packets from the floating source addresses."""
     rules = "".join(
-        f"{'ip6' if ':' in each else 'ip'} saddr {each} tcp dport 80 drop; " for each in lab.topology.sources
+        f"{'ip6' if ':' in source else 'ip'} saddr {source} tcp dport 80 drop; " for source in lab.topology.sources
     )
-    done = lab.run(node, ["nft", f"table inet strict {{ chain in {{ type filter hook input priority 0; {rules}}}; }}"])
-    assert not done.returncode, done.stderr
+    result = lab.run(
+        node, ["nft", f"table inet strict {{ chain in {{ type filter hook input priority 0; {rules}}}; }}"]
+    )
+    assert not result.returncode, result.stderr
 
 
 def responding_nodes(lab: Lab) -> set[str]:
@@ -102,7 +104,7 @@ def test_the_holder_is_not_outvoted_about_its_source(lab: Lab) -> None:
 
 @pytest.mark.thorough("it waits for timeouts")
 @pytest.mark.lab(SITE)
-def test_closed_ways_of_every_mode_are_named(lab: Lab) -> None:
+def test_blocked_data_paths_are_reported_in_every_mode(lab: Lab) -> None:
     """A gale-node that is killed leaves its machine set up for l2 and l3, but one that is stopped does not."""
     for name, how in (("node-0", signal.SIGKILL), ("node-1", signal.SIGTERM)):
         os.kill(lab.running(name)["agent"].pid, how)
@@ -123,7 +125,7 @@ def test_closed_ways_of_every_mode_are_named(lab: Lab) -> None:
     block_floating_sources(lab, "node-1")
     until(lambda: mismatch(nodes(), {"default": 1, "l2": 2, "l3": 2}), within_s=15)
     until(lambda: mismatch(responding_nodes(lab), {"node-0"}), within_s=15)
-    for each in lab.topology.lbs:
-        assert status_page(lab, each.name)["troubles"]["ways to nodes"].startswith(
+    for lb in lab.topology.lbs:
+        assert status_page(lab, lb.name)["troubles"]["ways to nodes"].startswith(
             "node node-1 answers checks, but not at"
         )

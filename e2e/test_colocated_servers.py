@@ -37,9 +37,9 @@ Endpoint = tuple[str, int]
 
 
 def run(lab: Lab, name: str, command: str) -> str:
-    done = lab.run(name, command.split())
-    assert not done.returncode, done.stderr
-    return done.stdout
+    result = lab.run(name, command.split())
+    assert not result.returncode, result.stderr
+    return result.stdout
 
 
 def connect(lab: Lab, client: str, endpoint: Endpoint, kind: int = socket.SOCK_STREAM) -> socket.socket:
@@ -142,7 +142,7 @@ def ctl(lab: Lab, words: str) -> str:
 
 
 @pytest.mark.lab(ONE_ARM)
-def test_header_retries_and_bans_hold_there(lab: Lab) -> None:
+def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab) -> None:
     """Two of the servers stop listening, while their checks on another port still pass."""
     names, service_endpoints = prepared(lab)
     keys = "".join(f" --address {address}" for address, _ in service_endpoints) + "".join(
@@ -206,8 +206,8 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
             for name, connection in kept:
                 transfer(name, connection)
         with lab.watch() as watch:
-            asked = [server for lb, server in zip(names, lab.servers, strict=True) if lb in alive]
-            until(lambda: view.missing_for_removal(watch.latest, asked, victim), within_s=20)  # noqa: B023
+            surviving_servers = [server for lb, server in zip(names, lab.servers, strict=True) if lb in alive]
+            until(lambda: view.missing_for_removal(watch.latest, surviving_servers, victim), within_s=20)  # noqa: B023
         for client, endpoint in paths:
             reaches_all(lab, client, endpoint, alive)
         if not holds:
@@ -217,15 +217,15 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
 
 
 def missing_text(lab: Lab, route: str, words: str) -> str | None:
-    said = run(lab, "lb-0", f"curl -s http://127.0.0.1:5556/{route}")
-    return None if words in said else f"/{route} lacks {words}: {said[:200]}"
+    body = run(lab, "lb-0", f"curl -s http://127.0.0.1:5556/{route}")
+    return None if words in body else f"/{route} lacks {words}: {body[:200]}"
 
 
 def unanswered(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str]) -> str | None:
     url = f"http://{endpoint[0]}:{endpoint[1]}/?[1-60]"
-    said = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
-    names = {line.split()[0] for line in said.stdout.splitlines()}
-    return None if names == set(servers) and not said.returncode else f"{client} reaches {names} at {endpoint}"
+    result = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
+    names = {line.split()[0] for line in result.stdout.splitlines()}
+    return None if names == set(servers) and not result.returncode else f"{client} reaches {names} at {endpoint}"
 
 
 @pytest.mark.discards

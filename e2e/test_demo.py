@@ -25,7 +25,7 @@ def wait_until_half_started(demo: "subprocess.Popen[str]") -> None:
 
 
 @pytest.mark.timeout(2 * WAIT_S * TIMEOUT_FACTOR)
-def test_one_round_ends_well_and_leaves_nothing() -> None:
+def test_one_round_passes_and_leaves_nothing_behind() -> None:
     demo = subprocess.run(
         [*DEMO, "--watched", "0.6"], capture_output=True, text=True, timeout=WAIT_S * TIMEOUT_FACTOR, check=False
     )

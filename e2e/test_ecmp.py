@@ -43,7 +43,7 @@ needs_frr = pytest.mark.skipif(not Path(FRR, "bgpd").exists(), reason="FRR is no
 
 
 def with_lab_addresses(text: str) -> str:
-    return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda found: LAB_ADDRESSES[found[0]], text)
+    return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda match: LAB_ADDRESSES[match[0]], text)
 
 
 def configurations(page: str) -> tuple[str, str, str]:
@@ -92,8 +92,8 @@ def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) ->
 def missing_next_hops(lab: Lab, *names: str) -> str | None:
     """Return None once the router's next hops are exactly these load balancers."""
     routes = lab.run("client", ["ip", "route", "show", SERVICE, "proto", "bird"]).stdout
-    found = set(re.findall(r"via (\S+)", routes))
-    return None if found == {LOAD_BALANCERS[name] for name in names} else f"{names}, not {routes}"
+    gateways = set(re.findall(r"via (\S+)", routes))
+    return None if gateways == {LOAD_BALANCERS[name] for name in names} else f"{names}, not {routes}"
 
 
 def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
@@ -103,7 +103,7 @@ def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
 
 
 @pytest.mark.discards
-def test_connections_go_on_when_a_router_spreads_them_anew(
+def test_connections_survive_when_the_router_redistributes_them(
     lab: Lab, routing_daemons: None, faults: HostFaults, tmp_path: Path
 ) -> None:
     lab.run("client", ["ip", "route", "delete", SERVICE])  # Remove the static route that the lab has added.
@@ -117,12 +117,12 @@ def test_connections_go_on_when_a_router_spreads_them_anew(
         faults.isolate("lb-1")  # This simulates the death of its machine.
         lab.kill("lb-1")
         until(lambda: missing_next_hops(lab, "lb-0", "lb-2"), STARTS_WITHIN_S)
-        asked_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(asked_s) else "a round more", STARTS_WITHIN_S)
+        since_s = time.monotonic()
+        until(lambda: None if flows.has_round_since(since_s) else "a round more", STARTS_WITHIN_S)
         assert flows.broken == [], "its machine died"
 
         lab.stop("lb-2")
         until(lambda: missing_next_hops(lab, "lb-0"), STARTS_WITHIN_S)
-        asked_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(asked_s) else "a round more", STARTS_WITHIN_S)
+        since_s = time.monotonic()
+        until(lambda: None if flows.has_round_since(since_s) else "a round more", STARTS_WITHIN_S)
         assert flows.broken == [], "gale-lb was stopped"

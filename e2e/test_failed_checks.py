@@ -29,8 +29,8 @@ def listen(lab: Lab, name: str, address: str, port: int) -> socket.socket:
 
 
 def connect(lab: Lab, port: int, through: int = 0) -> socket.socket:
-    place = str(lab.topology.lbs[through].public), port
-    return netns.inside(lab.topology.client.namespace, partial(socket.create_connection, place, WAIT_S))
+    endpoint = str(lab.topology.lbs[through].public), port
+    return netns.inside(lab.topology.client.namespace, partial(socket.create_connection, endpoint, WAIT_S))
 
 
 def table(name: str, port: int, target_port: int, member: str, more: str = "") -> str:
@@ -42,9 +42,9 @@ def wait_for_members(lab: Lab, names: list[str], count: int) -> None:
 
     def missing(lb: str) -> str | None:
         shown = status_page(lab, lb)
-        found = {each["name"]: each["nodes"] for each in shown["services"] if each["name"] in names}
+        members = {service["name"]: service["nodes"] for service in shown["services"] if service["name"] in names}
         written = shown["cluster"]["generation"] == shown["cluster"]["committed"]
-        return mismatch((found, written), (dict.fromkeys(names, count), True))
+        return mismatch((members, written), (dict.fromkeys(names, count), True))
 
     for lb in lab.topology.lbs:
         until(partial(missing, lb.name), within_s=20, pause_s=0.2)
@@ -78,7 +78,7 @@ def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
     lab.run("node-2", ["ip", "address", "add", OTHER, "dev", "lo"])
     old, new = table("moving", 7100, 7101, "node-1"), table("moving", 7100, 7102, OTHER, "check = { tcp = true }")
     with listen(lab, "node-1", "", 7101) as first, listen(lab, "node-2", OTHER, 7102) as second:
-        threads = [threading.Thread(target=serve, args=(each,)) for each in (first, second)]
+        threads = [threading.Thread(target=serve, args=(listener,)) for listener in (first, second)]
         threads.append(threading.Thread(target=ask))
         edit(lab, lambda text: text + old)
         wait_for_members(lab, ["moving"], 1)
@@ -112,7 +112,7 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         with lab.store.config("node-0").open("a") as file:
             file.write(f'\n[health]\ntcp = {PORT}\ninterval = "300ms"\nfall = 3\n')
         os.kill(lab.running("node-0")["agent"].pid, signal.SIGHUP)
-        edit(lab, lambda text: text + "".join(table(n, ports[n], PORT, *each[1:]) for n, each in services.items()))
+        edit(lab, lambda text: text + "".join(table(n, ports[n], PORT, *spec[1:]) for n, spec in services.items()))
         wait_for_members(lab, list(services), 1)
         clients, servers = {}, {}
         for number, (name, (machine, _, _)) in enumerate(services.items()):
@@ -127,7 +127,7 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         for name, client in clients.items():
             servers[name].sendall(b"!")
             assert client.recv(1) == b"!", name
-        failures = {each["name"]: each["failures"] for each in status_page(lab)["services"]}
+        failures = {service["name"]: service["failures"] for service in status_page(lab)["services"]}
         assert all("Connection refused" in failures[name][0]["reason"] for name in services), failures
 
         for name in listeners:

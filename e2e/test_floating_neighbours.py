@@ -22,9 +22,9 @@ OPTIONS = SITE
 
 
 def ip(lab: Lab, name: str, *words: str) -> str:
-    done = lab.run(name, ["ip", *words])
-    assert not done.returncode, done.stderr
-    return done.stdout
+    result = lab.run(name, ["ip", *words])
+    assert not result.returncode, result.stderr
+    return result.stdout
 
 
 def mac_of(lab: Lab, name: str) -> str:
@@ -66,7 +66,7 @@ def test_idle_load_balancers_send_keepalives(lab: Lab) -> None:
 
 
 @pytest.mark.discards
-def test_the_last_one_restarts_alone_and_then_names_a_rival(lab: Lab, faults: HostFaults) -> None:
+def test_the_last_load_balancer_restarts_alone_and_reports_an_address_conflict(lab: Lab, faults: HostFaults) -> None:
     for name in ("lb-1", "lb-2"):
         faults.isolate(name)
         lab.kill(name)

@@ -39,9 +39,9 @@ class Connection(NamedTuple):
 
 
 def ctl(lab: Lab, words: str) -> Any:
-    done = gale(lab, "lb-0", "ctl", *words.split(), "-o", "json", "--server", lab.servers[0])
-    assert not done.returncode, done.stderr or done.stdout
-    return json.loads(done.stdout)
+    result = gale(lab, "lb-0", "ctl", *words.split(), "-o", "json", "--server", lab.servers[0])
+    assert not result.returncode, result.stderr or result.stdout
+    return json.loads(result.stdout)
 
 
 def open_socket(lab: Lab, instance: str, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
@@ -67,11 +67,11 @@ def servers(lab: Lab, nodes: Sequence[str], kind: int = socket.SOCK_STREAM) -> I
     """Open a socket for the service on each node, and remove the service in the end."""
     with ExitStack() as stack:
         sockets = {stack.enter_context(open_socket(lab, node, "::", kind)): node for node in nodes}
-        for each in sockets:
-            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            each.bind(("::", SERVERS_PORT))
+        for sock in sockets:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(("::", SERVERS_PORT))
             if kind == socket.SOCK_STREAM:
-                each.listen()
+                sock.listen()
         stack.callback(gale, lab, "lb-0", "ctl", "service", "remove", SERVICE, "--server", lab.servers[0])
         yield sockets
 
@@ -112,7 +112,7 @@ def assert_ended(lab: Lab, connections: Sequence[Connection], reason: str) -> No
         assert_reset(connection.client)
         assert_reset(connection.server)
     parts = ctl(lab, f"flows resets --service {SERVICE}")["load_balancers"]
-    recorded = [(each["client_port"], each["node"], each["reason"]) for part in parts for each in part["resets"]]
+    recorded = [(reset["client_port"], reset["node"], reset["reason"]) for part in parts for reset in part["resets"]]
     for connection in connections:
         assert recorded.count((connection.client.getsockname()[1], connection.node, reason)) == 1, recorded
 
@@ -157,12 +157,12 @@ def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) ->
         connections = connect_to_each(lab, listening, stack)
         ctl(lab, f"node ban {nodes[1]}")
         try:
-            assert_ended(lab, [each for each in connections if each.node == nodes[1]], "node_banned")
+            assert_ended(lab, [connection for connection in connections if connection.node == nodes[1]], "node_banned")
         finally:
             ctl(lab, f"node unban {nodes[1]}")
         lab.wait_routing(STARTS_WITHIN_S)
-        others = [each for each in connections if each.node != nodes[1]]
-        assert established(lab) == {each.client.getsockname()[1] for each in others}, "no flow comes back"
+        others = [connection for connection in connections if connection.node != nodes[1]]
+        assert established(lab) == {connection.client.getsockname()[1] for connection in others}, "no flow comes back"
 
         set_service(lab, nodes[1:], header)  # The connections of a member that is merely removed continue.
         for connection in others:
@@ -221,5 +221,5 @@ def test_a_udp_flow_stays_in_a_drain_and_leaves_a_member_that_is_removed(lab: La
         set_service(lab, nodes[1:], "--protocol udp")
         reaches("lb-1")
         parts = ctl(lab, f"flows resets --service {SERVICE}")
-        udp = [each for part in parts["load_balancers"] for each in part["resets"] if each["protocol"] == "udp"]
-        assert [(each["node"], each["reason"]) for each in udp] == [("node-0", "member_removed")]
+        udp = [reset for part in parts["load_balancers"] for reset in part["resets"] if reset["protocol"] == "udp"]
+        assert [(reset["node"], reset["reason"]) for reset in udp] == [("node-0", "member_removed")]

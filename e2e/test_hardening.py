@@ -38,12 +38,12 @@ def as_nobody(lab: Lab, *words: str, server: str = "127.0.0.1") -> CompletedProc
 
 def status(lab: Lab, name: str = "lb-0") -> Any:
     """Return the cluster's status through the local socket, which works with TLS and without."""
-    asked = gale(lab, name, "ctl", "cluster", "status", "-o", "json", "--server", f"unix:{lab.store.state(name)}.sock")
-    return json.loads(asked.stdout) if asked.returncode in (0, 1) else None
+    result = gale(lab, name, "ctl", "cluster", "status", "-o", "json", "--server", f"unix:{lab.store.state(name)}.sock")
+    return json.loads(result.stdout) if result.returncode in (0, 1) else None
 
 
 def warnings(lab: Lab) -> list[str]:
-    return [each for lb in status(lab)["load_balancers"] for each in lb["warnings"]]
+    return [warning for lb in status(lab)["load_balancers"] for warning in lb["warnings"]]
 
 
 def edit(lab: Lab, name: str, change: Callable[[str], str]) -> None:
@@ -62,9 +62,9 @@ def restart(lab: Lab, name: str) -> None:
 
     def missing() -> str | None:
         lab.check_running(name)
-        found = status(lab, name)
-        roles = sorted(lb["role"] for lb in found["load_balancers"] if lb["attachments"]) if found else []
-        return None if roles == ["follower", "follower", "leader"] else f"a whole cluster: {found}"
+        reply = status(lab, name)
+        roles = sorted(lb["role"] for lb in reply["load_balancers"] if lb["attachments"]) if reply else []
+        return None if roles == ["follower", "follower", "leader"] else f"a whole cluster: {reply}"
 
     lab.stop(name)
     lab.start(name)
@@ -99,7 +99,7 @@ def test_tls_is_turned_on_without_an_outage_and_forwarding_outlives_every_gale_l
 
 def turn_tls_on(lab: Lab) -> None:
     """Follow the procedure of SECURITY.md under traffic."""
-    lbs, nodes = ([each.name for each in kind] for kind in (lab.topology.lbs, lab.topology.node_instances))
+    lbs, nodes = ([instance.name for instance in kind] for kind in (lab.topology.lbs, lab.topology.node_instances))
     certificates.issue_all(lab.store.tls, lab.topology)
     tables = {name: certificates.toml(lab.store.tls, name) for name in (*lbs, *nodes)}
     wait_for_holder(lab)
@@ -114,7 +114,7 @@ def turn_tls_on(lab: Lab) -> None:
         for name in nodes:
             edit(lab, name, lambda text, name=name: text + tables[name])
             reload(lab, name)
-        until(lambda: next((each for each in warnings(lab) if not each.endswith("nobody")), None), within_s=20)
+        until(lambda: next((warning for warning in warnings(lab) if not warning.endswith("nobody")), None), within_s=20)
         for name in lbs:
             edit(lab, name, lambda text: text.replace("optional = true\n", ""))
             restart(lab, name)
@@ -132,7 +132,7 @@ def stop_every_load_balancer(lab: Lab) -> None:
     def request_for(seconds: float) -> None:
         with lab.traffic(rate=50) as traffic:
             time.sleep(seconds)
-            until(lambda: None if any(each.ok + each.failed for each in traffic.totals.values()) else "requests", 10)
+            until(lambda: None if any(tally.ok + tally.failed for tally in traffic.totals.values()) else "requests", 10)
         assert traffic.final is not None
         assert not traffic.final.total.failures
 
@@ -150,7 +150,7 @@ def stop_every_load_balancer(lab: Lab) -> None:
 
     for name in ("lb-0", "lb-1"):
         lab.start(name)
-    until(lambda: None if (found := status(lab)) and found["quorum"] else "a quorum", UP_WITHIN_S)
+    until(lambda: None if (reply := status(lab)) and reply["quorum"] else "a quorum", UP_WITHIN_S)
     until(lambda: None if any(lb["addresses"] for lb in status(lab)["load_balancers"][:2]) else "a new holder", 30)
     with under_flows(lab, 5) as load:
         request_for(0.5)

@@ -24,23 +24,23 @@ def test_the_commands_for_l2_are_enough(lab: Lab) -> None:
     curl = ["curl", "--silent", "--max-time", "1", f"http://{address}:8080/"]
     assert not lab.run("client", curl).stdout
     for node in lab.topology.node_instances:
-        done = lab.run(node.name, ["sh", "-ec", commands.replace("203.0.113.10", address)])
-        assert not done.returncode, done.stderr
+        result = lab.run(node.name, ["sh", "-ec", commands.replace("203.0.113.10", address)])
+        assert not result.returncode, result.stderr
     until(lambda: None if lab.run("client", curl).stdout else "an answer", within_s=10)
     assert {lab.run("client", curl).stdout.strip() for _ in range(40)} == {"node-0", "node-1"}
 
 
 @pytest.mark.discards
 @pytest.mark.lab(LabOptions(load_balancers=1, nodes=2))
-def test_of_a_node_with_gale_node_both_checks_must_be_good(lab: Lab) -> None:
+def test_a_node_with_gale_node_and_an_active_check_must_pass_both(lab: Lab) -> None:
     def node() -> dict[str, str]:
-        told = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "node", "list", "-o", "json"]).stdout
-        return next((each for each in json.loads(told or "[]") if each["id"] == "node-0"), {})
+        output = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "node", "list", "-o", "json"]).stdout
+        return next((entry for entry in json.loads(output or "[]") if entry["id"] == "node-0"), {})
 
     def is_now(phase: str, checked_by: str) -> str | None:
         now = node()
-        right = (now.get("phase"), now.get("checked_by")) == (phase, checked_by)
-        return None if right else f"{phase}, checked by {checked_by}: {now}"
+        matches = (now.get("phase"), now.get("checked_by")) == (phase, checked_by)
+        return None if matches else f"{phase}, checked by {checked_by}: {now}"
 
     with lab.store.config("lb-0").open("a") as file:
         file.write('\n[[node]]\nname = "node-0"\ncheck = { tcp = 80 }\n')

@@ -41,9 +41,9 @@ LISTENS = (
 
 
 def ctl(lab: Lab, name: str, line: str, code: int = 0) -> str:
-    done = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", *shlex.split(line)], timeout_s=120)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stderr + done.stdout
+    result = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", *shlex.split(line)], timeout_s=120)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stderr + result.stdout
 
 
 def data(lab: Lab, name: str, line: str) -> Any:
@@ -77,7 +77,7 @@ def served_by(lab: Lab, *nodes: str) -> None:
 
 
 @pytest.mark.lab(test_minimal_config.OPTIONS)
-def test_the_members_of_the_ten_lines(lab: Lab, tmp_path: Path) -> None:
+def test_members_of_the_minimal_configuration_are_drained_removed_and_added(lab: Lab, tmp_path: Path) -> None:
     first, second = (str(node.private) for node in lab.topology.node_instances)
     own, text = str(lab.topology.instance("lb-1").private), minimal_config(lab)
     with gale_lb(lab, "lb-1", tmp_path, text) as log:
@@ -129,8 +129,8 @@ def test_three_load_balancers_are_edited_at_once_and_all_are_asked_before_a_chan
 
         def reported(count: int) -> str | None:
             problems = [lb["problems"] for lb in data(lab, "lb-0", "status")["load_balancers"]]
-            found = sum(unheld in each.get("service addresses", "") for each in problems)
-            return None if found == count else f"{count} load balancers that report it: {problems}"
+            reporting = sum(unheld in by_kind.get("service addresses", "") for by_kind in problems)
+            return None if reporting == count else f"{count} load balancers that report it: {problems}"
 
         until(lambda: reported(3), within_s=10)
         assert "none answers ARP" in ctl(lab, "lb-0", f"explain {client.public}:40000 {unheld}:81")

@@ -40,10 +40,10 @@ def gale_lb(lab: Lab, name: str, folder: Path, text: str) -> Iterator[Path]:
     config, log = folder / f"{name}.toml", folder / f"{name}.log"
     config.write_text(text)
     mounts = ""
-    for place in OWN_FOLDERS:
-        own = folder / name / place[1:]
+    for mount_point in OWN_FOLDERS:
+        own = folder / name / mount_point[1:]
         own.mkdir(parents=True, exist_ok=True)
-        mounts += f"mount --bind {own} {place} && "
+        mounts += f"mount --bind {own} {mount_point} && "
     command = f"{mounts}exec {sys.executable} -m gale.cli.lb --config {config}"
     with log.open("a") as output:
         running = subprocess.Popen(
@@ -72,8 +72,8 @@ def missing_routing(log: Path) -> str | None:
 
 def listening(lab: Lab, name: str) -> Sequence[str]:
     """Return the addresses on which a machine's programs listen for TCP or UDP."""
-    told = lab.run(name, ["ss", "--listening", "--tcp", "--udp", "--numeric", "--no-header"]).stdout
-    return [line.split()[4] for line in told.splitlines()]
+    output = lab.run(name, ["ss", "--listening", "--tcp", "--udp", "--numeric", "--no-header"]).stdout
+    return [line.split()[4] for line in output.splitlines()]
 
 
 def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: Path) -> None:
@@ -82,9 +82,9 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: P
     with gale_lb(lab, "lb-1", tmp_path, text) as log:
         until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
         assert {responding_node(lab, "lb-1") for _ in range(40)} == {"node-0", "node-1"}
-        places = listening(lab, "lb-1")
-        assert places
-        assert all(place.startswith("127.0.0.1:") for place in places), places
+        endpoints = listening(lab, "lb-1")
+        assert endpoints
+        assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
 
 
 def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
@@ -95,8 +95,8 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
     listed = f"{alone}\n[load_balancer_quorum]\naddresses = [{entries}]\n"
 
     def status(name: str) -> Mapping[str, Any]:
-        told = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", "cluster", "status", "-o", "json"]).stdout
-        return json.loads(told) if told.startswith("{") else {}
+        output = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", "cluster", "status", "-o", "json"]).stdout
+        return json.loads(output) if output.startswith("{") else {}
 
     def missing() -> str | None:
         for name in names:
@@ -107,16 +107,16 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> 
                 return f"three load balancers that route: {name} says {roles}, {phases}"
         return None
 
-    place = f"{lab.topology.instance('lb-1').private}:80"
-    with ExitStack() as later:
+    endpoint = f"{lab.topology.instance('lb-1').private}:80"
+    with ExitStack() as stack:
         with gale_lb(lab, "lb-1", tmp_path, alone) as log:
             until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
-            kept = later.enter_context(lab.traffic([place], rate=100, keep=True))
+            kept = stack.enter_context(lab.traffic([endpoint], rate=100, keep=True))
             until(lambda: None if sum(t.ok for t in kept.totals.values()) > 100 else "requests", within_s=10)
-        first = later.enter_context(gale_lb(lab, "lb-1", tmp_path, listed))
+        first = stack.enter_context(gale_lb(lab, "lb-1", tmp_path, listed))
         until(lambda: None if first.read_text().count("gale-lb is up") == 2 else "the first", within_s=STARTS_WITHIN_S)
         for name in names[1:]:
-            later.enter_context(gale_lb(lab, name, tmp_path, listed))
+            stack.enter_context(gale_lb(lab, name, tmp_path, listed))
         until(missing, within_s=STARTS_WITHIN_S)
         grown_s = time.monotonic()
         until(lambda: None if kept.between(grown_s).ok > 100 else "requests", within_s=10)

@@ -42,7 +42,7 @@ def configuration(lab: Lab) -> str:
     """Return a Prometheus configuration that scrapes every load balancer and node once a second."""
     topology = lab.topology
     tls = {"ca_file": str(lab.store.tls / "ca.crt")}
-    lbs, nodes = ([each.private for each in instances] for instances in (topology.lbs, topology.node_instances))
+    lbs, nodes = ([instance.private for instance in instances] for instances in (topology.lbs, topology.node_instances))
     jobs = [
         {"job_name": "gale", "scheme": "https", "tls_config": tls, "static_configs": [{"targets": at(lbs, 5556)}]},
         {"job_name": "gale-node", "static_configs": [{"targets": at(nodes, 5557)}]},
@@ -106,7 +106,7 @@ def alerts(ask: Ask) -> set[str]:
     return {alert["labels"]["alertname"] for alert in ask("alerts")["alerts"]}
 
 
-def test_every_metric_is_in_form(lab: Lab, ask: Ask) -> None:
+def test_promtool_accepts_every_metric(lab: Lab, ask: Ask) -> None:
     for name, url in (("lb-0", "http://127.0.0.1:5556/metrics"), ("node-0", "http://127.0.0.1:5557/metrics")):
         metrics = lab.run(name, ["curl", "--silent", url]).stdout
         checked = subprocess.run(
@@ -124,11 +124,11 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
     chosen = {"__rate_interval": "10s"}
     for variable in dashboard()["templating"]["list"]:
         if variable["type"] == "query":
-            asked = re.fullmatch(r"label_values\((.*), (\w+)\)", expand_variables(variable["definition"], chosen))
-            assert asked, variable["definition"]
-            label = asked[2]
-            until(lambda: None if run_query(ask, asked[1]) else asked[1], within_s=10)  # noqa: B023  done before the next
-            values = {each["metric"][label] for each in run_query(ask, asked[1])}
+            match = re.fullmatch(r"label_values\((.*), (\w+)\)", expand_variables(variable["definition"], chosen))
+            assert match, variable["definition"]
+            label = match[2]
+            until(lambda: None if run_query(ask, match[1]) else match[1], within_s=10)  # noqa: B023  done before the next
+            values = {series["metric"][label] for series in run_query(ask, match[1])}
             chosen[variable["name"]] = "|".join(sorted(values))
     assert (chosen["job"], chosen["nodes"], chosen["instance"].count("|")) == ("gale", "gale-node", 2)
     queries = [
@@ -145,8 +145,8 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
 
 
 def node_command(lab: Lab, what: str) -> None:
-    done = gale(lab, "client", "ctl", "node", what, "node-1", "--server", f"unix:{lab.store.state('lb-0')}.sock")
-    assert done.returncode == 0, done.stderr
+    result = gale(lab, "client", "ctl", "node", what, "node-1", "--server", f"unix:{lab.store.state('lb-0')}.sock")
+    assert result.returncode == 0, result.stderr
 
 
 def expand_variables(expression: str, chosen: dict[str, str]) -> str:
@@ -154,7 +154,7 @@ def expand_variables(expression: str, chosen: dict[str, str]) -> str:
     return re.sub(r"\$(\w+)", lambda name: chosen[name[1]], expression)
 
 
-def test_the_rules_see_a_load_balancer_die_and_nothing_before(lab: Lab, ask: Ask) -> None:
+def test_alerts_fire_when_a_load_balancer_dies_and_not_before(lab: Lab, ask: Ask) -> None:
     def unhealthy() -> str | None:
         rules = [rule for group in ask("rules")["groups"] for rule in group["rules"]]
         unhealthy = [rule["name"] for rule in rules if rule["health"] != "ok"]

@@ -24,18 +24,18 @@ def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
     """The status must have every key that a release has promised. Later releases may add keys."""
 
     def answers() -> list[dict[str, Any]]:
-        told = [gale(lab, lb.name, "ctl", "cluster", "status", "-o", "json") for lb in lab.topology.lbs]
-        return [json.loads(answer.stdout) for answer in told]
+        results = [gale(lab, lb.name, "ctl", "cluster", "status", "-o", "json") for lb in lab.topology.lbs]
+        return [json.loads(answer.stdout) for answer in results]
 
     def disagreement() -> str | None:
-        asked[:] = answers()
-        kinds = {json.dumps([status["leader"], status["generation"], status["nodes"]]) for status in asked}
-        reached = all(lb["role"] != "unreachable" for status in asked for lb in status["load_balancers"])
+        statuses[:] = answers()
+        kinds = {json.dumps([status["leader"], status["generation"], status["nodes"]]) for status in statuses}
+        reached = all(lb["role"] != "unreachable" for status in statuses for lb in status["load_balancers"])
         return None if len(kinds) == 1 and reached else f"one answer: there are {kinds}, all reached: {reached}"
 
-    asked: list[dict[str, Any]] = []
+    statuses: list[dict[str, Any]] = []
     until(disagreement, within_s=20)
-    for status in asked:
+    for status in statuses:
         lists = {"load_balancers", "nodes", "degraded"}
         assert set(status) >= {"leader", "term", "quorum", "generation", "applied_index", *lists}
         assert status["quorum"]
@@ -50,55 +50,57 @@ def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
             assert set(node["checks"]) == {lb["address"] for lb in status["load_balancers"]}
 
 
-def test_tables_for_people(lab: Lab) -> None:
+def test_status_and_node_list_print_readable_tables(lab: Lab) -> None:
     status = gale(lab, "lb-0", "ctl", "cluster", "status").stdout
     nodes = gale(lab, "lb-0", "ctl", "node", "list").stdout
     assert "3 of 3 nodes route" in status
     assert all(f"node-{i}" in nodes and f"10.77.2.{100 + i}" in nodes for i in range(3))
 
 
-def test_orders_are_carried_out_everywhere_and_told_as_events(lab: Lab) -> None:
-    def said(*arguments: str, server: str = "lb-0") -> Any:
+def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
+    def ctl(*arguments: str, server: str = "lb-0") -> Any:
         """Run gale-ctl on the client's machine through a Unix socket, which works across network namespaces."""
-        told = gale(lab, "client", "ctl", *arguments, "-o", "json", "--server", f"unix:{lab.store.state(server)}.sock")
-        assert told.returncode == 0, told.stderr
-        return json.loads(told.stdout)
+        events = gale(
+            lab, "client", "ctl", *arguments, "-o", "json", "--server", f"unix:{lab.store.state(server)}.sock"
+        )
+        assert events.returncode == 0, events.stderr
+        return json.loads(events.stdout)
 
-    until(lambda: None if said("cluster", "status")["leader"] else "a leader", within_s=10)
-    leader = said("cluster", "status")["leader"]
+    until(lambda: None if ctl("cluster", "status")["leader"] else "a leader", within_s=10)
+    leader = ctl("cluster", "status")["leader"]
     to = next(str(lb.private) for lb in lab.topology.lbs if str(lb.private) != leader.partition(":")[0])
-    assert said("cluster", "transfer", to, "--why", "tea")["leader"] == f"{to}:9090"
-    assert said("node", "weight", "node-1", "9")["weight"] == 9
-    assert said("node", "ban", "node-2", "--for", "1h")["phase"] == "banned"
-    assert said("node", "weight", "node-1", "own")["weight"] == 1
-    assert said("node", "unban", "node-2", "--why", "it was the cable")["phase"] == "joining"
+    assert ctl("cluster", "transfer", to, "--why", "tea")["leader"] == f"{to}:9090"
+    assert ctl("node", "weight", "node-1", "9")["weight"] == 9
+    assert ctl("node", "ban", "node-2", "--for", "1h")["phase"] == "banned"
+    assert ctl("node", "weight", "node-1", "own")["weight"] == 1
+    assert ctl("node", "unban", "node-2", "--why", "it was the cable")["phase"] == "joining"
     lab.wait_routing(10)
 
     def disagreement() -> str | None:
-        kinds = {json.dumps(said("events", "--last", "0", server=lb.name)) for lb in lab.topology.lbs}
+        kinds = {json.dumps(ctl("events", "--last", "0", server=lb.name)) for lb in lab.topology.lbs}
         return None if len(kinds) == 1 else "the same events at every load balancer"
 
     until(disagreement, within_s=5)
-    told = said("events", "--last", "0")
-    assert [event["sequence"] for event in told] == list(range(told[0]["sequence"], told[-1]["sequence"] + 1))
-    assert [event["index"] for event in told] == sorted(event["index"] for event in told)
-    causes = [event["cause"] for event in told if event["who"].startswith("root on")]
+    events = ctl("events", "--last", "0")
+    assert [event["sequence"] for event in events] == list(range(events[0]["sequence"], events[-1]["sequence"] + 1))
+    assert [event["index"] for event in events] == sorted(event["index"] for event in events)
+    causes = [event["cause"] for event in events if event["who"].startswith("root on")]
     assert "an operator asks for it: tea" in causes
     assert "an operator lifts its ban: it was the cable" in causes
-    assert f"{to}:9090" in [event["after"] for event in told if event["subject"] == "leader"]
+    assert f"{to}:9090" in [event["after"] for event in events if event["subject"] == "leader"]
 
 
-def test_a_drain_that_is_waited_for_ends_with_the_flows_and_costs_no_request(lab: Lab) -> None:
-    def told(*words: str) -> Any:
+def test_drain_with_wait_returns_when_the_flows_have_ended_and_fails_no_request(lab: Lab) -> None:
+    def node_command(*words: str) -> Any:
         return json.loads(gale(lab, "lb-1", "ctl", "node", *words, "-o", "json").stdout)
 
     with lab.traffic(rate=200) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 200 else "requests", within_s=10)
-        waited = told("drain", "node-0", "--wait", "--within", "10s")
+        waited = node_command("drain", "node-0", "--wait", "--within", "10s")
         ended_s = time.monotonic()
         until(lambda: None if traffic.between(ended_s).ok >= 100 else "requests without node-0", within_s=10)
         assert "node-0" not in traffic.between(ended_s).nodes
-        assert told("undrain", "node-0")["phase"] == "routing"
+        assert node_command("undrain", "node-0")["phase"] == "routing"
     assert (waited["ended"], [part["flows"] for part in waited["load_balancers"]]) == (True, [0, 0, 0])
     assert traffic.final is not None
     assert not traffic.final.total.failed, traffic.final.total.failures
@@ -113,17 +115,17 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     reached = [line for line in node.splitlines() if "directly at" in line]
     assert len(reached) == 3
     assert all("10.77.2.101 directly" in line and "out of private" in line for line in reached)
-    told = gale(lab, "lb-2", "ctl", "config", "diff")
-    assert told.returncode == 0
-    assert "state.directory" in told.stdout  # They share one machine, so each has its own directory.
-    assert "must agree" not in told.stdout
+    diff = gale(lab, "lb-2", "ctl", "config", "diff")
+    assert diff.returncode == 0
+    assert "state.directory" in diff.stdout  # They share one machine, so each has its own directory.
+    assert "must agree" not in diff.stdout
     shown = gale(lab, "lb-0", "ctl", "config", "show", "-o", "json").stdout
     assert {part["own"]["private_interface.net_interface_private"] for part in json.loads(shown)["load_balancers"]} == {
         "private"
     }
 
 
-def test_flows_are_told_and_killed(lab: Lab) -> None:
+def test_flows_are_counted_listed_and_killed(lab: Lab) -> None:
     """Both sides close at about the same time, so their FINs cross on two processors. No flow may stay open."""
     gale(lab, "lb-0", "ctl", "flows", "kill", "--all")  # Remove the flows of nodes that earlier tests have killed.
     with lab.traffic(rate=600) as traffic:
@@ -167,17 +169,17 @@ def test_metrics_health_and_the_page(lab: Lab) -> None:
         assert values["gale_generation"] == values["gale_committed_generation"]
         leaders += values["gale_raft_leader"] == "1.0"
         assert read(lb.name, "http://127.0.0.1:5556/").stdout.startswith("<!doctype html>")
-        told = json.loads(read(lb.name, "http://127.0.0.1:5556/page.json").stdout.removesuffix("200"))
-        assert told["address"].startswith(f"{lb.private}:")
-        assert (told["unready"], told["phases"]["routing"]) == ([], 3)
-        assert told["services"][0]["in_packets"] > 0
-        assert not told["may_order"]
+        page = json.loads(read(lb.name, "http://127.0.0.1:5556/page.json").stdout.removesuffix("200"))
+        assert page["address"].startswith(f"{lb.private}:")
+        assert (page["unready"], page["phases"]["routing"]) == ([], 3)
+        assert page["services"][0]["in_packets"] > 0
+        assert not page["may_order"]
         assert read("client", f"http://{lb.private}:5556/metrics").returncode == 7
         assert read("node-0", f"http://{lb.private}:5556/healthz").stdout == "ok\n200"
     assert leaders == 1
 
 
-def test_without_a_quorum_the_last_one_answers_says_so_and_forwards(lab: Lab) -> None:
+def test_the_last_load_balancer_reports_the_lost_quorum_and_keeps_forwarding(lab: Lab) -> None:
     for name in ("lb-1", "lb-2"):
         lab.kill(name)
 
@@ -189,16 +191,16 @@ def test_without_a_quorum_the_last_one_answers_says_so_and_forwards(lab: Lab) ->
     assert seen["leader"] is None
     assert [lb["role"] for lb in seen["load_balancers"]] == ["follower", "unreachable", "unreachable"]
     assert {node["phase"] for node in seen["nodes"]} == {"routing"}
-    told = gale(lab, "lb-0", "ctl", "cluster", "status")
-    assert "NO QUORUM" in told.stdout
-    assert told.returncode == 1
+    result = gale(lab, "lb-0", "ctl", "cluster", "status")
+    assert "NO QUORUM" in result.stdout
+    assert result.returncode == 1
     with lab.traffic(rate=200) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 200 else "more requests", within_s=10)
     assert traffic.final is not None
     assert not traffic.final.total.failed
 
 
-def test_sighup_takes_the_health_policy_and_names_what_needs_a_restart(lab: Lab) -> None:
+def test_sighup_applies_the_health_policy_and_names_what_needs_a_restart(lab: Lab) -> None:
     names = [lb.name for lb in lab.topology.lbs]
     texts = {name: lab.store.config(name).read_text() for name in names}
 
@@ -243,7 +245,7 @@ def test_a_second_load_balancer_on_the_interface_is_refused(lab: Lab) -> None:
         ('checks_timeout = "1s"', 'checks_timeout = "soon"', 'checks_timeout = "soon": not a duration', (2,)),
     ],
 )
-def test_what_a_machine_lacks_is_one_line(
+def test_a_wrong_interface_address_or_value_gets_a_one_line_error(
     lab: Lab, before: str, after: str, words: str, codes: tuple[int, ...]
 ) -> None:
     text = lab.store.config("lb-0").read_text()
@@ -254,7 +256,7 @@ def test_what_a_machine_lacks_is_one_line(
 
 
 @pytest.mark.parametrize("port", [7070, 5555, 9090])
-def test_a_port_in_use_is_one_line(lab: Lab, port: int) -> None:
+def test_a_port_in_use_gets_a_one_line_error(lab: Lab, port: int) -> None:
     """The test stops lb-2 and uses its namespace, so that the occupied port is the only obstacle."""
     lab.stop("lb-2")
     occupy = (
@@ -267,14 +269,14 @@ def test_a_port_in_use_is_one_line(lab: Lab, port: int) -> None:
     assert_one_line_error(result, "gale-lb", "10.77.2.12")
 
 
-def test_not_root_is_one_line(lab: Lab) -> None:
+def test_a_start_without_root_gets_a_one_line_error(lab: Lab) -> None:
     """The user changes inside the interpreter, because other users may not be allowed to read the clone."""
     program = "import os, sys; from gale.cli.lb import main; os.setuid(65534); main(['--config', sys.argv[1]])"
     config = lab.store.config("lb-0")
     assert_one_line_error(lab.run("lb-0", [sys.executable, "-c", program, str(config)]), "gale-lb", "needs root")
 
 
-def test_detach_takes_the_programs_off_and_forwarding_ends(lab: Lab) -> None:
+def test_detach_removes_the_programs_and_ends_forwarding(lab: Lab) -> None:
     lab.stop("lb-1")
     endpoint = lab.topology.endpoints[1]
     with lab.traffic([endpoint]) as traffic:
@@ -291,7 +293,7 @@ def test_detach_takes_the_programs_off_and_forwarding_ends(lab: Lab) -> None:
     assert not traffic.totals[endpoint].ok
 
 
-def test_a_node_with_a_taken_name_is_refused_and_told_why(lab: Lab) -> None:
+def test_a_node_with_a_taken_name_is_refused_and_logs_the_reason(lab: Lab) -> None:
     lab.stop("node-1")
     config = lab.store.config("node-1")
     text = config.read_text()

@@ -22,7 +22,7 @@ from gale.config.writing import to_toml
 from gale.lab.cluster import Lab
 
 OPTIONS = lenient_lab(load_balancers=1, agentless=True)
-PROGRAMS = max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
+PROGRAMS = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
 SERVICES_PAGE = Path(__file__).parents[1] / "docs/SERVICES.md"
 pytestmark = [
     pytest.mark.discards,
@@ -36,7 +36,7 @@ pytestmark = [
 def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
     """Write Patroni's configuration for one node, and return the command that runs it."""
     address, file = nodes[name], folder / f"{name}.yml"
-    others = [f"{each}:2222" for each in nodes.values() if each != address]
+    others = [f"{peer}:2222" for peer in nodes.values() if peer != address]
     config = {
         "scope": "lab",
         "name": name,
@@ -82,7 +82,11 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
 
     def misrouted(primary: str) -> str | None:
         query = "select host(inet_server_addr()), pg_is_in_recovery()"
-        wanted = [{f"{primary}|f"}, {f"{each}|t" for each in nodes.values() if each != primary}, {f"{primary}|f"}]
+        wanted = [
+            {f"{primary}|f"},
+            {f"{replica}|t" for replica in nodes.values() if replica != primary},
+            {f"{primary}|f"},
+        ]
         return mismatch([{ask(port, query) for _ in range(10)} for port in (5432, 5433, 5000)], wanted)
 
     def switch(old: str, new: str) -> str | None:
@@ -95,7 +99,7 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         shutil.chown(folder, "postgres")
         for name in nodes:
             stack.enter_context(serving(lab, name, patroni(folder, name, nodes), tmp_path / f"{name}.log"))
-        edit(lab, lambda text: text + re.sub(r"db-(\d)", lambda found: f"node-{int(found[1]) - 1}", services))
+        edit(lab, lambda text: text + re.sub(r"db-(\d)", lambda match: f"node-{int(match[1]) - 1}", services))
         until(lambda: mismatch(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
         primary = ask(5432, "select host(inet_server_addr())")
         old, new, _ = sorted(nodes, key=lambda name: nodes[name] != primary)

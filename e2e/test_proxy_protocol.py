@@ -88,8 +88,8 @@ def ask(connection: socket.socket, padding: int = 0) -> None:
             connection.sendall(b"WHO\r\n")
         else:
             connection.sendall(b"GET / HTTP/1.1\r\nHost: gale\r\nX: " + b"x" * padding + b"\r\n\r\n")
-        said = next((line.decode() for line in lines if b"client=" in line), "")
-    assert said.strip().endswith("client=[{}]:{}".format(*connection.getsockname()))
+        response = next((line.decode() for line in lines if b"client=" in line), "")
+    assert response.strip().endswith("client=[{}]:{}".format(*connection.getsockname()))
 
 
 def visit(lab: Lab, version: int, port: int, padding: int) -> None:
@@ -108,8 +108,8 @@ def visit_all(lab: Lab, times: int = 1) -> None:
 def explained(lab: Lab, port: int) -> str:
     ends = f"{lab.topology.client.public}:40000", f"{dict(lab.topology.lbs[0].serves)[4]}:{port}"
     # The first call compiles a program.
-    done = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)
-    return done.stdout + done.stderr
+    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)
+    return result.stdout + result.stderr
 
 
 def routing_nodes(lab: Lab) -> Counter[str]:
@@ -180,18 +180,18 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=1"]).check_returncode()
 
         def opened() -> list[socket.socket]:
-            return [stack.enter_context(connect(lab, each, port)) for each in (4, 6) for port in (NGINX, POSTFIX)]
+            return [stack.enter_context(connect(lab, version, port)) for version in (4, 6) for port in (NGINX, POSTFIX)]
 
-        told = opened()
+        with_header = opened()
         visit_all(lab)
         gone = wait_for_holder(lab)
         with dropping(lab, "node-0", "tcp dport { 25, 81 } tcp sport > 1023 tcp flags psh"):
             half_open = opened()
-            untold = [stack.enter_context(connect(lab, each, HAPROXY)) for each in (4, 6)]
+            without_header = [stack.enter_context(connect(lab, version, HAPROXY)) for version in (4, 6)]
             lab.kill(gone)
             faults.isolate(gone)
             until(partial(missing_new_holder, lab, gone), within_s=20)
-        for connection in (*told, *untold, *half_open[::2]):
+        for connection in (*with_header, *without_header, *half_open[::2]):
             ask(connection)
         visit_all(lab)
 

@@ -38,8 +38,8 @@ def connect(lab: Lab) -> Counter[str]:
     urls = [f"http://{endpoint(lab.topology.lbs[0], version=version)}/?[1-60]" for version in (4, 6)]
     command = ["curl", "-sZ", "--parallel-immediate", "--parallel-max", "8", "-H", "Connection: close", *urls]
     answers = lab.run("client", command, timeout_s=90).stdout
-    found = Counter({node.name: answers.count(node.name) for node in lab.topology.node_instances})
-    return found + Counter({"": 120 - found.total()})
+    counts = Counter({node.name: answers.count(node.name) for node in lab.topology.node_instances})
+    return counts + Counter({"": 120 - counts.total()})
 
 
 def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
@@ -85,7 +85,7 @@ def nodes_of(flows: FlowFeed) -> Counter[str]:
 
 
 @pytest.mark.lab(LabOptions(nodes=4, floating=True, checks_timeout="5s", checks_before_routing=1))
-def test_balanced_flows_survive_their_holder_and_count_at_the_next(lab: Lab, faults: HostFaults) -> None:
+def test_balanced_flows_survive_their_holder_and_are_counted_by_the_next_one(lab: Lab, faults: HostFaults) -> None:
     (at,) = lab.topology.endpoints
     ctl(lab, "node", "drain", "node-3")
     edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))

@@ -87,8 +87,8 @@ def reload(lab: Lab, name: str, text: str) -> None:
 
 
 def ctl(lab: Lab, *words: str) -> str:
-    done = gale(lab, "lb-0", "ctl", *words)
-    return done.stdout + done.stderr
+    result = gale(lab, "lb-0", "ctl", *words)
+    return result.stdout + result.stderr
 
 
 def await_in(lab: Lab, name: str, *texts: str) -> None:
@@ -154,11 +154,13 @@ def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
         ctl(lab, "support-bundle", "--file", str(tmp_path / "bundle.tar.gz"))
         addresses = (str(lab.topology.instance(name).private) for name in ("lb-0", "node-0"))
         names = ("url", "echo", "members", "command", "api", "listed", "node-0", "team", "lb.toml")
-        asked = lab.run("lb-0", [sys.executable, "-m", "e2e.tools.every_output", str(tls), *addresses, *names], 300)
-    assert asked.returncode == 0, asked.stderr
-    outputs |= {(role, name): text for role, each in json.loads(asked.stdout).items() for name, text in each.items()}
+        result = lab.run("lb-0", [sys.executable, "-m", "e2e.tools.every_output", str(tls), *addresses, *names], 300)
+    assert result.returncode == 0, result.stderr
+    outputs |= {
+        (role, name): text for role, by_name in json.loads(result.stdout).items() for name, text in by_name.items()
+    }
     with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
-        outputs |= {("bundle", each.name): bundle.extractfile(each).read().decode() for each in bundle}  # type: ignore[union-attr]
+        outputs |= {("bundle", member.name): bundle.extractfile(member).read().decode() for member in bundle}  # type: ignore[union-attr]
     outputs |= {("log", name): lab.log(name) for name in ("lb-0", "lb-1", "node-0")}
 
     # The search would find a secret, and the outputs that once had some are among those that it reads.

@@ -22,8 +22,8 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 
 def slots(lab: Lab) -> dict[str, int]:
     """Return the number of slots of each node."""
-    asked = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "show", "default", "-o", "json"])
-    return {share["node"]: share["slots"] for share in json.loads(asked.stdout)["shares"]} if asked.stdout else {}
+    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "show", "default", "-o", "json"])
+    return {share["node"]: share["slots"] for share in json.loads(result.stdout)["shares"]} if result.stdout else {}
 
 
 def reload(lab: Lab, name: str, before: str, after: str) -> None:
@@ -51,7 +51,7 @@ def test_a_backup_takes_over_when_the_others_are_gone(lab: Lab) -> None:
     reload(lab, "node-2", "backup = true", "backup = false")
 
 
-def test_a_command_tells_the_weight(lab: Lab, tmp_path: Path) -> None:
+def test_a_command_sets_the_weight(lab: Lab, tmp_path: Path) -> None:
     weight = tmp_path / "weight"
     weight.write_text("50%\n")
     command = f'weight = 4\nweight_command = ["cat", "{weight}"]\n'
@@ -74,11 +74,11 @@ def test_a_node_that_comes_back_starts_slowly(lab: Lab) -> None:
     lab.start("node-2")
     shares = [0]
 
-    def whole() -> str | None:
+    def missing_full_share() -> str | None:
         shares.append(slots(lab)["node-2"])
         return None if shares[-1] >= SLOTS // 3 else f"its share, not {shares[-1]}"
 
-    until(whole, SLOW_START_S + WITHIN_S)
+    until(missing_full_share, SLOW_START_S + WITHIN_S)
     assert shares == sorted(shares)
     steps = sorted(set(shares) - {0})
     # Which steps the test sees depends on the machine. tests/unit/core/services/test_shares.py checks each step.

@@ -25,7 +25,7 @@ PORTS = {"checks": 7070, "API": 5555, "Raft": 9090}
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_each_port_takes_tls_1_3_with_a_certificate_of_the_authority_and_nothing_else(
+def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     lab: Lab, port: str, tmp_path: Path
 ) -> None:
     now = datetime.now(UTC)
@@ -56,12 +56,12 @@ def ask() -> list[str]:
 
 
 def unanswered(lab: Lab, name: str) -> str | None:
-    asked = gale(lab, name, "ctl", "cluster", "status")
-    return None if "3 of 3 nodes route" in asked.stdout else f"an answer: {asked.stderr or asked.stdout}"
+    result = gale(lab, name, "ctl", "cluster", "status")
+    return None if "3 of 3 nodes route" in result.stdout else f"an answer: {result.stderr or result.stdout}"
 
 
 @pytest.mark.discards
-def test_a_new_authority_for_everybody_costs_no_request_and_no_check(lab: Lab, tmp_path: Path) -> None:
+def test_replacing_the_authority_fails_no_request_and_no_check(lab: Lab, tmp_path: Path) -> None:
     """This is the remedy for a stolen key. It also covers the renewal of certificates under the same authority."""
     tls = lab.store.tls
     certificates.issue_all(tmp_path, lab.topology)

@@ -57,13 +57,13 @@ def await_causes(lab: Lab, **by_mode: str) -> None:
     def missing() -> str | None:
         rows = re.findall(r"(?m)^gale_service_unanswered\{(.*)\}", get(lab, "metrics"))
         labels = [dict(re.findall(r'(\w+)="(.*?)"', row)) for row in rows]
-        found = {each["service"]: each["cause"] for each in labels}
-        return None if found == wanted else f"{wanted}, not {found}"
+        causes = {label["service"]: label["cause"] for label in labels}
+        return None if causes == wanted else f"{wanted}, not {causes}"
 
     until(missing, within_s=20)
 
 
-def test_unanswered_services_are_told_with_their_cause(lab: Lab) -> None:
+def test_unanswered_services_are_reported_with_their_cause(lab: Lab) -> None:
     of_clients = f"tcp sport >= 1024 tcp dport {OPTIONS.service('l4').target_port}"
     with clients(lab):
         with filtered(lab, "client", "tcp flags syn drop"):
@@ -84,7 +84,7 @@ def test_unanswered_services_are_told_with_their_cause(lab: Lab) -> None:
 
 @pytest.mark.discards
 @pytest.mark.lab(LabOptions(load_balancers=1, nodes=1, agentless=True))
-def test_servers_behind_a_second_card_are_served_or_the_key_is_named(lab: Lab) -> None:
+def test_servers_behind_a_second_nic_are_served_or_the_missing_key_is_named(lab: Lab) -> None:
     lb, node = lab.topology.lbs[0], lab.topology.node_instances[0]
     lab.stop("lb-0")
     lab.run("node-0", ["ip", "route", "add", "blackhole", str(lb.public)]).check_returncode()

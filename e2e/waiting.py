@@ -19,8 +19,8 @@ def until(missing: Callable[[], str | None], within_s: float, pause_s: float = 0
     The wait fails with the last text that `missing` returned. `within_s` is the expected time on an idle machine, and
     the real limit is TIMEOUT_FACTOR times that, but at least WAIT_S.
     """
-    began, most_s = time.monotonic(), max(WAIT_S, TIMEOUT_FACTOR * within_s)
+    began, limit_s = time.monotonic(), max(WAIT_S, TIMEOUT_FACTOR * within_s)
     while (what := missing()) is not None:
-        assert time.monotonic() - began <= most_s, f"after {most_s:g} s: {what}"
+        assert time.monotonic() - began <= limit_s, f"after {limit_s:g} s: {what}"
         time.sleep(pause_s)
     return time.monotonic() - began

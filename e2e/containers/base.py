@@ -59,12 +59,12 @@ def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
         raise RuntimeError(f"this machine cannot make machines: apt-get install {' '.join(missing)}")
     names = list(LAYERS)
     below = names[: names.index(layer)]
-    base, done = CACHE_DIRECTORY / suite / layer, CACHE_DIRECTORY / suite / f"{layer}.done"
-    more = {"fresh": (), "packages": PREFETCHED, "operator": (*PREFETCHED, *OPERATOR)}[layer]
-    made_of = json.dumps([[name, LAYERS[name]] for name in [*below, layer]] + list(more))
-    if done.exists() and done.read_text() == made_of:
+    base, stamp = CACHE_DIRECTORY / suite / layer, CACHE_DIRECTORY / suite / f"{layer}.done"
+    extras = {"fresh": (), "packages": PREFETCHED, "operator": (*PREFETCHED, *OPERATOR)}[layer]
+    recipe = json.dumps([[name, LAYERS[name]] for name in [*below, layer]] + list(extras))
+    if stamp.exists() and stamp.read_text() == recipe:
         return base
-    done.unlink(missing_ok=True)
+    stamp.unlink(missing_ok=True)
     if base.exists():
         shutil.rmtree(base)
     if below:
@@ -81,7 +81,7 @@ def make_base(suite: str = "bookworm", layer: str = "packages") -> Path:
         inside(base, "useradd --create-home --shell /bin/bash vagrant")
     inside(base, "rm -f /etc/ssh/ssh_host_* /etc/machine-id")
     _copy_host_settings(base)  # Installing ca-certificates has replaced the host's certificate list.
-    done.write_text(made_of)
+    stamp.write_text(recipe)
     return base
 
 
@@ -95,7 +95,7 @@ def inside(root: Path, script: str) -> str:
     ]
     command = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--directory", str(root), *settings]
     shell = ["--setenv=DEBIAN_FRONTEND=noninteractive", "/bin/bash", "-ec", script]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, *shell],
         check=False,
         stdin=subprocess.DEVNULL,
@@ -103,9 +103,9 @@ def inside(root: Path, script: str) -> str:
         text=True,
         timeout=BUILT_WITHIN_S,
     )
-    if done.returncode:
-        raise RuntimeError(f"{script}: ended with {done.returncode}: {done.stdout[-2000:]}{done.stderr[-2000:]}")
-    return done.stdout
+    if result.returncode:
+        raise RuntimeError(f"{script}: ended with {result.returncode}: {result.stdout[-2000:]}{result.stderr[-2000:]}")
+    return result.stdout
 
 
 def _bootstrap(suite: str, base: Path) -> None:
@@ -138,8 +138,8 @@ def _sources(suite: str) -> Iterator[tuple[str, str]]:
     Raises RuntimeError if the host has no Debian sources.
     """
     fields = "$(CODENAME) $(REPO_URI)"
-    asked = ["apt-get", "indextargets", "--format", fields, "Created-By: Packages", "Origin: Debian"]
-    packages = subprocess.run(asked, check=True, capture_output=True, text=True).stdout.split()
+    command = ["apt-get", "indextargets", "--format", fields, "Created-By: Packages", "Origin: Debian"]
+    packages = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
     if not packages:
         raise RuntimeError("this machine's apt knows no Debian: its sources are where containers are made from")
     for name, address in zip(packages[::2], packages[1::2], strict=True):

@@ -43,5 +43,5 @@ def package(suite: str) -> Path:
                 shutil.copy(built, folder)
         finally:
             builder.destroy()
-    (found,) = folder.glob("gale_*.deb")
-    return found
+    (package_file,) = folder.glob("gale_*.deb")
+    return package_file

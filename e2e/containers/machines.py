@@ -160,11 +160,11 @@ class Machine:
 
         Raises AssertionError if the machine does not come up.
         """
-        wires = [f"--network-veth-extra={self._port(interface)}:{interface}" for interface in self._networks]
+        links = [f"--network-veth-extra={self._port(interface)}:{interface}" for interface in self._networks]
         names = [f"--machine={self.name}", f"--directory={self.root}"]
         with (self._folder / "console.log").open("ab") as console:
             self._nspawn = subprocess.Popen(
-                _in_groups(self._groups, in_network(*NSPAWN, *ALLOWED, *names, *wires)),
+                _in_groups(self._groups, in_network(*NSPAWN, *ALLOWED, *names, *links)),
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
@@ -195,12 +195,12 @@ class Machine:
 
         With `check`, a failure raises RuntimeError with the end of that output.
         """
-        leader = self._init_pid()
-        if leader is None:
+        init_pid = self._init_pid()
+        if init_pid is None:
             raise RuntimeError(f"{self.name} is off: {script}")
-        spaces = ["nsenter", f"--target={leader}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd"]
-        done = subprocess.run(
-            [*spaces, "/bin/bash", "-c", script],
+        nsenter = ["nsenter", f"--target={init_pid}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd"]
+        result = subprocess.run(
+            [*nsenter, "/bin/bash", "-c", script],
             check=False,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -209,9 +209,9 @@ class Machine:
             timeout=within_s,
             env=ENVIRONMENT,
         )
-        if check and done.returncode:
-            raise RuntimeError(f"{self.name}: {script}: ended with {done.returncode}: {done.stdout[-4000:]}")
-        return done.stdout
+        if check and result.returncode:
+            raise RuntimeError(f"{self.name}: {script}: ended with {result.returncode}: {result.stdout[-4000:]}")
+        return result.stdout
 
     def _in_machine_network(self, *command: str) -> list[str]:
         """Wrap one of the host's programs so that it runs in the machine's network. The machine may not have it."""
@@ -223,9 +223,9 @@ class Machine:
 
     def cut(self) -> None:
         """Simulate a power cut: kill all of the machine's processes without warning."""
-        leader = self._init_pid()
-        if leader is not None:
-            subprocess.run(["kill", "-KILL", str(leader)], check=False)
+        init_pid = self._init_pid()
+        if init_pid is not None:
+            subprocess.run(["kill", "-KILL", str(init_pid)], check=False)
         self._end(signal.SIGKILL)
 
     def handle_reboots(self, ended: threading.Event) -> None:

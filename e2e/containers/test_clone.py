@@ -30,15 +30,15 @@ def machine(suite: str) -> Iterator[Machine]:
             fresh.destroy()
 
 
-def test_the_demo_and_the_tests_then_an_installation_and_its_removal(
+def test_a_fresh_clone_runs_the_demo_and_the_tests_and_can_be_installed_and_removed(
     machine: Machine, capfd: pytest.CaptureFixture[str]
 ) -> None:
     def typed(text: str) -> str:
         began = time.monotonic()
-        told = machine.run(f"cd {CLONE}\nset -e\n{text}", within_s=3600)
+        output = machine.run(f"cd {CLONE}\nset -e\n{text}", within_s=3600)
         with capfd.disabled():
             sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {text.splitlines()[0]}")
-        return told
+        return output
 
     demo, tests = (block.text for block in blocks(ROOT / "README.md"))
     assert "The demo has passed" in typed(demo)

@@ -17,7 +17,9 @@ def fleet(package: Path) -> Iterator[Fleet]:
         yield machines
 
 
-def test_the_fleet(fleet: Fleet, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_playbooks_set_up_a_working_cluster_and_are_idempotent(
+    fleet: Fleet, capfd: pytest.CaptureFixture[str]
+) -> None:
     """This is a single test, because each step builds on the previous one."""
     for name in NUMBERS:
         assert fleet.operator.run(f"getent hosts {name}.local").split()[0].startswith("10.78.1.")

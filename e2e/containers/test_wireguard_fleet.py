@@ -39,15 +39,15 @@ def write_inventory(fleet: Fleet, *nodes: str) -> None:
 def answered_by(lb: str, count: int = 40) -> Counter[str]:
     """Send requests through a load balancer, and count the responses of each node."""
     target = f"http://{lb}:8080/n[1-{count}]"
-    asked = in_network("curl", "-sS", "--max-time", "10", "-H", "Connection: close", target)
-    done = subprocess.run(asked, check=True, capture_output=True, text=True)
-    return Counter(line.split()[0] for line in done.stdout.splitlines())
+    command = in_network("curl", "-sS", "--max-time", "10", "-H", "Connection: close", target)
+    result = subprocess.run(command, check=True, capture_output=True, text=True)
+    return Counter(line.split()[0] for line in result.stdout.splitlines())
 
 
 def missing_nodes(*nodes: str) -> str | None:
     """Return None if every load balancer forwards to exactly these nodes, and otherwise who responded."""
     seen = {lb: dict(answered_by(lb)) for lb in LBS}
-    return None if all(set(each) == set(nodes) for each in seen.values()) else str(seen)
+    return None if all(set(counts) == set(nodes) for counts in seen.values()) else str(seen)
 
 
 def private_traffic() -> Counter[str]:
@@ -57,14 +57,14 @@ def private_traffic() -> Counter[str]:
         return socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_ALL))
 
     seen: Counter[str] = Counter()
-    with netns.inside(NAMESPACE, listen) as wire:
-        wire.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 25)
+    with netns.inside(NAMESPACE, listen) as sniffer:
+        sniffer.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 25)
         for lb in LBS:
             answered_by(lb)
-        wire.setblocking(False)
+        sniffer.setblocking(False)
         while True:
             try:
-                packet, (interface, protocol, kind, *_) = wire.recvfrom(2048)
+                packet, (interface, protocol, kind, *_) = sniffer.recvfrom(2048)
             except BlockingIOError:
                 return seen
             if interface.startswith("eth2-") and kind != socket.PACKET_OUTGOING and protocol == ETH_P_IP:

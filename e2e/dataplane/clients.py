@@ -34,18 +34,18 @@ def nodes(lab: Lab) -> set[str]:
 def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[str]:
     """Send requests on separate connections, and count the responses of each node. Every request must succeed."""
     words = ["curl", "--silent", "--show-error", "--fail", "--max-time", "15", "--header", "Connection: close"]
-    done = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{target}/n[1-{count}]"], timeout_s=60)
-    assert done.returncode == 0, f"{target}: {done.stderr}"
-    answers = [line.split() for line in done.stdout.splitlines()]
-    assert [word for _, word in answers] == [f"n{i}" for i in range(1, count + 1)], done.stdout
-    return Counter(node for node, _ in answers)
+    result = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{target}/n[1-{count}]"], timeout_s=60)
+    assert result.returncode == 0, f"{target}: {result.stderr}"
+    responses = [line.split() for line in result.stdout.splitlines()]
+    assert [word for _, word in responses] == [f"n{i}" for i in range(1, count + 1)], result.stdout
+    return Counter(node for node, _ in responses)
 
 
 def download(lab: Lab, target: str, size: int, client: str) -> int:
     """Download `size` bytes, and return how many arrived."""
     words = ["curl", "--silent", "--max-time", "25", "--output", "/dev/null", "--write-out", "%{size_download}"]
-    done = lab.run(client, [*words, f"http://{target}/bytes/{size}"])
-    return int(done.stdout)
+    result = lab.run(client, [*words, f"http://{target}/bytes/{size}"])
+    return int(result.stdout)
 
 
 def upload(lab: Lab, target: str, size: int, client: str) -> int:
@@ -54,9 +54,9 @@ def upload(lab: Lab, target: str, size: int, client: str) -> int:
         file = Path(directory) / "upload"
         file.write_bytes(bytes(size))
         words = ["curl", "--silent", "--max-time", "25", "--header", "Expect:", "--upload-file", str(file)]
-        done = lab.run(client, [*words, f"http://{target}/up"])
-    said = done.stdout.split()
-    return int(said[1]) if len(said) == 2 else 0
+        result = lab.run(client, [*words, f"http://{target}/up"])
+    response = result.stdout.split()
+    return int(response[1]) if len(response) == 2 else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,12 +72,12 @@ def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
     service = next(s for s in lab.options.services if s.name == f"{IPERF}{mode}")
     address = dict(lab.topology.instance("lb-0").serves)[version]
     words = ["iperf3", "--client", address, "--port", str(service.port), "--parallel", str(STREAMS)]
-    done = lab.run(
+    result = lab.run(
         lab.topology.usual_client.name, [*words, "--bidir", "--time", str(seconds), "--json"], timeout_s=seconds + 20
     )
-    said = json.loads(done.stdout)
-    assert "error" not in said, said["error"]
-    end = said["end"]
+    report = json.loads(result.stdout)
+    assert "error" not in report, report["error"]
+    end = report["end"]
     assert len(end["streams"]) == 2 * STREAMS
     for stream in end["streams"]:
         assert stream["receiver"]["bytes"] or stream["sender"]["bytes"], stream
@@ -93,13 +93,13 @@ def flush_path_mtu_caches(lab: Lab) -> None:
 
 def machines_with_path_mtu(lab: Lab, mtu: int, version: int) -> set[str]:
     """Return the nodes and clients that have learned this path MTU for some destination."""
-    found = set()
+    machines = set()
     for instance in lab.topology.instances:
         if instance.role in (InstanceRole.NODE, InstanceRole.CLIENT):
-            shown = lab.run(instance.name, ["ip", f"-{version}", "route", "show", "cache"]).stdout
-            if re.search(rf"\bmtu {mtu}\b", shown):
-                found.add(instance.name)
-    return found
+            routes = lab.run(instance.name, ["ip", f"-{version}", "route", "show", "cache"]).stdout
+            if re.search(rf"\bmtu {mtu}\b", routes):
+                machines.add(instance.name)
+    return machines
 
 
 @contextmanager

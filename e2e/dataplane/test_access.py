@@ -47,7 +47,7 @@ action = gale[gale_ctl="{python} -m gale.cli.ctl", options="--server 127.0.0.1:5
 
 
 def ctl(lab: Lab, *words: str) -> str:
-    return (done := gale(lab, "lb-0", "ctl", *words)).stdout + done.stderr
+    return (result := gale(lab, "lb-0", "ctl", *words)).stdout + result.stderr
 
 
 def answered(lab: Lab) -> int:
@@ -68,9 +68,9 @@ def restart(lab: Lab) -> None:
 def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
     until_answered(lab, ALL)
     endpoint = clients.endpoint_of(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
-    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(endpoint, WAIT_S)) as open_one:
-        open_one.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
-        assert open_one.recv(1_000)
+    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(endpoint, WAIT_S)) as connection:
+        connection.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
+        assert connection.recv(1_000)
         on_node = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
         assert lab.run("node-0", on_node).stdout
         assert "2 networks: banned" in ctl(lab, "client", "ban", *CLIENT)

@@ -33,7 +33,7 @@ def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
     return {cell: kept.rounds[0].nodes.get(node, 0) for cell, kept in cells.items()}
 
 
-def test_a_dead_node_takes_its_own_flows_with_it_and_these_are_reset(lab: Lab, faults: HostFaults) -> None:
+def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults: HostFaults) -> None:
     """The node's machine is cut off and sends nothing, so the resets must come from the load balancers."""
     with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:
         had = flows_of_node(cells, "node-1")

@@ -131,13 +131,13 @@ def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int
         file.write_text(VSFTPD.format(port=port, first=first, last=last, root=root, address=address(serving, 4)))
         commands[node.name] = ["vsftpd", str(file)]
     target = f"[{address(serving, 6)}]" if version == 6 else address(serving, 4)
-    asked = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{target}:{port}/name"] * FILES]
+    curl = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{target}:{port}/name"] * FILES]
     with on_nodes(serving, commands):
-        until(lambda: serving.run("client", asked).stderr or None, READY_WITHIN_S)
+        until(lambda: serving.run("client", curl).stderr or None, READY_WITHIN_S)
         for extra in ([], ["--disable-epsv"] if version == 4 else []):
-            done = serving.run("client", [*asked, *extra])
-            assert not done.stderr
-            names = done.stdout.split()
+            result = serving.run("client", [*curl, *extra])
+            assert not result.stderr
+            names = result.stdout.split()
             assert len(names) == FILES
             assert len(set(names)) == 1
 
@@ -155,16 +155,16 @@ class Echoes:
 
     def count(self) -> Counter[int]:
         """Count the packets that have arrived since the last call."""
-        found = Counter[int]()
+        counts = Counter[int]()
         while True:
             try:
                 packet, (_, _, kind, *_) = self._sniffer.recvfrom(2048)
             except BlockingIOError:
-                return found
+                return counts
             header = {4: 20, 6: 40}[packet[0] >> 4] if packet[0] >> 4 in (4, 6) else 0
             protocol = packet[9] if header == 20 else packet[6]
             if kind != socket.PACKET_OUTGOING and header and protocol == socket.IPPROTO_UDP:
-                found[int.from_bytes(packet[header : header + 2])] += len(packet) == header + 8 + RTP_HEADER + SAMPLES
+                counts[int.from_bytes(packet[header : header + 2])] += len(packet) == header + 8 + RTP_HEADER + SAMPLES
 
     def close(self) -> None:
         self._sniffer.close()
@@ -221,10 +221,10 @@ def test_sip_with_rtp(serving: Lab, folder: Path, mode: str, version: int) -> No
             until(lambda: None if not serving.run("client", once).returncode else "a call", READY_WITHIN_S)
             echoes.count()
             for _ in range(CALLS):
-                done = serving.run("client", once)
-                assert not done.returncode, done.stdout
-            back = +echoes.count()
+                result = serving.run("client", once)
+                assert not result.returncode, result.stdout
+            echoed = +echoes.count()
     finally:
         echoes.close()
-    assert len(back) == 1, "all of them reach one node"
-    assert sum(back.values()) >= 0.9 * CALLS * PACKETS, back
+    assert len(echoed) == 1, "all of them reach one node"
+    assert sum(echoed.values()) >= 0.9 * CALLS * PACKETS, echoed

@@ -38,9 +38,9 @@ def ctl(lab: Lab, *words: str) -> "subprocess.CompletedProcess[str]":
 
 def ask_lb(lab: Lab, *words: str) -> dict[str, Any]:
     """Run a gale-ctl query, and return lb-0's part of the reply."""
-    done = ctl(lab, *words)
-    assert done.returncode == 0, done.stderr
-    (answer,) = json.loads(done.stdout)["load_balancers"]
+    result = ctl(lab, *words)
+    assert result.returncode == 0, result.stderr
+    (answer,) = json.loads(result.stdout)["load_balancers"]
     assert answer["error"] == ""
     return dict(answer)
 
@@ -53,9 +53,9 @@ def endpoint(lab: Lab, name: str, interface: str, version: int, port: int | str)
 def request(lab: Lab, target: str, port: int) -> str:
     """Send a request from this port of the client, and return the node that responded."""
     words = ["curl", "--silent", "--show-error", "--max-time", "5", "--local-port", str(port), f"http://{target}/q"]
-    done = lab.run("client", words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()[0]
+    result = lab.run("client", words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split()[0]
 
 
 def settled(lab: Lab) -> dict[str, Any]:
@@ -91,7 +91,7 @@ def explained(lab: Lab, client: str, target: str) -> dict[str, Any]:
 
 @pytest.mark.leaves_healthy
 @cells
-def test_what_is_explained_is_what_happens_and_leaves_no_trace(lab: Lab, mode: str, version: int) -> None:
+def test_explain_predicts_real_packets_and_changes_no_state(lab: Lab, mode: str, version: int) -> None:
     target, port = endpoint_of(lab, mode, version), next(PORTS)
     client = endpoint(lab, "client", "public", version, port)
     first, before = explained(lab, client, target), settled(lab)
@@ -118,7 +118,7 @@ def test_what_is_explained_is_what_happens_and_leaves_no_trace(lab: Lab, mode: s
 
 @pytest.mark.leaves_healthy
 @pytest.mark.parametrize("version", [4, 6])
-def test_a_flow_that_is_known_is_explained_as_such_in_both_directions(lab: Lab, version: int) -> None:
+def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) -> None:
     target = endpoint_of(lab, "l4", version)
     with clients.flows(lab, target, 1, client="client"):
         port = local_port(lab, target)
@@ -143,7 +143,7 @@ def local_port(lab: Lab, target: str) -> int:
 
 
 @pytest.mark.leaves_healthy
-def test_who_is_no_service_is_told_so(lab: Lab) -> None:
+def test_a_packet_for_no_service_is_explained_as_such(lab: Lab) -> None:
     reply = ask_lb(lab, "explain", "192.0.2.1:1000", "192.0.2.2:80")
     assert (reply["verdict"], reply["action"], reply["service"], reply["headers"]) == ("no_service", "pass", "", [])
 
@@ -178,18 +178,18 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
     until(counted, within_s=5)
 
 
-def test_what_somebody_else_changed_is_found_and_repaired(lab: Lab) -> None:
+def test_an_outside_change_to_a_map_is_found_and_repaired(lab: Lab) -> None:
     """A load balancer also verifies its maps once a minute, so it may repair the change before the command sees it."""
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     for _ in range(2):
         before = len(lab.log("lb-0"))
         netns.inside(lab.topology.instance("lb-0").namespace, write_an_unused_node)
-        found = ctl(lab, "dataplane", "verify")
-        (reply,) = json.loads(found.stdout)["load_balancers"]
+        result = ctl(lab, "dataplane", "verify")
+        (reply,) = json.loads(result.stdout)["load_balancers"]
         if reply["differences"]:
             break
         assert "data plane repaired" in lab.log("lb-0")[before:]
-    assert found.returncode == 1
+    assert result.returncode == 1
     assert len(reply["differences"]) == 1
     assert reply["differences"][0].startswith(f"map nodes, entry {UNUSED}: ")
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
@@ -205,9 +205,9 @@ def write_an_unused_node() -> None:
 def test_a_program_that_somebody_detached_is_attached_again(lab: Lab) -> None:
     """The kernel notifies gale-lb of the change, so no command is needed."""
     before = len(lab.log("lb-0"))
-    done = lab.run("lb-0", ["ip", "link", "set", "dev", "public", "xdp", "off"])
-    assert done.returncode == 0, done.stderr
-    reply = "public: gale's XDP program was not attached"
-    until(lambda: None if reply in lab.log("lb-0")[before:] else "a line about the repair", SETTLED_WITHIN_S)
+    result = lab.run("lb-0", ["ip", "link", "set", "dev", "public", "xdp", "off"])
+    assert result.returncode == 0, result.stderr
+    message = "public: gale's XDP program was not attached"
+    until(lambda: None if message in lab.log("lb-0")[before:] else "a line about the repair", SETTLED_WITHIN_S)
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     assert set(clients.curl(lab, endpoint_of(lab, "l2", 4), 50)) == clients.nodes(lab)

@@ -49,9 +49,9 @@ def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
 
 def invited_key(wireguard_lab: WireguardLab, node: str) -> str:
     """Return the public key that belongs to a node's invitation."""
-    found = re.search(r'^key = "(.*)"$', wireguard_lab.config(node), re.MULTILINE)
-    assert found
-    return public_key(found[1])
+    match = re.search(r'^key = "(.*)"$', wireguard_lab.config(node), re.MULTILINE)
+    assert match
+    return public_key(match[1])
 
 
 def restart_nodes(wireguard_lab: WireguardLab) -> None:
@@ -72,8 +72,8 @@ def restart_nodes(wireguard_lab: WireguardLab) -> None:
 
 def missing_peer_count(wireguard_lab: WireguardLab, lb: str, peers: int) -> str | None:
     """Return None once a load balancer has this many peers."""
-    found = len(wireguard_lab.peers(lb))
-    return None if found == peers else f"{lb} has {found} peers, and not {peers}"
+    count = len(wireguard_lab.peers(lb))
+    return None if count == peers else f"{lb} has {count} peers, and not {peers}"
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -82,7 +82,7 @@ def test_invited_nodes_behind_a_nat_serve_clients_of_all_load_balancers(cluster:
         assert cluster.answered_by(lb, version=version) == NODES
 
 
-def test_nothing_leaves_in_clear(cluster: WireguardLab) -> None:
+def test_no_packet_leaves_unencrypted(cluster: WireguardLab) -> None:
     """This must hold even while the tunnel is briefly missing and the machine has a default route."""
     for family, gateway in (("-4", "10.77.2.254"), ("-6", "fd77:2::254")):
         assert cluster.run("lb-0", ["ip", family, "route", "replace", "default", "via", gateway])[0] == 0
@@ -168,7 +168,7 @@ def set_mtu(wireguard_lab: WireguardLab, mtu: int) -> None:
     assert f"mtu {mtu - 80} " in "".join(shown)
 
 
-def test_a_way_that_drops_large_packets_is_named(cluster: WireguardLab) -> None:
+def test_a_path_that_drops_large_packets_is_reported(cluster: WireguardLab) -> None:
     """The router drops the packets silently, without an ICMP error."""
     rules = "add table ip holes\nadd chain ip holes large { type filter hook forward priority 0; }\n"
     rules += "add rule ip holes large ip length > 1300 drop"

@@ -46,21 +46,21 @@ def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
 
 
 @cells
-def test_a_transfer_through_a_narrow_link_completes(
+def test_a_transfer_through_a_link_with_a_small_mtu_completes(
     lab: Lab, results: Results, long: bool, mode: str, version: int
 ) -> None:
     size = 100 * TRANSFER if long else TRANSFER
     target, rates = endpoint_of(lab, mode, version), {}
-    for way, transfer in (("down", clients.download), ("up", clients.upload)):
+    for direction, transfer in (("down", clients.download), ("up", clients.upload)):
         clients.flush_path_mtu_caches(lab)  # A node that knew the path MTU would announce a segment size that fits.
-        done = transfer(lab, target, size, "far")
-        rates[way] = (done, clients.machines_with_path_mtu(lab, FAR_MTU, version))
-    (came, to_send), (went, to_receive) = rates["down"], rates["up"]
+        transferred = transfer(lab, target, size, "far")
+        rates[direction] = (transferred, clients.machines_with_path_mtu(lab, FAR_MTU, version))
+    (downloaded, to_send), (uploaded, to_receive) = rates["down"], rates["up"]
     results.check(
         "ICMP fragmentation needed, packet too big",
         f"{mode} IPv{version}: {size // 1000} KB each way through a link of {FAR_MTU} bytes",
         "both complete, because ICMP reaches the sender",
-        f"{came // 1000} KB downloaded, ICMP reached {', '.join(sorted(to_send)) or 'nobody'};"
-        f" {went // 1000} KB uploaded, ICMP reached {', '.join(sorted(to_receive)) or 'nobody'}",
-        came == went == size and bool(to_send & clients.nodes(lab)) and "far" in to_receive,
+        f"{downloaded // 1000} KB downloaded, ICMP reached {', '.join(sorted(to_send)) or 'nobody'};"
+        f" {uploaded // 1000} KB uploaded, ICMP reached {', '.join(sorted(to_receive)) or 'nobody'}",
+        downloaded == uploaded == size and bool(to_send & clients.nodes(lab)) and "far" in to_receive,
     )

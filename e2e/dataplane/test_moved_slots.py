@@ -44,23 +44,23 @@ def flows_around_a_move(lab: Lab, watch: StatusFeed) -> Iterator[list[FlowFeed]]
         def opened() -> list[FlowFeed]:
             return [stack.enter_context(clients.flows(lab, endpoint_of(lab, mode, 4), FLOWS)) for mode in OPTIONS.modes]
 
-        earlier = opened()
+        before_move = opened()
         lab.start("node-1")
         until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
-        later = opened()
-        assert all(kept.rounds[0].nodes.get("node-1") for kept in later), "no slot has moved"
-        yield earlier + later
+        after_move = opened()
+        assert all(kept.rounds[0].nodes.get("node-1") for kept in after_move), "no slot has moved"
+        yield before_move + after_move
 
 
 def assert_flows_survive(kept: list[FlowFeed], since_s: float) -> None:
-    for each in kept:
-        clients.wait_for_round(each, since_s, STARTS_WITHIN_S)
-        assert not each.broken, each.broken
-        assert each.last is not None
-        assert (each.last.alive, each.last.moved, each.last.crossed) == (FLOWS, 0, 0)
+    for feed in kept:
+        clients.wait_for_round(feed, since_s, STARTS_WITHIN_S)
+        assert not feed.broken, feed.broken
+        assert feed.last is not None
+        assert (feed.last.alive, feed.last.moved, feed.last.crossed) == (FLOWS, 0, 0)
 
 
-def test_they_go_on_when_the_holder_of_their_address_dies(lab: Lab, faults: HostFaults) -> None:
+def test_pinned_connections_survive_the_death_of_the_holder(lab: Lab, faults: HostFaults) -> None:
     """The holder dies once while the slots are still learning, and once afterwards."""
     with lab.watch(0.05) as watch, flows_around_a_move(lab, watch) as kept:
         moved_s = time.monotonic()
@@ -86,7 +86,7 @@ def missing_new_holder(lab: Lab, watch: StatusFeed, gone: str, since_s: float) -
 
 
 @pytest.mark.lab(ROUTED)
-def test_they_go_on_when_a_router_sends_them_to_another_load_balancer(lab: Lab) -> None:
+def test_pinned_connections_survive_when_a_router_sends_them_to_another_load_balancer(lab: Lab) -> None:
     with lab.watch(0.05) as watch, flows_around_a_move(lab, watch) as kept:
         first, *others = lab.topology.lbs
         for other in others:

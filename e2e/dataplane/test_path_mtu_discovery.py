@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.leaves_healt
 @pytest.mark.lab(lenient_lab(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(("mode", "fits"), [("l3", CARRIED - TUNNEL), ("l4", CARRIED)])
-def test_clients_are_told_what_fits(lab: Lab, mode: str, fits: int, version: int) -> None:
+def test_clients_learn_the_path_mtu(lab: Lab, mode: str, fits: int, version: int) -> None:
     clients.flush_path_mtu_caches(lab)
     target = endpoint_of(lab, mode, version)
     lab.run("router", ["ip", "link", "set", "nodes", "mtu", str(CARRIED)])

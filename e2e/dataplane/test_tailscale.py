@@ -39,15 +39,15 @@ pytestmark = [
 
 def configure(lab: Lab, name: str) -> None:
     """Set up a machine's address, routes and firewall as Tailscale would."""
-    machines = [each.private for each in (*lab.topology.lbs, *lab.topology.node_instances)]
+    machines = [machine.private for machine in (*lab.topology.lbs, *lab.topology.node_instances)]
     own, operator = lab.topology.instance(name).private, address(Segment.PRIVATE.number, OPERATOR_HOST)
-    routes = [f"ip route add {each} dev private table 52" for each in (*machines, operator) if each != own]
+    routes = [f"ip route add {peer} dev private table 52" for peer in (*machines, operator) if peer != own]
     addresses = [f"ip address add {own}/32 dev private", f"ip address delete {own}/24 dev private"]
     shell = "\n".join([*routes, RULES, *addresses, "ip link set private mtu 1280", f"nft '{FIREWALL}'"])
-    done = lab.run(name, ["sh", "-ec", shell])
-    assert done.returncode == 0, done.stderr
-    told = lab.run(name, ["ip", "route", "show", "dev", "private"])
-    assert not told.stdout, "Tailscale's routes are not in the main table"
+    result = lab.run(name, ["sh", "-ec", shell])
+    assert result.returncode == 0, result.stderr
+    main_routes = lab.run(name, ["ip", "route", "show", "dev", "private"])
+    assert not main_routes.stdout, "Tailscale's routes are not in the main table"
 
 
 def test_requests_are_forwarded(lab: Lab) -> None:
@@ -60,7 +60,7 @@ def test_requests_are_forwarded(lab: Lab) -> None:
 
     def unanswered() -> str | None:
         seen = [set(clients.curl(lab, endpoint_of(lab, "l4", 4, lb), 40)) for lb in LBS]
-        return None if all(each == clients.nodes(lab) for each in seen) else str(seen)
+        return None if all(responding == clients.nodes(lab) for responding in seen) else str(seen)
 
     until(unanswered, STARTS_WITHIN_S)
     assert clients.download(lab, endpoint_of(lab, "l4", 4), 10_000_000, "client") == 10_000_000

@@ -52,17 +52,17 @@ def test_l3_reaches_nodes_behind_a_router_with_either_version_inside_ipv6(lab: L
 
 @pytest.mark.lab(SUBNETS)
 @pytest.mark.parametrize("version", [4, 6])
-def test_l4_tells_the_client_what_a_router_behind_it_said(lab: Lab, results: Results, version: int) -> None:
+def test_l4_relays_icmp_errors_from_a_router_to_the_client(lab: Lab, results: Results, version: int) -> None:
     """The nodes announce a segment size that their own link cannot carry, so only ICMP makes uploads fit."""
     clients.flush_path_mtu_caches(lab)
     assert_forwards(lab, "l4", version)
-    told = clients.machines_with_path_mtu(lab, NODES_MTU, version)
+    notified = clients.machines_with_path_mtu(lab, NODES_MTU, version)
     results.check(
         "ICMP fragmentation needed, packet too big",
         f"l4 IPv{version}: 100 KB to nodes behind a link of {NODES_MTU} bytes",
         "completes, and ICMP reaches the client",
-        f"complete; ICMP reached {', '.join(sorted(told)) or 'nobody'}",
-        "east" in told,
+        f"complete; ICMP reached {', '.join(sorted(notified)) or 'nobody'}",
+        "east" in notified,
     )
 
 

@@ -65,9 +65,9 @@ def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
     def missing() -> str | None:
         for server in lab.servers:
             status = watch.latest[server].status if server in watch.latest else None
-            found = [each["version"] for each in status["load_balancers"]] if status else []
-            if found != list(wanted):
-                return f"{server} knows of versions {found}"
+            versions = [lb["version"] for lb in status["load_balancers"]] if status else []
+            if versions != list(wanted):
+                return f"{server} knows of versions {versions}"
         return helpers.missing_routing(lab, watch)
 
     until(missing, STARTS_WITHIN_S)
@@ -130,7 +130,7 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab)
                 until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
             until_versions(lab, watch, *[gale.__version__] * 3)
             add = python("gale.cli.ctl", "service", "set", "new", "--port", "7000", "--target-port", "80")
-            until(lambda: done.stderr if (done := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
+            until(lambda: result.stderr if (result := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
             until(lambda: unanswered(f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
             cells = {("l4", 4): translated, ("l2", 4): bridged}
             wait_for_round(cells, watch.reports[-1].at_s)
@@ -148,14 +148,16 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
     with lab.watch(interval_s=0.05) as watch, open_flow_matrix(lab, "lb-1", FLOWS) as cells:
         until_versions(lab, watch, *[gale.__version__] * 3)
         lab.stop(name)
-        done = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
-        assert done.returncode == 0, done.stderr
+        result = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
+        assert result.returncode == 0, result.stderr
         with lab.edit_record() as notes:
             notes.environments[name] = {"PYTHONPATH": release}
         start(lab, name)
         until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)
-        done = lab.run("lb-1", python("gale.cli.ctl", "cluster", "transfer", str(lab.topology.instance(name).private)))
-        assert done.returncode == 0, done.stderr
+        result = lab.run(
+            "lb-1", python("gale.cli.ctl", "cluster", "transfer", str(lab.topology.instance(name).private))
+        )
+        assert result.returncode == 0, result.stderr
         assert helpers.leader(lab, watch) == name
         wait_for_round(cells, watch.reports[-1].at_s)
     assert_flows_intact(cells)

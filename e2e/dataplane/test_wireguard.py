@@ -48,7 +48,7 @@ def answered(traffic: TrafficFeed, target: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["l4", "l3"])
-def test_nothing_leaves_in_clear_while_the_tunnel_is_away(lab: Lab, mode: str) -> None:
+def test_no_packet_leaves_unencrypted_while_the_tunnel_is_down(lab: Lab, mode: str) -> None:
     """The machine has a default route, which the kernel would use once the tunnel is gone."""
     away = endpoint(lab.topology.instance(LB), lab.options.service(mode).port)
     others = [endpoint(lab.topology.instance(lb), lab.options.service(mode).port) for lb in OTHERS]

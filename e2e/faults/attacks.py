@@ -130,7 +130,7 @@ class Attack:
         """Hold many connections open without sending anything or, with `drip`, with one byte every half second."""
         deadline = asyncio.get_running_loop().time() + seconds
 
-        async def one() -> None:
+        async def hold_connection() -> None:
             while asyncio.get_running_loop().time() < deadline:
                 try:
                     async with asyncio.timeout(2):
@@ -151,7 +151,7 @@ class Attack:
                 writer.transport.abort()
                 await asyncio.sleep(0.5)  # A rejected client tries again, but not as fast as it can.
 
-        await asyncio.gather(*(one() for _ in range(count)))
+        await asyncio.gather(*(hold_connection() for _ in range(count)))
 
     async def send_as_peer(self, frames: list[bytes], seconds: float) -> None:
         """Pose as a load balancer: send its first frame, and then these frames."""
@@ -208,21 +208,23 @@ async def attack(options: argparse.Namespace) -> Attack:
     `canary` is a file that is created if any payload is executed. `hello` and the comma-separated `frames` are
     hexadecimal. `name` and `rate` are the node and the checks per second of a flood.
     """
-    one = Attack(options.at, bytes.fromhex(options.hello))
+    attacker = Attack(options.at, bytes.fromhex(options.hello))
     match options.kind:
         case "bytes":
-            await one.send(noise(options.count, random.Random(options.seed)))
+            await attacker.send(noise(options.count, random.Random(options.seed)))
         case "gadgets":
-            await one.send(gadgets(options.canary))
+            await attacker.send(gadgets(options.canary))
         case "oversize":
-            await asyncio.gather(*(one.oversize() for _ in range(options.count)))
+            await asyncio.gather(*(attacker.oversize() for _ in range(options.count)))
         case "silence" | "slow":
-            await one.hold(options.count, options.seconds, drip=options.kind == "slow")
+            await attacker.hold(options.count, options.seconds, drip=options.kind == "slow")
         case "say":
-            await one.send_as_peer([bytes.fromhex(content) for content in options.frames.split(",")], options.seconds)
+            await attacker.send_as_peer(
+                [bytes.fromhex(content) for content in options.frames.split(",")], options.seconds
+            )
         case "flood":
-            await one.flood(options.name, options.rate, options.seconds)
-    return one
+            await attacker.flood(options.name, options.rate, options.seconds)
+    return attacker
 
 
 def main() -> None:
@@ -237,8 +239,10 @@ def main() -> None:
     parser.add_argument("--name", default="")
     parser.add_argument("--rate", type=float, default=0.0)
     parser.add_argument("--seed", type=int, default=1)
-    done = asyncio.run(attack(parser.parse_args()))
-    sys.stdout.write(json.dumps({"sent": done.sent, "connected": done.connected, "refused": done.refused}) + "\n")
+    finished = asyncio.run(attack(parser.parse_args()))
+    sys.stdout.write(
+        json.dumps({"sent": finished.sent, "connected": finished.connected, "refused": finished.refused}) + "\n"
+    )
 
 
 if __name__ == "__main__":

@@ -24,9 +24,9 @@ RATE = 50  # This many new connections are opened per second.
 def ctl(lab: Lab, name: str, *words: str) -> object:
     """Run gale-ctl on a load balancer, and return its JSON output, or None if it printed nothing."""
     command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    asked = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
-    assert asked.returncode in (0, 1, 3), asked.stderr
-    return json.loads(asked.stdout) if asked.stdout else None
+    result = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert result.returncode in (0, 1, 3), result.stderr
+    return json.loads(result.stdout) if result.stdout else None
 
 
 def holder(lab: Lab, asked: str | None = None) -> str:

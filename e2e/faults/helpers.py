@@ -69,24 +69,24 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
         assert not long or rate >= MIN_RATE, f"{rate:.0f} requests/s before the fault"
         begin_s = time.monotonic()
         load = run_wrk(lab, endpoints[name], lua=script)
-        scene = LoadResult(traffic, rate)
+        result = LoadResult(traffic, rate)
         try:
-            yield scene
+            yield result
         finally:
             ended = load.end()
     assert traffic.final is not None
     total = traffic.between(begin_s)
     assert min(total.ok, ended.requests), "there was no load"
-    scene.failed = total.failed + ended.errors
-    scene.answered = total.ok + ended.requests
-    scene.failures = dict(total.failures)
+    result.failed = total.failed + ended.errors
+    result.answered = total.ok + ended.requests
+    result.failures = dict(total.failures)
 
 
 def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: float = 10) -> str:
     """Wait until the load balancers in `among`, or else all, agree on a leader, and return its name."""
-    asked = servers(lab, among) if among else list(lab.servers)
-    until(lambda: view.missing_for_leader(watch.latest, asked, None), within_s)
-    return name_of(lab, view.leader(watch.latest[server] for server in asked))
+    queried = servers(lab, among) if among else list(lab.servers)
+    until(lambda: view.missing_for_leader(watch.latest, queried, None), within_s)
+    return name_of(lab, view.leader(watch.latest[server] for server in queried))
 
 
 def holder(lab: Lab, other_than: str = "") -> str:
@@ -138,16 +138,16 @@ def _missing_for_catch_up(reports: Sequence[view.StatusReport], asked: Sequence[
         last[report.server] = report
         if report.status is not None:
             first.setdefault(report.server, report.status["applied_index"])
-    now = {}
+    applied = {}
     for server in asked:
         last_reply = last.get(server)
         if last_reply is None or last_reply.status is None:
             return f"{server} does not answer"
         if not last_reply.status["quorum"]:
             return f"{server} sees no quorum"
-        now[server] = last_reply.status["applied_index"]
+        applied[server] = last_reply.status["applied_index"]
     goal = max(first[server] for server in asked)
-    return f"applied up to {goal}: {now}" if min(now.values()) < goal else None
+    return f"applied up to {goal}: {applied}" if min(applied.values()) < goal else None
 
 
 def missing_quorum(watch: StatusFeed, asked: Sequence[str], since_s: float) -> str | None:
@@ -207,16 +207,16 @@ def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
     """Return the sequence number and the change of each of a node's transitions in a load balancer's log."""
     changed = rf'event="node \w+ changed" node={re.escape(node)} from="?([^"=]*?)"? to="?([^"=]*?)"? cause='
     pattern = re.compile(rf"{changed}.*\bsequence=(\d+)")
-    return [(int(found[3]), f"{found[1]} -> {found[2]}") for found in pattern.finditer(lab.log(name))]
+    return [(int(match[3]), f"{match[1]} -> {match[2]}") for match in pattern.finditer(lab.log(name))]
 
 
 def count_disagreements(lab: Lab, node: str) -> int:
     """Count the transitions of a node that two load balancers have logged differently."""
-    summary: dict[int, set[str]] = {}
+    by_sequence: dict[int, set[str]] = {}
     for name in others(lab):
         for sequence, change in transitions(lab, name, node):
-            summary.setdefault(sequence, set()).add(change)
-    return sum(len(changes) > 1 for changes in summary.values())
+            by_sequence.setdefault(sequence, set()).add(change)
+    return sum(len(changes) > 1 for changes in by_sequence.values())
 
 
 def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
@@ -279,6 +279,6 @@ def usage(lab: Lab, name: str) -> Usage:
 def children(lab: Lab, name: str) -> list[str]:
     """Return the command lines of the running child processes of a gale-lb."""
     pid = lab.running(name)["lb"].pid
-    found = (Path("/proc") / str(pid) / "task").glob("*/children")
-    pids = [child for file in found for child in file.read_text().split()]
+    files = (Path("/proc") / str(pid) / "task").glob("*/children")
+    pids = [child for file in files for child in file.read_text().split()]
     return [(Path("/proc") / child / "cmdline").read_text().replace("\0", " ") for child in pids]

@@ -15,9 +15,13 @@ def linearizable(calls: Sequence[OperatorCall], node: str) -> bool:
     The search tries all orders (Wing and Gong) and remembers the states that it has visited (Lowe). Commands with an
     unknown result differ only in their kind, so it is enough to count how many of each kind have been used.
     """
-    certain = sorted((o for o in calls if o.node == node and o.error is None), key=lambda call: call.began_s)
+    certain = sorted(
+        (call for call in calls if call.node == node and call.error is None), key=lambda call: call.began_s
+    )
     maybe = {
-        effect: sorted(o.began_s for o in calls if o.node == node and o.error is not None and o.kind == kind)
+        effect: sorted(
+            call.began_s for call in calls if call.node == node and call.error is not None and call.kind == kind
+        )
         for effect, kind in ((True, "drain"), (False, "undrain"))
     }
     seen = set()

@@ -80,9 +80,9 @@ def test_wrong_certificates_are_refused_at_every_port(lab: Lab, results: Results
     accepted = []
     for name, port in PORTS.items():
         accepted += [
-            f"{what} at {name}"
-            for what, how in try_wrong_certificates(lab, port, tmp_path).items()
-            if how[:4] == "TLSv"
+            f"{certificate} at {name}"
+            for certificate, outcome in try_wrong_certificates(lab, port, tmp_path).items()
+            if outcome[:4] == "TLSv"
         ]
         assert handshake(lab, port, "lb-1") == "TLSv1.3"
         at = f"{lab.topology.instance('lb-0').private}:{port}"
@@ -108,26 +108,26 @@ def refusals(lab: Lab) -> int:
     return sum("refused" in line for line in lab.log("lb-0").splitlines())
 
 
-def test_a_node_speaks_for_itself_only(lab: Lab, results: Results) -> None:
+def test_a_node_cannot_send_checks_for_another_node(lab: Lab, results: Results) -> None:
     with lab.watch(0.1) as watch:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()
         files = certificates.files(lab.store.tls, "node-0")
         server = f"{lab.topology.instance('lb-0').private}:{PORTS['checks']}"
-        answers = {}
+        replies = {}
         for name in ("node-1", "node-9", "node-0"):
             command = [sys.executable, "-P", "-c", CHECK, server, name, *files.values()]
-            done = lab.run("node-0", command)
-            assert done.returncode == 0, done.stderr
-            answers[name] = json.loads(done.stdout)
+            result = lab.run("node-0", command)
+            assert result.returncode == 0, result.stderr
+            replies[name] = json.loads(result.stdout)
         time.sleep(0.5)
         known = {node for report in watch.since(began_s) for node in view.phases(report)}
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
-    taken = [name for name, (phase, refusal) in answers.items() if phase != "error" and not refusal]
+    accepted = [name for name, (phase, refusal) in replies.items() if phase != "error" and not refusal]
     results.check(
         "a node that poses as another",
         "node-0's certificate, checks in the names of node-1 and of one that is not there",
         "only its own checks are accepted",
-        f"accepted: {', '.join(taken)}; known nodes: {', '.join(sorted(known))}",
-        taken == ["node-0"] and "node-9" not in known,
+        f"accepted: {', '.join(accepted)}; known nodes: {', '.join(sorted(known))}",
+        accepted == ["node-0"] and "node-9" not in known,
     )

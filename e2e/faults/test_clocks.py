@@ -22,7 +22,7 @@ JUMP_S = 300
 
 
 @pytest.mark.discards
-def test_a_clock_that_jumps_bans_nobody_and_moves_no_ban(
+def test_clock_jumps_ban_no_node_and_do_not_move_the_end_of_a_ban(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     for lb in lab.topology.lbs:

@@ -46,8 +46,8 @@ def restart(lab: Lab, name: str, **changed: Any) -> None:
 def missing_ignored(lab: Lab, asked: str, about: str) -> str | None:
     """Return None once a load balancer's status shows another one as ignored and names the key that differs."""
     seen = entry(lab, asked, about)
-    told = seen.get("role") == "ignored" and "checks_timeout" in seen.get("reason", "")
-    return None if told else f"{about} is {seen} to {asked}"
+    is_ignored = seen.get("role") == "ignored" and "checks_timeout" in seen.get("reason", "")
+    return None if is_ignored else f"{about} is {seen} to {asked}"
 
 
 def missing_log(lab: Lab, name: str) -> str | None:
@@ -85,34 +85,34 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
 
 @pytest.mark.lab(ENFORCED)
 @pytest.mark.discards
-def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
+def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
     """The first step of a rolling change leaves one load balancer that differs. The last step restarts the leader."""
     with lab.watch(0.1, local=True) as watch:
         first = helpers.leader(lab, watch)
-    one, other = helpers.others(lab, first)
-    failed = restart_with_change(lab, one)
-    with lab.watch(0.05, inside=one, local=True) as alone:
+    changed, other = helpers.others(lab, first)
+    failed = restart_with_change(lab, changed)
+    with lab.watch(0.05, inside=changed, local=True) as alone:
         until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
         up_s = time.monotonic() - 0.5  # It has been up at least since its first reply.
-        until(lambda: missing_ignored(lab, other, one), within_s=10)
+        until(lambda: missing_ignored(lab, other, changed), within_s=10)
         took_s = time.monotonic() - up_s
-        until(lambda: missing_ignored(lab, one, other), within_s=10)
+        until(lambda: missing_ignored(lab, changed, other), within_s=10)
         before = helpers.own_status(alone)["applied_index"]
         with run_operators(lab, ["node-1"], names=[first, other], count=20) as calls:
             until(lambda: None if len(calls.all) == 20 else "20 orders", within_s=10)
-        with run_operators(lab, ["node-1"], inside=one, count=1) as refused:
+        with run_operators(lab, ["node-1"], inside=changed, count=1) as refused:
             until(lambda: None if refused.all else "an answer", within_s=10)
         applied = helpers.own_status(alone)["applied_index"] - before
-    told = all("checks_timeout" in lab.log(name) for name in (one, other, first))
+    is_logged = all("checks_timeout" in lab.log(name) for name in (changed, other, first))
     results.check(
         "configuration differs, enforced",
         "one starts with another checks_timeout",
         f"the others ignore it within {IGNORED_WITHIN_S:g} s, both sides say why; 0 commits from it, the others go on",
-        f"ignored after {took_s:.1f} s; reason in every log: {'yes' if told else 'no'}, in both statuses;"
+        f"ignored after {took_s:.1f} s; reason in every log: {'yes' if is_logged else 'no'}, in both statuses;"
         f" {len(calls.done())} of 20 commands committed through the others, {len(refused.done())} of 1 through it,"
         f" {applied} applied there",
         results.in_time(took_s <= IGNORED_WITHIN_S)
-        and told
+        and is_logged
         and (len(calls.done()), applied, refused.done()) == (20, 0, []),
     )
     roll_out(lab, results, [other, first], failed, "equal ones enforced")
@@ -120,16 +120,18 @@ def test_one_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab,
 
 @pytest.mark.long_form
 @pytest.mark.discards
-def test_one_that_differs_joins_and_changes_the_cluster_where_nothing_is_enforced(lab: Lab, results: Results) -> None:
+def test_without_enforcement_a_load_balancer_that_differs_joins_and_changes_the_cluster(
+    lab: Lab, results: Results
+) -> None:
     with lab.watch(0.1, local=True) as watch:
         first = helpers.leader(lab, watch)
-    one, other = helpers.others(lab, first)
-    failed = restart_with_change(lab, one)
-    with run_operators(lab, ["node-1"], names=[one], count=5) as calls:
+    changed, other = helpers.others(lab, first)
+    failed = restart_with_change(lab, changed)
+    with run_operators(lab, ["node-1"], names=[changed], count=5) as calls:
         until(lambda: None if len(calls.all) == 5 else "five orders", within_s=10)
-    for name in (one, other, first):  # The edit is in force, and the other files merely lag behind.
+    for name in (changed, other, first):  # The edit is in force, and the other files merely lag behind.
         until(partial(missing_log, lab, name), within_s=10)
-    warned = [name for name in (one, other, first) if entry(lab, other, name)["reason"]]
+    warned = [name for name in (changed, other, first) if entry(lab, other, name)["reason"]]
     results.check(
         "configuration differs, told only",
         "one starts with another checks_timeout",

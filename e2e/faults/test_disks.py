@@ -64,7 +64,7 @@ def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) ->
 
 
 @pytest.mark.usefixtures("can_mount")
-def test_what_was_acknowledged_survives_that_all_lose_power(
+def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """All commands of all rounds form one history, which must explain what is read after the last cut."""
@@ -72,18 +72,18 @@ def test_what_was_acknowledged_survives_that_all_lose_power(
     restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
         lab.stop(name)  # Commands about a stopped node move no slots, so they finish quickly.
-    told: list[OperatorCall] = []
+    history: list[OperatorCall] = []
     terms = [0]
     for number in range(rounds):
         calls, term = cut_power_of_all(lab, faults, rng.uniform(0, 0.5), seed=number)
-        told += calls
+        history += calls
         terms.append(term)
-    lost = [node for node in ("node-1", "node-2") if not linearizable(told, node)]
+    lost = [node for node in ("node-1", "node-2") if not linearizable(history, node)]
     results.check(
         "power cut",
         f"ext4 shut down under all three at once, {rounds} times",
         "0 acknowledged commands lost, terms only grow",
-        f"{sum(call.error is None for call in told)} commands acknowledged, not linearizable: {lost or 'none'},"
+        f"{sum(call.error is None for call in history)} commands acknowledged, not linearizable: {lost or 'none'},"
         f" terms {'grow' if terms == sorted(terms) else 'FELL'}",
         not lost and terms == sorted(terms),
     )
@@ -181,24 +181,24 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
     if expected == REFUSED:
         result = lab.run(name, [sys.executable, "-m", "gale.cli.lb", "--config", str(lab.store.config(name))])
         lines = result.stderr.strip().splitlines() or [""]
-        right = lines[-1].startswith("gale-lb: ") and file in lines[-1] and "aside" in lines[-1]
-        wrong = "" if result.returncode == 1 and right and "Traceback" not in result.stderr else result.stderr
+        is_explained = lines[-1].startswith("gale-lb: ") and file in lines[-1] and "aside" in lines[-1]
+        wrong = "" if result.returncode == 1 and is_explained and "Traceback" not in result.stderr else result.stderr
         aside = lab.store.state(name).with_name(f"{name}.{time.monotonic_ns()}")
         aside.mkdir()
-        for left in lab.store.state(name).iterdir():  # Follow the advice of the error message.
-            shutil.move(left, aside)
+        for leftover in lab.store.state(name).iterdir():  # Follow the advice of the error message.
+            shutil.move(leftover, aside)
     else:
         wrong = ""
     lab.start(name)
     with lab.watch(0.1, local=True) as watch:
         helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
-    said = lab.log(name)[before:]
-    if "Traceback" in said or (expected == REPAIRED and "torn" not in said):
-        wrong = said
+    log = lab.log(name)[before:]
+    if "Traceback" in log or (expected == REPAIRED and "torn" not in log):
+        wrong = log
     return wrong
 
 
-def test_a_damaged_file_is_told_as_such_and_forwarding_goes_on(lab: Lab, results: Results, long: bool) -> None:
+def test_a_damaged_file_is_reported_and_forwarding_continues(lab: Lab, results: Results, long: bool) -> None:
     """This test uses the real program. tests/raft covers damage to every byte of every file."""
     name = "lb-2"
     damages = DAMAGES if long else DAMAGES[:SHORT_FORM_DAMAGES]

@@ -94,7 +94,7 @@ def flaps(lab: Lab, count: int, *, kill_the_leader: bool) -> tuple[float, list[s
     return max(took_s for took_s, _ in rounds), [wrong for _, wrong in rounds if wrong]
 
 
-def test_a_flapping_node_is_out_in_time_and_banned_when_due(lab: Lab, results: Results, long: bool) -> None:
+def test_a_flapping_node_is_removed_in_time_and_banned_at_the_threshold(lab: Lab, results: Results, long: bool) -> None:
     count = 12 if long else FAILS_TO_BAN
     worst_s, wrong = flaps(lab, count, kill_the_leader=False)
     within_s = CHECKS_TIMEOUT_S + 0.5
@@ -107,7 +107,7 @@ def test_a_flapping_node_is_out_in_time_and_banned_when_due(lab: Lab, results: R
     )
 
 
-def test_a_fall_that_meets_a_change_of_leader_counts_once(lab: Lab, results: Results, long: bool) -> None:
+def test_a_failure_during_a_change_of_leader_counts_once(lab: Lab, results: Results, long: bool) -> None:
     count = 20 if long else 1
     worst_s, wrong = flaps(lab, count, kill_the_leader=True)
     within_s = CHECKS_TIMEOUT_S + ELECTION_S + 0.5

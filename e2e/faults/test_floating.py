@@ -25,19 +25,19 @@ SETTLES_S = 3.0
 DOWNLOAD = 200 << 20  # A download of this size takes seconds.
 
 
-def check(results: Results, scenes: Sequence[FailoverLoad], what: str, how: str, bound_s: float) -> None:
+def check(results: Results, loads: Sequence[FailoverLoad], what: str, how: str, bound_s: float) -> None:
     """Record the failovers, and require that no connection broke or waited too long and no ARP request got two
     replies."""
-    broken, opened = sum(load.broken for load in scenes), sum(load.flows.rounds[0].opened for load in scenes)
-    twice = sum(load.answers.twice for load in scenes)
-    asked = sum(len(load.answers.by_request) for load in scenes)
-    longest_s = max(load.longest_s() for load in scenes)
-    answered = all(load.answers.answered for load in scenes)
+    broken, opened = sum(load.broken for load in loads), sum(load.flows.rounds[0].opened for load in loads)
+    twice = sum(load.answers.twice for load in loads)
+    requests = sum(len(load.answers.by_request) for load in loads)
+    longest_s = max(load.longest_s() for load in loads)
+    answered = all(load.answers.answered for load in loads)
     results.check(
         "failover",
         f"{what}: {how}",
         f"none breaks or waits over {bound_s:g} s; no ARP request is answered twice",
-        f"{broken} of {opened} broke, longest wait {longest_s:.2f} s; {twice} of {asked} answered twice",
+        f"{broken} of {opened} broke, longest wait {longest_s:.2f} s; {twice} of {requests} answered twice",
         not broken and results.in_time(longest_s <= bound_s) and not twice and answered,
     )
 
@@ -84,9 +84,9 @@ def test_downloads_go_on_when_the_machine_of_the_holder_dies(
     faults.isolate(victim)
     lab.kill(victim)
     assert all(download.poll() is None for download in running), "they ended before the fault"
-    whole = sum(int(download.communicate()[0]) == DOWNLOAD for download in running)
+    complete = sum(int(download.communicate()[0]) == DOWNLOAD for download in running)
     how = f"the holder's machine dies: {loads} downloads"
-    results.check("failover", how, "all of them whole", f"{whole} whole", whole == loads)
+    results.check("failover", how, "all of them whole", f"{complete} whole", complete == loads)
     faults.repair()
     lab.start(victim)
     lab.wait_routing(30)
@@ -150,7 +150,7 @@ def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: 
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
-def test_a_cable_of_the_holder_is_pulled(
+def test_a_link_of_the_holder_is_unplugged(
     lab: Lab, faults: HostFaults, results: Results, count: int, interface: str
 ) -> None:
     """Unplugging the private link also cuts off a leader, so the others must elect a new one first."""
@@ -193,14 +193,14 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
 def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
     name = wait_for_holder(lab)
-    victim = [name, helpers.others(lab, name)[0]]
+    victims = [name, helpers.others(lab, name)[0]]
     with under_flows(lab, count, answer_within_s=30) as load:
-        for each in victim:
-            faults.isolate(each)
-            lab.kill(each)
+        for victim_name in victims:
+            faults.isolate(victim_name)
+            lab.kill(victim_name)
         time.sleep(6.0 + SETTLES_S)
     check(results, [load], "two of three die, the holder among them", f"{count} connections", 6.0)
     faults.repair()
-    for each in victim:
-        lab.start(each)
+    for victim_name in victims:
+        lab.start(victim_name)
     lab.wait_routing(30)

@@ -45,26 +45,30 @@ RECOVERED_WITHIN_S = 5
 def verdicts(lab: Lab) -> dict[str, int]:
     """Return how many packets lb-0 has counted for each verdict so far."""
     words = ["-m", "gale.cli.ctl", "counters", "--interval", "0", "-o", "json"]
-    done = lab.run("lb-0", [sys.executable, *words])
-    assert done.returncode == 0, done.stderr
-    (lb,) = json.loads(done.stdout)["load_balancers"]
+    result = lab.run("lb-0", [sys.executable, *words])
+    assert result.returncode == 0, result.stderr
+    (lb,) = json.loads(result.stdout)["load_balancers"]
     return {name: count["packets"] for name, count in lb["verdicts"].items()}
 
 
 def kernel_warnings(since_s: float) -> list[str]:
     """Return the kernel's warnings since a given monotonic time."""
-    done = subprocess.run(["/usr/bin/dmesg", "--raw"], capture_output=True, text=True, timeout=WAIT_S, check=True)
-    lines = [line.partition("[")[2].partition("] ") for line in done.stdout.splitlines()]
-    told = [text for stamp, _, text in lines if stamp.strip().replace(".", "", 1).isdigit() and float(stamp) >= since_s]
-    return [text for text in told if any(word in text for word in ("WARNING", "BUG:", "Oops", "lockup", "Call Trace"))]
+    result = subprocess.run(["/usr/bin/dmesg", "--raw"], capture_output=True, text=True, timeout=WAIT_S, check=True)
+    lines = [line.partition("[")[2].partition("] ") for line in result.stdout.splitlines()]
+    messages = [
+        text for stamp, _, text in lines if stamp.strip().replace(".", "", 1).isdigit() and float(stamp) >= since_s
+    ]
+    return [
+        text for text in messages if any(word in text for word in ("WARNING", "BUG:", "Oops", "lockup", "Call Trace"))
+    ]
 
 
 def flood(lab: Lab, target: str, count: int, acks: float) -> int:
     """Send a SYN flood from the client, and return the SYNs per second that it reached."""
     words = [sys.executable, "-P", str(FLOOD), f"--at={target}", f"--count={count}", f"--acks={acks}"]
-    done = lab.run("client", words, timeout_s=60 + count / 10_000)
-    assert done.returncode == 0, done.stderr
-    return int(done.stdout)
+    result = lab.run("client", words, timeout_s=60 + count / 10_000)
+    assert result.returncode == 0, result.stderr
+    return int(result.stdout)
 
 
 def add_client_addresses(lab: Lab, count: int) -> list[str]:
@@ -79,7 +83,7 @@ def add_client_addresses(lab: Lab, count: int) -> list[str]:
 
 @pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long_form)])
 @pytest.mark.lab(SMALL_TABLE)
-def test_a_flood_does_not_push_out_who_was_there(lab: Lab, results: Results, long: bool, version: int) -> None:
+def test_a_syn_flood_does_not_evict_established_flows(lab: Lab, results: Results, long: bool, version: int) -> None:
     target, entries = endpoint_of(lab, "l4", version), SMALL_TABLE.flows * ENTRIES_PER_FLOW
     memory = helpers.usage(lab, "lb-0").resident
     began_s = time.monotonic()
@@ -145,13 +149,13 @@ def more_servers(lab: Lab, count: int) -> Iterator[None]:
 
 @pytest.mark.long_form
 @pytest.mark.lab(DEFAULT_TABLE)
-def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
+def test_source_ports_run_out_and_are_reused(lab: Lab, results: Results) -> None:
     sources, target = add_client_addresses(lab, 3), endpoint_of(lab, "l4", 4)
     groups = -(-(PORTS + 3_000) // CONNECTIONS)
-    each = (PORTS + 3_000) // groups
+    group_size = (PORTS + 3_000) // groups
     with more_servers(lab, groups - 1), ExitStack() as stack:
         kept = [
-            stack.enter_context(keep_flows(lab, target, each, sources=sources, interval_s=5.0, seed=str(group)))
+            stack.enter_context(keep_flows(lab, target, group_size, sources=sources, interval_s=5.0, seed=str(group)))
             for group in range(groups)
         ]
         until(lambda: None if all(group.last for group in kept) else "an attempt at each", OPEN_ALL_WITHIN_S)
@@ -168,7 +172,7 @@ def test_ports_run_out_and_are_given_again(lab: Lab, results: Results) -> None:
     alive, refusals = again.rounds[0].alive, Counter(broken.kind for broken in again.broken)
     results.check(
         "ports run out",
-        f"{groups * each} connections to one node, then 5000 more once these are closed",
+        f"{groups * group_size} connections to one node, then 5000 more once these are closed",
         f"no answer to the wrong client, none broken, refusals are counted, recovery ≤ {RECOVERED_WITHIN_S} s",
         f"{opened} opened, {refused} SYNs refused (`no_port`), {crossed} answers to the wrong client,"
         f" {len(broken)} broken;"

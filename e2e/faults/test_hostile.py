@@ -156,7 +156,7 @@ def follower_to_pose_as(lab: Lab) -> tuple[str, str]:
     return name, helpers.hello_frame(lab, name, "lb-0").hex()
 
 
-def test_a_listed_address_that_lost_its_mind_does_no_more(
+def test_garbage_from_a_listed_address_does_nothing_either(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     count = 20_000 if long else 300
@@ -172,7 +172,7 @@ def test_a_listed_address_that_lost_its_mind_does_no_more(
         check(lab, results, "raft port, from a listed address", attacker, baseline, connected)
 
 
-def test_frames_without_end_and_connections_that_say_nothing(
+def test_oversized_frames_and_slow_connections_do_nothing(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     seconds = 20 if long else 3
@@ -185,7 +185,9 @@ def test_frames_without_end_and_connections_that_say_nothing(
         check(lab, results, what, attacker, baseline, connected)
 
 
-def test_many_connections_and_few_descriptors(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
+def test_a_load_balancer_recovers_from_running_out_of_file_descriptors(
+    lab: Lab, results: Results, long: bool, tmp_path: Path
+) -> None:
     """While all descriptors are in use, new connections may fail, even an operator's. Existing ones must continue."""
     seconds, count = (20, 700) if long else (3, 300)
     lab.stop("lb-0")

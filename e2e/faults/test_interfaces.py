@@ -53,7 +53,7 @@ def recreate_interface(lab: Lab, interface: str) -> None:
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
-def test_an_interface_that_is_made_anew(lab: Lab, interface: str) -> None:
+def test_forwarding_resumes_after_an_interface_is_recreated(lab: Lab, interface: str) -> None:
     target = endpoint(lab.topology.instance(LB))
     until_answered(lab, target)
     recreate_interface(lab, interface)
@@ -61,7 +61,7 @@ def test_an_interface_that_is_made_anew(lab: Lab, interface: str) -> None:
     until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)
 
 
-def test_own_addresses_that_come_and_go(lab: Lab) -> None:
+def test_forwarding_follows_the_addresses_of_the_interface(lab: Lab) -> None:
     """Addresses change as they do with DHCP. Without any address, the load balancer is not ready."""
     first, other = endpoint(lab.topology.instance(LB)), address(1, OTHER_HOST)
     until_answered(lab, first)

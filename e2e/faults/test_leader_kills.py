@@ -43,25 +43,25 @@ def kill_the_leader(lab: Lab, long: bool) -> tuple[float, helpers.LoadResult]:
     return took_s, load
 
 
-def test_forwarding_goes_on_and_the_next_decision_comes_soon(lab: Lab, results: Results, long: bool) -> None:
+def test_forwarding_continues_and_commits_resume_quickly(lab: Lab, results: Results, long: bool) -> None:
     rounds = [kill_the_leader(lab, long) for _ in range(60 if long else 1)]
     took = [took_s for took_s, _ in rounds]
     failed = sum(load.failed for _, load in rounds)
-    least = min(load.rate for _, load in rounds)
+    lowest_rate = min(load.rate for _, load in rounds)
     median_s, worst_s = statistics.median(took), max(took)
     # The short form has only one round, so it has no meaningful median.
-    of_many = f"median ≤ {MEDIAN_S} s, " if long else ""
+    median_bound = f"median ≤ {MEDIAN_S} s, " if long else ""
     results.check(
         "kill -9 of the leader under load",
-        f"kills: {len(rounds)}, ≥ {least:.0f} requests/s through the killed one",
-        f"0 failed requests; next commit {of_many}worst ≤ {WORST_S} s",
+        f"kills: {len(rounds)}, ≥ {lowest_rate:.0f} requests/s through the killed one",
+        f"0 failed requests; next commit {median_bound}worst ≤ {WORST_S} s",
         f"{failed} of {sum(load.answered for _, load in rounds)} requests failed;"
         f" next commit: median {median_s:.2f} s, worst {worst_s:.2f} s",
         not failed and (not long or median_s <= MEDIAN_S) and results.in_time(worst_s <= WORST_S),
     )
 
 
-def test_what_is_tried_again_is_done_once(lab: Lab, results: Results, long: bool) -> None:
+def test_a_retried_command_is_applied_once(lab: Lab, results: Results, long: bool) -> None:
     """Six operators keep sending commands during the kills, and their history must be linearizable.
 
     A command that is applied twice shows up when it undoes a later one, because then no order explains what is read.

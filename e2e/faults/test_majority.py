@@ -25,8 +25,8 @@ NODES = ("node-0", "node-1", "node-2")
 
 def removed_nodes(lab: Lab, watch: StatusFeed, names: list[str], since_s: float) -> set[str]:
     """Return the nodes that any of these load balancers has reported as not receiving traffic since `since_s`."""
-    asked = set(helpers.servers(lab, names))
-    reports = [report for report in watch.since(since_s) if report.server in asked]
+    queried = set(helpers.servers(lab, names))
+    reports = [report for report in watch.since(since_s) if report.server in queried]
     assert reports
     return {node for report in reports for node, phase in view.phases(report).items() if phase != "routing"}
 
@@ -37,15 +37,15 @@ def cut_private_link(lab: Lab, faults: HostFaults, name: str, away_s: float) -> 
     with lab.watch(0.05) as watch:
         until(lambda: missing_passed_checks(lab, watch), within_s=10)
         rest = helpers.others(lab, name)
-        before, fell_before = fails(watch, lab.servers[0]), logged_removals(lab, rest)
+        before, removed_before = fails(watch, lab.servers[0]), logged_removals(lab, rest)
         faults.cut(name)
         time.sleep(away_s)
         faults.heal(name)
         time.sleep(CHECKS_TIMEOUT_S)
         until(lambda: missing_passed_checks(lab, watch), within_s=10)
         after = fails(watch, lab.servers[0])
-        fell = {node for _, node in logged_removals(lab, rest) - fell_before}
-        return fell, sum(after.values()) - sum(before.values())
+        removed = {node for _, node in logged_removals(lab, rest) - removed_before}
+        return removed, sum(after.values()) - sum(before.values())
 
 
 def missing_passed_checks(lab: Lab, watch: StatusFeed) -> str | None:
@@ -84,8 +84,8 @@ def test_a_cut_private_link_of_one_load_balancer_removes_no_node(
 ) -> None:
     away_s = 20 if long else 2
     rounds = [cut_private_link(lab, faults, lb, away_s) for lb in (("lb-0", "lb-1", "lb-2") if long else ("lb-0",))]
-    lost = set[str]().union(*(fell for fell, _ in rounds))
-    counted = sum(more for _, more in rounds)
+    lost = set[str]().union(*(removed for removed, _ in rounds))
+    counted = sum(new_failures for _, new_failures in rounds)
     results.check(
         "majority health",
         f"private link of a load balancer cut for {away_s} s, rounds: {len(rounds)}",
@@ -95,7 +95,7 @@ def test_a_cut_private_link_of_one_load_balancer_removes_no_node(
     )
 
 
-def test_a_node_that_two_of_three_do_not_hear_is_removed_and_by_one_is_kept(
+def test_a_node_is_kept_if_one_load_balancer_misses_its_checks_and_removed_if_two_do(
     lab: Lab, faults: HostFaults, results: Results
 ) -> None:
     with lab.watch(0.05) as watch:

@@ -74,9 +74,9 @@ def count_commits(lab: Lab, names: Sequence[str]) -> int:
 
 
 @pytest.mark.discards
-def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: bool) -> None:
+def test_a_fourth_and_a_fifth_load_balancer_join_under_load(lab: Lab, results: Results, long: bool) -> None:
     """The short form adds only the fourth. In the end, one or two of the original load balancers are killed."""
-    members, failed, done, asked = ["lb-0", "lb-1", "lb-2"], 0, 0, 0
+    members, failed, committed, sent = ["lb-0", "lb-1", "lb-2"], 0, 0, 0
     for new in ("lb-3", "lb-4") if long else ("lb-3",):
         grown = [*members, new]
         lab.configure(new, grown)
@@ -85,7 +85,7 @@ def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: 
         settle(lab, grown)
         reconfigure_nodes(lab, grown)
         members = grown
-        done, asked = done + count_commits(lab, members), asked + 5 * len(members)
+        committed, sent = committed + count_commits(lab, members), sent + 5 * len(members)
     killed = members[: len(members) - 3]
     for name in killed:
         lab.kill(name)
@@ -96,14 +96,14 @@ def test_a_fourth_and_a_fifth_join_under_load(lab: Lab, results: Results, long: 
         "membership",
         f"3 to {len(members)} load balancers, each list rolled out one by one, then {len(killed)} killed",
         "0 failed requests through the others; all commit, and so does the majority that is left",
-        f"{failed} failed requests; {done} of {asked} commands committed, and after the last step {alone} of 15",
-        not failed and done == asked and alone == 15,
+        f"{failed} failed requests; {committed} of {sent} commands committed, and after the last step {alone} of 15",
+        not failed and committed == sent and alone == 15,
     )
 
 
 @pytest.mark.long_form
 @pytest.mark.discards
-def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
+def test_a_dead_load_balancer_is_replaced_under_load(lab: Lab, results: Results) -> None:
     lab.kill("lb-2")
     settle(lab, ["lb-0", "lb-1"])
     two = ["lb-0", "lb-1"]
@@ -129,7 +129,7 @@ def test_a_dead_one_is_replaced_under_load(lab: Lab, results: Results) -> None:
 
 @pytest.mark.discards
 @pytest.mark.lab(lenient_lab(load_balancers=3, members=1))
-def test_one_becomes_three_and_one_again_under_load(lab: Lab, results: Results) -> None:
+def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab, results: Results) -> None:
     """The first one restarts between the starts of the two new ones. Its programs stay attached and keep forwarding."""
     names = ["lb-0", "lb-1", "lb-2"]
     with lab.traffic(endpoints(lab, names[:1]), rate=100) as traffic:
@@ -167,12 +167,12 @@ def test_a_list_that_differs_by_more_than_one_is_explained(lab: Lab, results: Re
     before = len(lab.log("lb-2"))
     lab.start("lb-2")
     until(lambda: "lb-2 runs" if lab.running("lb-2") else None, STARTS_WITHIN_S)
-    said = lab.log("lb-2")[before:].strip().splitlines()
+    lines = lab.log("lb-2")[before:].strip().splitlines()
     lab.configure("lb-2")
     results.check(
         "membership",
         "two entries of the list change at once",
         "refused at the start in one line",
-        f"`{said[-1]}`" if said else "nothing",
-        bool(said) and said[-1].startswith("gale-lb: ") and "load_balancer_quorum" in said[-1],
+        f"`{lines[-1]}`" if lines else "nothing",
+        bool(lines) and lines[-1].startswith("gale-lb: ") and "load_balancer_quorum" in lines[-1],
     )

@@ -37,11 +37,11 @@ def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
     match kind:
         case "kill" | "kill two":
             down = [name, other] if kind == "kill two" else [name]
-            for one in down:
-                lab.kill(one)
+            for victim in down:
+                lab.kill(victim)
             time.sleep(for_s)
-            for one in down:
-                lab.start(one)
+            for victim in down:
+                lab.start(victim)
             time.sleep(1.0)  # A start takes about this long.
         case "pause":
             faults.pause(name)
@@ -73,12 +73,12 @@ def replicas(watch: StatusFeed) -> dict[str, Any]:
 
 def missing_agreement(lab: Lab, watch: StatusFeed) -> str | None:
     """Return None once all replicas are equal, and every data plane is at their generation."""
-    held = replicas(watch)
-    if len(held) < len(lab.servers):
-        return f"{len(held)} of {len(lab.servers)} answer"
-    first, *rest = held.values()
-    if any(one != first for one in rest):
-        return f"they differ: {held}"
+    states = replicas(watch)
+    if len(states) < len(lab.servers):
+        return f"{len(states)} of {len(lab.servers)} answer"
+    first, *rest = states.values()
+    if any(replica != first for replica in rest):
+        return f"they differ: {states}"
     own = {server: view.own_entry(watch.latest[server]) for server in lab.servers}
     maps = {server: entry["generation"] if entry else None for server, entry in own.items()}
     return None if set(maps.values()) == {first[0]} else f"the maps are not of generation {first[0]}: {maps}"
@@ -107,7 +107,9 @@ def run_nemesis(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[
     return calls, dict(injected), caught_up_s
 
 
-def test_no_history_is_without_an_explanation(lab: Lab, faults: HostFaults, results: Results, long: bool) -> None:
+def test_the_history_is_linearizable_under_random_faults(
+    lab: Lab, faults: HostFaults, results: Results, long: bool
+) -> None:
     for seed in range(5 if long else 1):
         for_s = 60 if long else 5
         calls, injected, caught_up_s = run_nemesis(lab, faults, seed, for_s)

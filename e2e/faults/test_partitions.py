@@ -28,10 +28,10 @@ COMPACTED_AFTER = 5_500  # The log is compacted at 5,000 entries, so this many c
 
 def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
     """Return None once these load balancers agree on a leader among themselves."""
-    asked = helpers.servers(lab, names)
-    if missing := view.missing_for_leader(watch.latest, asked, None):
+    queried = helpers.servers(lab, names)
+    if missing := view.missing_for_leader(watch.latest, queried, None):
         return missing
-    named = view.leader(watch.latest[server] for server in asked)
+    named = view.leader(watch.latest[server] for server in queried)
     return None if helpers.name_of(lab, named) in names else f"{named} is still named"
 
 
@@ -39,9 +39,9 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
     """Cut off a follower for a while. Return the seconds it needs to catch up, and whether leader and term stayed."""
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
-        (of_leader,) = helpers.servers(lab, [first])
+        (leader_server,) = helpers.servers(lab, [first])
         follower, other = helpers.others(lab, first)
-        before = watch.last_reply[of_leader].status
+        before = watch.last_reply[leader_server].status
         assert before is not None
         with lab.watch(0.02, inside=follower, local=True) as alone:
             until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
@@ -52,16 +52,16 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
             assert not helpers.own_status(alone)["quorum"]
 
             def behind() -> str | None:
-                theirs, mine = watch.last_reply[of_leader].status, helpers.own_status(alone)
-                if not theirs or not mine.get("quorum"):
+                leader_status, follower_status = watch.last_reply[leader_server].status, helpers.own_status(alone)
+                if not leader_status or not follower_status.get("quorum"):
                     return "it sees no quorum"
-                applied = mine["applied_index"], theirs["applied_index"]
+                applied = follower_status["applied_index"], leader_status["applied_index"]
                 return None if applied[0] == applied[1] else f"it has applied {applied[0]} of {applied[1]}"
 
             faults.heal(follower)
             took_s = until(behind, within_s=40)
         time.sleep(0.5)
-        after = watch.last_reply[of_leader].status
+        after = watch.last_reply[leader_server].status
         assert after is not None
         return took_s, (after["leader"], after["term"]) == (before["leader"], before["term"])
 
@@ -69,7 +69,7 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
 @pytest.mark.parametrize(
     "isolated_s", [5, pytest.param(40, marks=pytest.mark.long_form), pytest.param(120, marks=pytest.mark.long_form)]
 )
-def test_a_follower_comes_back_at_once_however_long_it_was_away(
+def test_a_follower_catches_up_at_once_however_long_it_was_cut_off(
     lab: Lab, faults: HostFaults, results: Results, isolated_s: float
 ) -> None:
     took_s, same = isolate_follower(lab, faults, isolated_s)
@@ -127,20 +127,20 @@ def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
     return StaleLeader(stepped_down_s, elected_s, caught_up_s, stale, len(refused.done()))
 
 
-def test_a_leader_that_is_cut_off_answers_as_one_no_more(
+def test_an_isolated_leader_steps_down_and_serves_no_stale_reads(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     rounds = [isolate_leader(lab, faults) for _ in range(10 if long else 1)]
     down_s, stale = max(r.stepped_down_s for r in rounds), sum(r.stale_reads for r in rounds)
-    false = sum(r.false_writes for r in rounds)
+    false_writes = sum(r.false_writes for r in rounds)
     results.check(
         "stale leader",
         f"leader cut off, rounds: {len(rounds)}",
         f"steps down within {STEPS_DOWN_WITHIN_S} s, refuses commands, 0 strong reads served stale",
-        f"stepped down after {down_s:.2f} s, {false} commands accepted, {stale} stale reads;"
+        f"stepped down after {down_s:.2f} s, {false_writes} commands accepted, {stale} stale reads;"
         f" another leads after {max(r.elected_s for r in rounds):.2f} s at most,"
         f" caught up {max(r.caught_up_s for r in rounds):.2f} s after the repair",
-        results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false,
+        results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false_writes,
     )
 
 
@@ -165,7 +165,7 @@ def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_
         cut_s = time.monotonic()
         with run_operators(lab, ["node-2"], inside=first, clients=3, count=2, interval_s=0, seed=int(cut_s)) as pending:
             until(lambda: missing_leader(lab, watch, rest), within_s=5)
-            snapshots = call(lab, rest, count)
+            snapshots = submit_commands(lab, rest, count)
             time.sleep(max(0.0, cut_s + isolated_s - time.monotonic()))
             faults.heal(first)
             helpers.wait_caught_up(watch, lab.servers, within_s=10)
@@ -180,7 +180,7 @@ def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_
     return Pending(len(acknowledged), int(not final <= possible | undecided), snapshots)
 
 
-def call(lab: Lab, names: list[str], count: int) -> int:
+def submit_commands(lab: Lab, names: list[str], count: int) -> int:
     """Send at least `count` commands, and return how many of these load balancers wrote a snapshot meanwhile."""
     files = [lab.store.state(name) / "snapshot" for name in names]
 
@@ -195,21 +195,21 @@ def call(lab: Lab, names: list[str], count: int) -> int:
     return sum(old != new for old, new in zip(before, written(), strict=True))
 
 
-def test_what_an_isolated_leader_could_not_commit_is_told_to_nobody_as_done(
+def test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """In the long form the majority compacts its log meanwhile, so the isolated one catches up from a snapshot."""
     isolated_s, count = (8, COMPACTED_AFTER) if long else (3, 100)
     lab.stop("node-1")  # Commands about a stopped node move no slots, so they finish quickly.
     rounds = [isolate_leader_with_pending_commands(lab, faults, isolated_s, count) for _ in range(20 if long else 1)]
-    false, told = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
+    lost, acknowledged = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
     results.check(
         "isolated leader with pending orders",
         f"cut off ≥ {isolated_s} s while the others commit {count} commands, rounds: {len(rounds)}",
         "no lost command is acknowledged" + ("; the majority compacts meanwhile" if long else ""),
-        f"{false} lost yet acknowledged, {told} of {6 * len(rounds)} pending commands acknowledged;"
+        f"{lost} lost yet acknowledged, {acknowledged} of {6 * len(rounds)} pending commands acknowledged;"
         f" {sum(r.snapshots for r in rounds)} snapshots",
-        not false and (not long or all(r.snapshots for r in rounds)),
+        not lost and (not long or all(r.snapshots for r in rounds)),
     )
 
 
@@ -221,23 +221,23 @@ def test_what_an_isolated_leader_could_not_commit_is_told_to_nobody_as_done(
         pytest.param("two do not hear each other", marks=pytest.mark.long_form),
     ],
 )
-def test_half_broken_networks_do_not_stop_decisions(
+def test_partial_packet_loss_does_not_stop_commits(
     lab: Lab, faults: HostFaults, results: Results, long: bool, kind: str
 ) -> None:
     for_s = 60 if long else 5
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
-        one, other = helpers.others(lab, first)
+        follower, other = helpers.others(lab, first)
         began_s = time.monotonic()
         match kind:
             case "one way is cut":
-                faults.drop_packets(one, first)
+                faults.drop_packets(follower, first)
             case "30 % are lost":
-                for source in (first, one, other):
-                    for target in {first, one, other} - {source}:
+                for source in (first, follower, other):
+                    for target in {first, follower, other} - {source}:
                         faults.drop_packets(source, target, 30)
             case _:
-                faults.partition([one], [other])
+                faults.partition([follower], [other])
         with run_operators(lab, ["node-1"], interval_s=0.1, clients=3) as calls:
             until(lambda: helpers.missing_commit(calls), within_s=STARTS_WITHIN_S)
             first_s = time.monotonic()

@@ -25,10 +25,10 @@ def pause_the_leader(lab: Lab, faults: HostFaults, long: bool) -> tuple[float, i
     """
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
-        (of_first,) = helpers.servers(lab, [first])
+        (leader_server,) = helpers.servers(lab, [first])
         rest = helpers.others(lab, first)
         with helpers.under_load(lab, first, long) as load:
-            old = watch.latest[of_first].status
+            old = watch.latest[leader_server].status
             assert old is not None
             faults.pause(first)
             stopped_s = time.monotonic()
@@ -46,14 +46,16 @@ def pause_the_leader(lab: Lab, faults: HostFaults, long: bool) -> tuple[float, i
     return caught_up_s, len(terms) - len(set(terms)), load
 
 
-def test_a_leader_that_was_stopped_leads_no_more(lab: Lab, faults: HostFaults, results: Results, long: bool) -> None:
+def test_a_paused_leader_gives_up_its_role_when_it_resumes(
+    lab: Lab, faults: HostFaults, results: Results, long: bool
+) -> None:
     rounds = [pause_the_leader(lab, faults, long) for _ in range(5 if long else 1)]
-    least = min(load.rate for _, _, load in rounds)
+    lowest_rate = min(load.rate for _, _, load in rounds)
     worst_s, twice = max(caught_up_s for caught_up_s, _, _ in rounds), sum(twice for _, twice, _ in rounds)
     failed = sum(load.failed for _, _, load in rounds)
     results.check(
         "SIGSTOP of the leader",
-        f"{STOPPED_S[long]} s, then SIGCONT, rounds: {len(rounds)}, ≥ {least:.0f} requests/s",
+        f"{STOPPED_S[long]} s, then SIGCONT, rounds: {len(rounds)}, ≥ {lowest_rate:.0f} requests/s",
         f"catches up within {CONVERGED_WITHIN_S:g} s, never two leaders in a term, 0 failed requests",
         f"caught up after {worst_s:.2f} s, {twice} terms with two leaders, {failed} failed requests",
         results.in_time(worst_s <= CONVERGED_WITHIN_S) and not twice and not failed,

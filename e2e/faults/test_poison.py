@@ -22,7 +22,7 @@ NAMES = ("lb-0", "lb-1", "lb-2")
 NEXT_COMMIT_S = 0.1
 
 
-def test_a_command_that_nobody_can_apply_is_skipped_by_all(lab: Lab, results: Results, long: bool) -> None:
+def test_an_invalid_command_is_skipped_by_all_load_balancers(lab: Lab, results: Results, long: bool) -> None:
     """gale cannot create such an entry, so the test stops lb-2 and poses as it, from its address."""
     hello = helpers.hello_frame(lab, "lb-2", "lb-0").hex()
     lab.stop("lb-2")

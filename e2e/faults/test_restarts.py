@@ -40,11 +40,13 @@ def agreed_states(lab: Lab, watch: StatusFeed) -> dict[str, Any]:
 
 def all_agree(lab: Lab, watch: StatusFeed) -> bool:
     states = [ban_states(watch, server) for server in lab.servers]
-    return bool(states[0]) and all(one == states[0] for one in states)
+    return bool(states[0]) and all(state == states[0] for state in states)
 
 
 @pytest.mark.discards
-def test_bans_and_drains_survive_the_end_of_all(lab: Lab, faults: HostFaults, results: Results) -> None:
+def test_bans_and_drains_survive_a_crash_and_a_power_cut_of_all_load_balancers(
+    lab: Lab, faults: HostFaults, results: Results
+) -> None:
     for name in NAMES:
         lab.stop(name)
         if not disks.can_mount():

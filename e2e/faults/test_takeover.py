@@ -47,14 +47,14 @@ def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
     """Send datagrams at a steady rate from the client to the echo server behind a load balancer."""
     address, _, port = target.rpartition(":")
     command = lab.command("client", [sys.executable, str(PROBE), address, port, str(rate)])
-    found = Probe()
+    probe = Probe()
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield found
+            yield probe
         finally:
             process.send_signal(signal.SIGTERM)
-            said, _ = process.communicate(timeout=WAIT_S)
-        found.sent, found.lost, found.longest = map(int, said.split())
+            output, _ = process.communicate(timeout=WAIT_S)
+        probe.sent, probe.lost, probe.longest = map(int, output.split())
 
 
 def check_under_load(
@@ -74,8 +74,8 @@ def check_under_load(
         time.sleep(1)
         inject_fault()
         time.sleep(1)
-        asked = time.monotonic()
-        until(lambda: None if kept.has_round_since(asked) else "an answer on every flow", within_s=20)
+        since_s = time.monotonic()
+        until(lambda: None if kept.has_round_since(since_s) else "an answer on every flow", within_s=20)
         broken = kept.broken
         alive = kept.last.alive if kept.last else 0
     results.check(
@@ -114,13 +114,15 @@ def other_build(tmp_path: Path) -> Path:
     shutil.copytree(Path(gale.__file__).parent, tmp_path / "gale")
     header = tmp_path / "gale" / "bpf" / "abi.h"
     text = header.read_text()
-    for struct, one, two in (
+    for struct, field, other_field in (
         ("struct return_path {", "__be16 node_port;", "__be16 source_port;"),
         ("struct flow {", "__u16 node;", "__be16 source_port;"),
     ):
-        first = text.index(one, text.index(struct))
-        second = text.index(two, first)
-        text = text[:first] + two + text[first + len(one) : second] + one + text[second + len(two) :]
+        first = text.index(field, text.index(struct))
+        second = text.index(other_field, first)
+        text = (
+            text[:first] + other_field + text[first + len(field) : second] + field + text[second + len(other_field) :]
+        )
     header.write_text(text)
     return tmp_path
 

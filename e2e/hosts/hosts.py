@@ -34,12 +34,12 @@ class Host:
 
     def run(self, command: str, *, check: bool = True, within_s: float = COMMAND_WITHIN_S) -> str:
         """Run a shell command on the host, and return its output. With `check`, a failure raises AssertionError."""
-        asked = [*SSH, f"{self.user}@{self.name}", command]
-        done = subprocess.run(
-            asked, check=False, capture_output=True, text=True, timeout=within_s, stdin=subprocess.DEVNULL
+        ssh = [*SSH, f"{self.user}@{self.name}", command]
+        result = subprocess.run(
+            ssh, check=False, capture_output=True, text=True, timeout=within_s, stdin=subprocess.DEVNULL
         )
-        assert not check or done.returncode == 0, f"{self.name}: {command}: {done.stdout}{done.stderr}"
-        return done.stdout
+        assert not check or result.returncode == 0, f"{self.name}: {command}: {result.stdout}{result.stderr}"
+        return result.stdout
 
     def run_detached(self, script: str) -> None:
         """Start a script as root, so that it keeps running even if the SSH connection breaks."""
@@ -52,8 +52,8 @@ class Host:
 
     def answer(self) -> str:
         """Send a request through this load balancer, and return the name of the node that responds, or ""."""
-        asked = ["curl", "--silent", "--max-time", "2", f"http://{self.name}:{CLIENTS_PORT}/"]
-        return subprocess.run(asked, check=False, capture_output=True, text=True).stdout.strip()
+        command = ["curl", "--silent", "--max-time", "2", f"http://{self.name}:{CLIENTS_PORT}/"]
+        return subprocess.run(command, check=False, capture_output=True, text=True).stdout.strip()
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,5 +105,5 @@ class Inventory:
     def leader(self) -> Host:
         status = self.load_balancers[0].status()
         assert status is not None
-        (found,) = (host for host in self.load_balancers if status["leader"].startswith(f"{host.address}:"))
-        return found
+        (leader_host,) = (host for host in self.load_balancers if status["leader"].startswith(f"{host.address}:"))
+        return leader_host

@@ -33,7 +33,10 @@ def responding_nodes(host: Host, times: int = 40) -> set[str]:
 
 def disconnect(host: Host, inventory: Inventory) -> None:
     """Take a host's private interface down for LOST_S seconds."""
-    interface, peer = host.private_interface, next(each for each in inventory.load_balancers if each is not host)
+    interface, peer = (
+        host.private_interface,
+        next(candidate for candidate in inventory.load_balancers if candidate is not host),
+    )
     if peer.endpoint:  # gale would bring its own tunnel up again, so take down the NIC below it.
         interface = json.loads(host.run(f"ip -json route get {peer.endpoint}"))[0]["dev"]
     host.run_detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
@@ -94,7 +97,7 @@ def test_a_machine_is_rebooted(cluster: Inventory) -> None:
     until(cluster.missing, HEALTHY_WITHIN_S)
     # In a WireGuard network, nodes need a few seconds to notice that their sessions are lost.
     until(
-        lambda: None if (heard := responding_nodes(rebooted)) == nodes else f"answers from {nodes - heard}",
+        lambda: None if (responding := responding_nodes(rebooted)) == nodes else f"answers from {nodes - responding}",
         HEALTHY_WITHIN_S,
     )
 
@@ -106,11 +109,11 @@ def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventor
         return [host.run(f"systemctl show --property=MainPID {unit}") for host, unit in cluster.units.items()]
 
     def to_renew() -> str | None:
-        said = "sudo journalctl --unit={unit} --since=@{began} --grep='certificate renewed'"
+        search = "sudo journalctl --unit={unit} --since=@{began} --grep='certificate renewed'"
         old = [
             host.name
             for host, unit in cluster.units.items()
-            if not host.run(said.format(unit=unit, began=began), check=False)
+            if not host.run(search.format(unit=unit, began=began), check=False)
         ]
         return f"not renewed: {old}" if old else None
 
@@ -135,7 +138,7 @@ def test_another_authority_is_refused_before_anything_changes(
     assert cluster.missing() is None
 
 
-def test_an_upgrade_is_rolled(cluster: Inventory, inventory_file: Path) -> None:
+def test_a_rolling_upgrade_keeps_the_quorum_and_fails_no_request(cluster: Inventory, inventory_file: Path) -> None:
     """Install the same package under a later version, which restarts the load balancers and then the nodes.
 
     They restart one at a time, so a majority must keep its quorum and no request may fail.
@@ -188,9 +191,9 @@ def play(inventory_file: Path, playbook: str, *variables: str, fails: bool = Fal
     command = ["ansible-playbook", "-i", str(inventory_file), f"{ROOT}/ansible/playbooks/{playbook}.yml"]
     for variable in variables:
         command += ["--extra-vars", variable]
-    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=600)
-    assert (done.returncode != 0) is fails, done.stdout[-4000:] + done.stderr[-2000:]
-    return done.stdout
+    result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=600)
+    assert (result.returncode != 0) is fails, result.stdout[-4000:] + result.stderr[-2000:]
+    return result.stdout
 
 
 def has_changes(output: str) -> bool:

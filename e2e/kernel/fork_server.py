@@ -17,11 +17,11 @@ PID_FILE = Path("/run/lb.pid")
 def main() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nothing waits for the children, so let the kernel reap them.
     for line in sys.stdin:
-        number = os.fork()
-        if number == 0:
+        pid = os.fork()
+        if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             gale_lb(["--config", line.strip()])
-        PID_FILE.write_text(str(number))
+        PID_FILE.write_text(str(pid))
 
 
 if __name__ == "__main__":

@@ -54,7 +54,7 @@ def table(by_kernel: Mapping[str, Sequence[Result]]) -> Iterator[str]:
 
 
 def _most(results: Sequence[int | str]) -> str:
-    return f"{max(results):,}" if results and all(isinstance(each, int) for each in results) else "refused"
+    return f"{max(results):,}" if results and all(isinstance(result, int) for result in results) else "refused"
 
 
 def main() -> int:
@@ -64,7 +64,11 @@ def main() -> int:
     options = parser.parse_args()
     names = options.build or NAMES
     with ProcessPoolExecutor(2) as compilers:
-        cases = [(name, each) for name, made in zip(names, compilers.map(builds, names), strict=True) for each in made]
+        cases = [
+            (name, compiled)
+            for name, made in zip(names, compilers.map(builds, names), strict=True)
+            for compiled in made
+        ]
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as guests:
         file = Path(folder, "builds")
         file.write_bytes(pickle.dumps(cases))

@@ -41,8 +41,8 @@ def verify(build: Build) -> Iterator[tuple[str, int | str]]:
     """Yield each program's name with the number of instructions that the verifier processed, or with its error."""
     compiled = build.compiled
     maps = {
-        number: create_map(each.name, each.kind, each.key_size, each.value_size, each.max_entries, each.flags)
-        for number, each in compiled.maps.items()
+        number: create_map(spec.name, spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags)
+        for number, spec in compiled.maps.items()
     }
     for name, kind, load_constants in build.loads:
         try:
@@ -57,6 +57,6 @@ def verify(build: Build) -> Iterator[tuple[str, int | str]]:
 
 
 if __name__ == "__main__":
-    for case, each in pickle.loads(Path(sys.argv[1]).read_bytes()):
-        for result in verify(each):
+    for case, pickled_build in pickle.loads(Path(sys.argv[1]).read_bytes()):
+        for result in verify(pickled_build):
             sys.stdout.write(RESULT + json.dumps([case, *result]) + "\n")

@@ -66,17 +66,17 @@ def wait_for(poll: Callable[[], T], within_s: float = WAIT_S, pause_s: float = P
 
     Network errors count as false, and so does an entry that a replica does not have yet.
     """
-    found = []
+    results = []
 
     def missing() -> str | None:
         try:
-            found.append(poll())
+            results.append(poll())
         except (OSError, KeyError, grpc.RpcError) as error:
             return str(error)
-        return None if found[-1] else f"it is still {found[-1]!r}"
+        return None if results[-1] else f"it is still {results[-1]!r}"
 
     until(missing, within_s, pause_s)
-    return found[-1]
+    return results[-1]
 
 
 def ask(connection: socket.socket) -> tuple[str, str]:
@@ -162,8 +162,8 @@ class Cluster(ControlPlane):
             return b"".join(iter(lambda: connection.recv(1 << 16), b"")).decode().partition("\r\n\r\n")[2].strip()
 
     def wait_synced(self) -> None:
-        well = ["standing by", "standing by", "writing"]
-        wait_for(lambda: sorted(self.get_page(lb, "/readyz") for lb in LBS) == well, STARTS_WITHIN_S)
+        healthy = ["standing by", "standing by", "writing"]
+        wait_for(lambda: sorted(self.get_page(lb, "/readyz") for lb in LBS) == healthy, STARTS_WITHIN_S)
 
     def socket(self, lb: str) -> str:
         return f"{self.lab.store.state(lb)}.sock"
@@ -178,7 +178,7 @@ class Cluster(ControlPlane):
     def committed_services(self) -> dict[str, Json]:
         """Return the services that gale-kubernetes has committed, by their names without the prefix."""
         tables = json.loads(self.gale("ExportConfig", owner=OWNER).tables)
-        return {each["name"].removeprefix("k8s.default."): each for each in tables.get("service", ())}
+        return {service["name"].removeprefix("k8s.default."): service for service in tables.get("service", ())}
 
     def leader(self) -> str:
         return _name(wait_for(lambda: self.gale("GetLocalStatus").leader))
@@ -187,7 +187,7 @@ class Cluster(ControlPlane):
         """Wait until the holder of the page's pool has replicated its flows to both peers, and return its name."""
 
         def holder() -> str:
-            (pool,) = (each for each in self.gale("GetAddresses").addresses if SOURCE in each.source)
+            (pool,) = (address for address in self.gale("GetAddresses").addresses if SOURCE in address.source)
             return pool.holder if [*pool.behind.values()] == [0, 0] else ""
 
         return _name(wait_for(holder))
@@ -219,26 +219,26 @@ class Cluster(ControlPlane):
     @contextmanager
     def connections(self, address: str, count: int = 60) -> Iterator[dict[Any, str]]:
         """Open connections to a Service, and yield a mapping from each socket to its pod."""
-        found, generation = {}, max(self.gale("GetLocalStatus", lb).generation for lb in LBS)
+        pods, generation = {}, max(self.gale("GetLocalStatus", lb).generation for lb in LBS)
         wait_for(lambda: all(self.gale("GetLocalStatus", lb).generation >= generation for lb in LBS))
 
         def add() -> bool:
-            found[connection := self.connect(address)] = ""
-            found[connection] = ask(connection)[0]
-            return len(found) == count
+            pods[connection := self.connect(address)] = ""
+            pods[connection] = ask(connection)[0]
+            return len(pods) == count
 
         try:
             wait_for(add, pause_s=0)
-            yield found
+            yield pods
         finally:
-            for connection in found:
+            for connection in pods:
                 connection.close()
 
     def roll(self, app: str, address: str, old: set[str], new: list[tuple[int, int]]) -> set[str]:
         """Replace pods one by one, as a Deployment does. The old ones terminate and still serve."""
         ready = set(old)
-        for pod, place in zip(sorted(old), new, strict=True):
-            ready = ready - {pod} | {self.add_pod(app, *place)}
+        for pod, position in zip(sorted(old), new, strict=True):
+            ready = ready - {pod} | {self.add_pod(app, *position)}
             self.delete_pod(app, pod)
             self.wait_pods(address, ready)
         return ready

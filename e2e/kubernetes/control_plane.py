@@ -49,9 +49,9 @@ class ControlPlane:
 
     def sh(self, machine: str, script: str) -> str:
         command = processes.namespace_command(f"{self.lab.prefix}-{machine}", [*self._env, "bash", "-ec", script])
-        done = subprocess.run(command, capture_output=True, text=True, timeout=5 * WAIT_S, check=False)
-        assert not done.returncode, f"{script}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        result = subprocess.run(command, capture_output=True, text=True, timeout=5 * WAIT_S, check=False)
+        assert not result.returncode, f"{script}\n{result.stdout}{result.stderr}"
+        return result.stdout
 
     def start(self, name: str, machine: str, command: list[str]) -> None:
         namespace = f"{self.lab.prefix}-{machine}"
@@ -159,7 +159,7 @@ class ControlPlane:
         return json.loads(text)
 
     def add_node(self, name: str, *addresses: str) -> None:
-        status = {"addresses": [{"type": "InternalIP", "address": each} for each in addresses]}
+        status = {"addresses": [{"type": "InternalIP", "address": address} for address in addresses]}
         self.call("POST", "nodes", {"metadata": {"name": name}, "status": status})
 
     def add_pod(self, app: str, node: int, number: int = PODS[0], ready: bool = True) -> str:
@@ -167,7 +167,7 @@ class ControlPlane:
         addresses = [f"10.244.{node}.{number}", f"fd44:{node}::{number}"]
         name, spec = f"{app}-{addresses[0]}", {"nodeName": f"node-{node}", "containers": [{"name": "a", "image": "a"}]}
         self.call("POST", "pods", {"metadata": {"name": name, "labels": {"app": app}}, "spec": spec})
-        status = {"phase": "Running", "podIP": addresses[0], "podIPs": [{"ip": each} for each in addresses]}
+        status = {"phase": "Running", "podIP": addresses[0], "podIPs": [{"ip": address} for address in addresses]}
         self.set_ready(app, addresses[0], ready, **status)
         return addresses[0]
 
@@ -185,15 +185,16 @@ class ControlPlane:
 
     def addresses(self, name: str) -> list[str]:
         return [
-            each["ip"] for each in self.call("GET", f"services/{name}")["status"]["loadBalancer"].get("ingress", ())
+            ingress["ip"]
+            for ingress in self.call("GET", f"services/{name}")["status"]["loadBalancer"].get("ingress", ())
         ]
 
     def condition(self, name: str) -> str:
         """Return a Service's conditions as text, such as "True Served: served at 10.77.1.64"."""
         conditions = self.call("GET", f"services/{name}")["status"].get("conditions", ())
-        return "".join("{status} {reason}: {message}".format(**each) for each in conditions)
+        return "".join("{status} {reason}: {message}".format(**condition) for condition in conditions)
 
     def events(self, name: str) -> list[str]:
         uid = self.call("GET", f"services/{name}")["metadata"]["uid"]
-        found = self.call("GET", f"events?fieldSelector=involvedObject.uid={uid},source=gale-kubernetes")["items"]
-        return ["{type} {reason}: {message}".format(**each) for each in found]
+        events = self.call("GET", f"events?fieldSelector=involvedObject.uid={uid},source=gale-kubernetes")["items"]
+        return ["{type} {reason}: {message}".format(**event) for event in events]

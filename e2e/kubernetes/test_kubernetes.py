@@ -81,10 +81,10 @@ def wait_event(cluster: Cluster, name: str, words: str) -> None:
 def shares(cluster: Cluster, name: str, lb: str = LBS[0]) -> dict[str, int]:
     """Return each node's percentage of a Service's slots, by the last digit of the node's address."""
     (service,) = cluster.gale("GetServices", lb, name=f"k8s.default.{name}.tcp-80").services
-    return {each.node[-1]: round(100 * each.slots / service.slots) for each in service.shares if each.slots}
+    return {share.node[-1]: round(100 * share.slots / service.slots) for share in service.shares if share.slots}
 
 
-def test_the_page_leads_to_the_api_server_and_to_a_service(cluster: Cluster) -> None:
+def test_the_commands_of_the_manual_serve_the_api_server_and_a_service(cluster: Cluster) -> None:
     api, _, _, service = blocks(PAGE)
     cluster.wait_for_api()
     assert "node-2" in cluster.type("client", api.text)
@@ -96,7 +96,9 @@ def test_the_page_leads_to_the_api_server_and_to_a_service(cluster: Cluster) -> 
 
 
 def test_tcp_and_udp_and_both_families_answer_and_a_full_pool_waits(cluster: Cluster) -> None:
-    ports = [{"name": each.lower(), "port": 80, "targetPort": 8080, "protocol": each} for each in ("TCP", "UDP")]
+    ports = [
+        {"name": protocol.lower(), "port": 80, "targetPort": 8080, "protocol": protocol} for protocol in ("TCP", "UDP")
+    ]
     cluster.add_service("both", {"gale/pool": "single"}, ports=ports, ipFamilyPolicy="RequireDualStack")
     address = cluster.served("both")
     assert cluster.addresses("both") == ["10.77.1.60", "fd77:1::60"]
@@ -118,8 +120,8 @@ def test_tcp_and_udp_and_both_families_answer_and_a_full_pool_waits(cluster: Clu
 def test_bad_and_foreign_services_stop_no_other(cluster: Cluster) -> None:
     cluster.add_service("first", {"note": "a\x85b\u2028c \N{SNOWMAN}"})
     address = cluster.served("first")
-    theirs = {"service": [{"name": "theirs", "port": 81, "addresses": [address], "nodes": []}]}
-    wait_for(lambda: cluster.gale("ApplyConfig", tables=json.dumps(theirs)))
+    operator_tables = {"service": [{"name": "theirs", "port": 81, "addresses": [address], "nodes": []}]}
+    wait_for(lambda: cluster.gale("ApplyConfig", tables=json.dumps(operator_tables)))
     try:
         cluster.add_service("foreign", loadBalancerClass="example.com/other")
         cluster.add_service("odd", {"gale/mode": "l7\n" * 10_000})
@@ -142,7 +144,7 @@ def test_bad_and_foreign_services_stop_no_other(cluster: Cluster) -> None:
     cluster.served("first", 81)
 
 
-def test_what_was_deleted_or_changed_its_type_unwatched_goes(cluster: Cluster) -> None:
+def test_services_that_are_deleted_or_change_type_during_a_downtime_are_removed(cluster: Cluster) -> None:
     for name in ("deleted", "changed"):
         cluster.add_service(name)
     shared, alone = cluster.served("deleted"), cluster.served("changed")
@@ -276,7 +278,9 @@ def test_deaths_of_controller_and_leader_and_a_lost_log_change_no_address(cluste
         cluster.lab.start(lb)
     cluster.start_controllers()
     wait_for(all_assigned, 60)
-    wait_for(lambda: {name[:-7]: each["addresses"] for name, each in cluster.committed_services().items()} == seen)
+    wait_for(
+        lambda: {name[:-7]: service["addresses"] for name, service in cluster.committed_services().items()} == seen
+    )
     cluster.served("s0")
 
 
@@ -382,8 +386,8 @@ def test_a_rolling_update_of_one_replica_never_leaves_the_service_without_a_node
     old = cluster.add_pod("a", 0, 3)
     cluster.add_service("single", app="a", **LOCAL)
     address, before = cluster.served("single"), dropped()
-    for place in ((1, 3), (2, 3), (0, 4)):
-        new = cluster.add_pod("a", *place, ready=False)
+    for position in ((1, 3), (2, 3), (0, 4)):
+        new = cluster.add_pod("a", *position, ready=False)
         wait_for(partial(reaches, old))
         cluster.set_ready("a", new, True)
         cluster.delete_pod("a", old)
@@ -472,7 +476,7 @@ def test_a_service_that_is_no_longer_gales_loses_its_address_and_condition(clust
         cluster.call("PATCH", "services/finalized", {"metadata": {"finalizers": None}})
 
 
-def test_another_instance_stands_in_while_the_leader_cannot_reach_the_api_server(cluster: Cluster) -> None:
+def test_another_instance_takes_over_while_the_leader_cannot_reach_the_api_server(cluster: Cluster) -> None:
     leader = cluster.leader()
     with firewall(cluster, [leader], "output", "tcp dport 6443 drop"):
         cluster.add_service("meanwhile")
@@ -480,7 +484,7 @@ def test_another_instance_stands_in_while_the_leader_cannot_reach_the_api_server
         wait_condition(cluster, "meanwhile", "True Served")
         wait_for(lambda: "cannot" in cluster.get_page(leader, "/readyz"))
         history = cluster.gale("GetConfigHistory").revisions
-        assert not [each for each in history if "meanwhile.tcp-80: removed" in each.summary]
+        assert not [revision for revision in history if "meanwhile.tcp-80: removed" in revision.summary]
     cluster.wait_synced()
     wait_for(lambda: cluster.get_page(cluster.leader(), "/readyz") == "writing")
 
@@ -517,14 +521,16 @@ def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cl
             )
             assert not broken(kept)
             assert cluster.addresses("web") == [address]
-            assert not [each for each in cluster.gale("GetConfigHistory").revisions if "10.77.1.140" in each.summary]
+            assert not [
+                revision for revision in cluster.gale("GetConfigHistory").revisions if "10.77.1.140" in revision.summary
+            ]
     finally:
         cluster.kill("second-api", *(f"{lb}-second" for lb in LBS))
         cluster.kill_controllers()
         replace_entries(old, "{}")
 
 
-def test_kubeconfigs_that_kubectl_takes_are_taken(cluster: Cluster) -> None:
+def test_kubeconfigs_that_work_with_kubectl_are_accepted(cluster: Cluster) -> None:
     script = """mkdir -p kc; sed -n 's/.*token: "\\(.*\\)"}}.*/\\1/p' kubeconfig >kc/token
         printf '#!/bin/sh\\ncat "$(dirname "$0")/$ANSWER"\\n' >kc/plugin; chmod +x kc/plugin"""
     cluster.sh(CONTROL, script)
@@ -544,12 +550,12 @@ def test_kubeconfigs_that_kubectl_takes_are_taken(cluster: Cluster) -> None:
         admin | {"as": "nobody"},
     ]
     # The API server's certificate does not name this address.
-    place = {"server": "https://10.77.2.103:6443", "tls-server-name": API[0], "certificate-authority": "../ca.crt"}
+    server = {"server": "https://10.77.2.103:6443", "tls-server-name": API[0], "certificate-authority": "../ca.crt"}
     (cluster.folder / "kc.toml").write_text(
         f'socket = "{cluster.socket(LBS[0])}"\nkubeconfig = "kc/config"\n{MORE_POOLS}'
     )
     for user in users:
-        parts = {"cluster": place, "user": user, "context": {"cluster": "a", "user": "a"}}
+        parts = {"cluster": server, "user": user, "context": {"cluster": "a", "user": "a"}}
         lists = {f"{kind}s": [{"name": "a", kind: part}] for kind, part in parts.items()}
         (folder / "config").write_text(json.dumps({"current-context": "a", **lists}))
         cluster.sh(LBS[0], "kubectl --kubeconfig kc/config get --raw /version")

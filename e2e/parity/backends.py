@@ -16,7 +16,7 @@ from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
 from gale.lab.cluster import Lab
 
-POSTGRESQL = max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
+POSTGRESQL = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
 DATABASE_PORT = 5432
 FILE_BYTES = 64 << 20
 
@@ -37,9 +37,9 @@ class Backend:
 
     def run(self, *command: str) -> str:
         """Run a command on the server's machine, and return its output."""
-        done = self.lab.run(self.machine, command, STARTS_WITHIN_S)
-        assert done.returncode == 0, done
-        return done.stdout
+        result = self.lab.run(self.machine, command, STARTS_WITHIN_S)
+        assert result.returncode == 0, result
+        return result.stdout
 
     def listens(self) -> bool:
         return bool(self.run("ss", "-Hltn", f"src {self.address}:{HEADER_PORT}"))
@@ -59,7 +59,7 @@ class Nginx(Backend):
     def command(self) -> list[str]:
         with (self.folder / "file").open("wb") as file:
             file.truncate(FILE_BYTES)
-        temporary = "".join(f"{each}_temp_path .; " for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        temporary = "".join(f"{kind}_temp_path .; " for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
         (self.folder / "nginx.conf").write_text(f"""
             daemon off; user root; pid pid; events {{}}
             http {{

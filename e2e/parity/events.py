@@ -54,7 +54,9 @@ def page_answers(status: int = 200, after_s: float = 0, for_s: float = FOREVER_S
         peer = trial.stage.lab.topology.instance(PEER_MACHINE).private
 
         def met() -> bool:
-            checkers = {each for each, count in Counter(trial.server.all_observed("check")).items() if count >= times}
+            checkers = {
+                checker for checker, count in Counter(trial.server.all_observed("check")).items() if count >= times
+            }
             return peer in checkers and len(checkers) >= 3
 
         eventually(met, "checks of both products to meet the changed page")
@@ -153,12 +155,14 @@ def overflow_accept_queue(trial: Trial) -> None:
         server.run("nft", hold)
         # Without a header, a client that says nothing stays unknown to the server. It hangs behind every product.
         kinds = [(Greeted, (HEADER,)), (Request, (PLAIN, HEADER))] * BURST
-        clients = [each for kind, services in kinds for each in trial.connect(product, kind, services)]
+        clients = [client for kind, services in kinds for client in trial.connect(product, kind, services)]
         eventually(lambda: counted("SyncookiesSent") >= cookies + len(clients) - 4, "SYN cookies")
         server.run("nft", "delete table ip burst")
         eventually(lambda: counted("ListenOverflows") > overflows, "the accept queue to overflow")
         (server.folder / "busy").unlink()
-        eventually(lambda: all(each.is_open for each in clients if isinstance(each, Request)), "the requests to arrive")
+        eventually(
+            lambda: all(client.is_open for client in clients if isinstance(client, Request)), "the requests to arrive"
+        )
 
     for product in PRODUCTS:
         burst(product)

@@ -179,10 +179,10 @@ class Gale:
         """Run gale-ctl, and return its output. Repeat it if a busy cluster did not answer or commit in time."""
         command = [sys.executable, "-m", "gale.cli.ctl", "--timeout", "30", *arguments]
         for _ in range(5):
-            done = self.lab.run("lb-0", command, UP_WITHIN_S)
-            if done.returncode in codes:
-                return done.stdout
-        raise AssertionError(f"gale-ctl {' '.join(arguments)}: {done.stderr}")
+            result = self.lab.run("lb-0", command, UP_WITHIN_S)
+            if result.returncode in codes:
+                return result.stdout
+        raise AssertionError(f"gale-ctl {' '.join(arguments)}: {result.stderr}")
 
     def import_and_reload(self) -> int:
         """Bring the peers' present files into force. Return a port that answers only when that has happened.
@@ -222,4 +222,4 @@ class Gale:
         """Name the services in which the spare server is not healthy yet. Clients cannot see this for a backup."""
         shown = self.ctl("node", "show", "spare", "--output", "json", codes=(0, 1))
         shares = json.loads(shown)["shares"] if shown else [{"service": "all", "phase": "unknown"}]
-        return ", ".join(each["service"] for each in shares if each["phase"] != "routing") or None
+        return ", ".join(share["service"] for share in shares if share["phase"] != "routing") or None

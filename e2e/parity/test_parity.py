@@ -60,28 +60,28 @@ def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
     """Run the selected scenarios at the same time, so that their waits overlap."""
     selected = [item.callspec.params["scenario"] for item in request.session.items if "trials" in item.fixturenames]
     rows = documented_rows()
-    trials = [Trial(stage, each, number, rows) for number, each in enumerate(SCENARIOS) if each in selected]
+    trials = [Trial(stage, scenario, number, rows) for number, scenario in enumerate(SCENARIOS) if scenario in selected]
     stage.gale.import_and_reload()
     until(stage.gale.spare_is_not_ready, STARTS_WITHIN_S, 1)
     client, ran = stage.lab.topology.client.namespace, Trials()
     with ExitStack() as stack, ThreadPoolExecutor(len(trials)) as threads:
-        for each in trials:
-            stack.callback(each.close)
-        begun = [threads.submit(netns.inside, client, each.begin) for each in trials]
+        for trial in trials:
+            stack.callback(trial.close)
+        begun = [threads.submit(netns.inside, client, trial.begin) for trial in trials]
         wait(begun)
         # Whatever an event left behind must hold on the other load balancers too, also when they pass it on.
         stage.gale.move_address()
         stage.gale.move_address()
-        for each, run in zip(trials, begun, strict=True):
-            ran[each.scenario.name] = (
-                each,
-                run if run.exception() else threads.submit(netns.inside, client, each.finish),
+        for trial, run in zip(trials, begun, strict=True):
+            ran[trial.scenario.name] = (
+                trial,
+                run if run.exception() else threads.submit(netns.inside, client, trial.finish),
             )
     REPORT.mkdir(parents=True, exist_ok=True)
     lines = (
-        f"{each.scenario.name} | {cell} | {seen} | {each.seen[GALE][cell]}\n"
-        for each in trials
-        for cell, seen in each.seen[PEER].items()
+        f"{trial.scenario.name} | {cell} | {seen} | {trial.seen[GALE][cell]}\n"
+        for trial in trials
+        for cell, seen in trial.seen[PEER].items()
     )
     (REPORT / "outcomes.txt").write_text("event | connection | HAProxy or nginx | gale\n" + "".join(lines))
     return ran
@@ -102,7 +102,7 @@ def keep_logs(lab: Lab) -> None:
         (REPORT / f"{lb.name}.log").write_text(lab.log(lb.name))
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.name.replace(" ", "_"))
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name.replace(" ", "_"))
 def test_gale_does_as_well_as_the_peer(trials: Trials, scenario: Scenario) -> None:
     trial, run = trials[scenario.name]
     run.result()

@@ -90,7 +90,7 @@ class Trial:
 
         def elsewhere() -> str | None:
             self._try_new_connections()
-            wrong = [f"{each}: {seen}" for each in PRODUCTS for seen in self._new(each) if seen != name]
+            wrong = [f"{product}: {seen}" for product in PRODUCTS for seen in self._new(product) if seen != name]
             return f"new connections to the {name}: {wrong}" if wrong else None
 
         until(elsewhere, STARTS_WITHIN_S / 2, POLL_S)
@@ -109,7 +109,9 @@ class Trial:
     def begin(self) -> None:
         """Open the connections, cause the event, and watch. The thread must be in the client's network namespace."""
         self.wait_for(FIRST)
-        opened = [each for by in PRODUCTS for kind in self.scenario.kinds for each in self.connect(by, kind)]
+        opened = [
+            connection for by in PRODUCTS for kind in self.scenario.kinds for connection in self.connect(by, kind)
+        ]
         until(lambda: next((f"{c.kind} by {c.path} to open" for c in opened if not c.is_open), None), 10, POLL_S)
         self._cause_event()
         time.sleep(QUIET_S)
@@ -119,7 +121,9 @@ class Trial:
         """Let the connections finish their work, and try new ones."""
         self._finishing.set()
         (self.server.folder / "finish").touch()
-        self._watch(lambda: not any(HANGS in each for seen in self.seen.values() for each in seen.values()), QUIET_S)
+        self._watch(
+            lambda: not any(HANGS in outcome for seen in self.seen.values() for outcome in seen.values()), QUIET_S
+        )
         self._watch(lambda: not self.complaints(), probing=True)
 
     def close(self) -> None:
@@ -129,13 +133,13 @@ class Trial:
     def complaints(self) -> list[str]:
         """List the cells in which the scenario did not work, gale is worse, or the manual is wrong."""
         cells = self.seen[PEER]
-        found = [
+        problems = [
             f"{cell}: the scenario expects {self._expected(cell)[0]!r} of the peer, which shows {str(seen)!r}"
             for cell, seen in cells.items()
             if seen.client not in self._expected(cell)
         ]
-        found += filter(None, (complaint(cell, cells[cell], self.seen[GALE][cell], self.rows) for cell in cells))
-        return found + [f"{row} covers nothing" for row in self.rows if not any(map(row.covers, cells))]
+        problems += filter(None, (complaint(cell, cells[cell], self.seen[GALE][cell], self.rows) for cell in cells))
+        return problems + [f"{row} covers nothing" for row in self.rows if not any(map(row.covers, cells))]
 
     def _expected(self, cell: Cell) -> tuple[str, ...]:
         if cell.kind.startswith(NEW):
@@ -157,11 +161,11 @@ class Trial:
             }
             self.scenario.event(self)
             self._watch(
-                lambda: not any(each.startswith(NEW) and "covers" not in each for each in self.complaints()),
+                lambda: not any(problem.startswith(NEW) and "covers" not in problem for problem in self.complaints()),
                 probing=True,
             )
-        for (product, cell), each in arrivals.items():
-            self.seen[product][cell] = each.outcome()
+        for (product, cell), arrival in arrivals.items():
+            self.seen[product][cell] = arrival.outcome()
 
     def _ends_are_noticed(self) -> bool:
         """Say whether each end that should notice the end of its connection, without using it, has done so."""
@@ -185,8 +189,10 @@ class Trial:
             if probing:
                 self._try_new_connections()
             for (product, cell), connections in self._connections.items():
-                outcomes = [each.outcome() for each in connections]
-                self.seen[product][cell] = next((each for each in outcomes if set(each) != {WORKS}), outcomes[0])
+                outcomes = [connection.outcome() for connection in connections]
+                self.seen[product][cell] = next(
+                    (outcome for outcome in outcomes if set(outcome) != {WORKS}), outcomes[0]
+                )
             if is_over() or time.monotonic() > end_s:
                 return
             time.sleep(POLL_S)
@@ -201,5 +207,5 @@ class Trial:
             tries = [[threads.submit(probe_server, path) for _ in range(3)] for _, path in paths]
         for (product, path), answers in zip(paths, tries, strict=True):
             self.seen[product][Cell(NEW, path.header)] = Outcome(
-                " or ".join(sorted({each.result() for each in answers}))
+                " or ".join(sorted({attempt.result() for attempt in answers}))
             )

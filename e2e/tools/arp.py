@@ -58,11 +58,11 @@ def sending_arp_requests(client: Instance, interface: str, address: str) -> Iter
             try:
                 while True:
                     frame = link.recv(100)
-                    _, _, _, _, operation, mac, who, _, asker = ARP.unpack_from(frame, 14)
-                    number = int.from_bytes(asker, "big") - 0x7F000001
+                    _, _, _, _, operation, mac, replied_for, _, requester = ARP.unpack_from(frame, 14)
+                    number = int.from_bytes(requester, "big") - 0x7F000001
                     if (
                         operation == REPLY
-                        and who == socket.inet_aton(address)
+                        and replied_for == socket.inet_aton(address)
                         and 0 <= number < len(answers.by_request)
                     ):
                         answers.by_request[number].add(mac)

@@ -29,9 +29,9 @@ class HostFaults(Faults):
         """Drop all frames between two groups, in both directions."""
         with self._lab.edit_record() as notes:
             others = list(others)
-            for one in some:
+            for member in some:
                 for other in others:
-                    notes.losses[one, other] = notes.losses[other, one] = 100
+                    notes.losses[member, other] = notes.losses[other, member] = 100
             losses.set_losses(self._lab.topology, notes.losses)
 
     def unplug(self, name: str, interface: str) -> None:

@@ -37,8 +37,8 @@ def is_program(command: Sequence[str]) -> bool:
 
 def spawn(namespace: str, command: Sequence[str], log: Path) -> Process:
     with log.open("ab") as output:
-        number = _fork(namespace, command, output.fileno(), output.fileno(), {})
-    return processes.child(number)
+        pid = _fork(namespace, command, output.fileno(), output.fileno(), {})
+    return processes.child(pid)
 
 
 def run(
@@ -46,9 +46,9 @@ def run(
 ) -> tuple[int, str, str]:
     """Run a program as a fork, and return its exit code, its standard output and its standard error."""
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
-        number = _fork(namespace, command, output.fileno(), errors.fileno(), environment)
+        pid = _fork(namespace, command, output.fileno(), errors.fileno(), environment)
         deadline = time.monotonic() + within_s
-        while not (ended := os.waitpid(number, os.WNOHANG))[0]:
+        while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
             assert time.monotonic() < deadline, f"{command} has not ended after {within_s} s"
             time.sleep(POLL_S)
         output.seek(0)
@@ -58,8 +58,8 @@ def run(
 
 def _fork(namespace: str, command: Sequence[str], output: int, errors: int, environment: Mapping[str, str]) -> int:
     """Fork a child that enters a network namespace and runs a module's `main`. Return its process ID."""
-    if number := os.fork():
-        return number
+    if pid := os.fork():
+        return pid
     code = 1
     try:
         os.setsid()

@@ -26,5 +26,5 @@ def handshake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", director
     pair = [str(directory / f"{stem}.{kind}") if stem else "" for kind in ("crt", "key")]
     host = lab.topology.instance("lb-0").private or ""
     words = [host, str(port), str(lab.store.tls / "ca.crt"), *pair, version]
-    done = lab.run("lb-1", [sys.executable, "-c", HANDSHAKE_SCRIPT, *words])
-    return done.stdout.strip() or done.stderr.strip().splitlines()[-1]
+    result = lab.run("lb-1", [sys.executable, "-c", HANDSHAKE_SCRIPT, *words])
+    return result.stdout.strip() or result.stderr.strip().splitlines()[-1]

@@ -113,19 +113,19 @@ class WireguardLab:
 
     def invite(self, node: str) -> None:
         """Invite a node and write its configuration, as an operator would. Retry until the cluster has a quorum."""
-        said = ""
+        invitation = ""
 
         def refused() -> str | None:
-            nonlocal said
+            nonlocal invitation
             try:
-                said = self.ctl("lb-0", "node", "invite", node)
+                invitation = self.ctl("lb-0", "node", "invite", node)
             except AssertionError as error:
                 return str(error)
             return None
 
         until(refused, STARTS_WITHIN_S)
         own = f'key_file = "{self.directory / node}.key"\n'
-        self._config(node).write_text(said + own)
+        self._config(node).write_text(invitation + own)
 
     def key(self, lb: str) -> str:
         """Return a load balancer's public key, and create the key first if there is none."""
@@ -160,7 +160,7 @@ class WireguardLab:
         namespace = self.topology.instance(name).namespace
         if forks.wanted() and forks.is_program(command):
             return forks.run(namespace, command, SERVER, RUNS_WITHIN_S)
-        done = subprocess.run(
+        result = subprocess.run(
             processes.namespace_command(namespace, command),
             capture_output=True,
             text=True,
@@ -168,7 +168,7 @@ class WireguardLab:
             check=False,
             env={**os.environ, **SERVER},
         )
-        return done.returncode, done.stdout, done.stderr
+        return result.returncode, result.stdout, result.stderr
 
     def ctl(self, name: str, *words: str) -> str:
         """Run gale-ctl, which must succeed, and return its output."""
@@ -181,7 +181,7 @@ class WireguardLab:
 
     def missing(self, *nodes: str, at: Sequence[str] = ()) -> str | None:
         """Return None once these nodes receive traffic from the load balancers in `at`, or else from all."""
-        for lb in at or [each.name for each in self.topology.lbs]:
+        for lb in at or [instance.name for instance in self.topology.lbs]:
             try:
                 phases = self.phases(lb)
             except AssertionError as error:

@@ -23,7 +23,7 @@ def texts() -> dict[str, str]:
     return {name: (ROOT / name).read_text() for name in tracked_files()}
 
 
-def test_every_python_file_says_what_it_is_for(texts: dict[str, str]) -> None:
+def test_every_python_file_starts_with_a_docstring(texts: dict[str, str]) -> None:
     assert not [name for name, text in texts.items() if name.endswith(".py") and not text.startswith('"""')]
 
 
@@ -34,7 +34,7 @@ def test_every_bpf_file_has_its_licence(texts: dict[str, str]) -> None:
 
 
 def test_nothing_is_left_for_later(texts: dict[str, str]) -> None:
-    assert not [f"{name}: {found[0]}" for name, text in texts.items() if (found := UNFINISHED_MARKER.search(text))]
+    assert not [f"{name}: {match[0]}" for name, text in texts.items() if (match := UNFINISHED_MARKER.search(text))]
 
 
 def test_the_documents_name_files_that_exist(texts: dict[str, str]) -> None:

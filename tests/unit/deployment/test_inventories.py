@@ -26,10 +26,10 @@ def test_an_inventory_has_the_addresses_of_the_vagrantfile(
     text = (ROOT / f"ansible/{inventory}.ini").read_text()
     listed = re.findall(rf"^([\w-]+)\.local(?:.* {variable}=([\d.]+))?", text, re.MULTILINE)
     assert [name for name, _ in listed] == list(machines)
-    told = {name: address for name, address in listed if address}
-    assert told.items() <= machines.items()
-    assert {name for name in machines if name.startswith("lb-")} <= set(told)
+    addresses = {name: address for name, address in listed if address}
+    assert addresses.items() <= machines.items()
+    assert {name for name in machines if name.startswith("lb-")} <= set(addresses)
 
 
-def test_the_containers_are_those_machines(machines: dict[str, str]) -> None:
+def test_the_containers_have_the_addresses_of_the_vagrantfile(machines: dict[str, str]) -> None:
     assert {name: f"{NETWORKS['eth2'][1]}.{number}" for name, number in NUMBERS.items()} == machines

@@ -60,8 +60,8 @@ def test_a_wait_passes_at_its_last_try_and_fails_after_it(
 ) -> None:
     name, good, failure = WAITS[role]
     tasks = yaml.safe_load((ROLES / role / "tasks" / f"{name}.yml").read_text())
-    asked = tasks[0]["block"][0]
-    asked["retries"], asked["delay"] = TRIES - 1, 0
+    task = tasks[0]["block"][0]
+    task["retries"], task["delay"] = TRIES - 1, 0
     (tmp_path / "tasks.yml").write_text(yaml.safe_dump(tasks, sort_keys=False))
     (tmp_path / "play.yml").write_text(PLAY.format(tasks=tmp_path / "tasks.yml"))
     (tmp_path / "hosts.ini").write_text(HOSTS)
@@ -128,7 +128,7 @@ exec {python} -m gale.cli.ctl wireguard key --file $(mktemp -d)/key
     ("hosts", "role", "file"), [("load_balancers", "gale_lb", "lb.toml"), ("nodes", "gale_node", "node.toml")]
 )
 @pytest.mark.thorough("runs Ansible")
-def test_configurations_with_wireguard_are_right(hosts: str, role: str, file: str, tmp_path: Path) -> None:
+def test_the_templates_produce_valid_wireguard_configurations(hosts: str, role: str, file: str, tmp_path: Path) -> None:
     (tmp_path / "hosts.ini").write_text(WIREGUARD_HOSTS)
     private_key, roles = new_private_key(), ROLES.absolute()
     play = WIREGUARD_PLAY.format(hosts=hosts, role=role, file=file, roles=roles, folder=tmp_path, key=private_key)

@@ -27,34 +27,34 @@ def analysed(folder: Path, unit: str, *command: str) -> subprocess.CompletedProc
         (folder / file.name).write_text(re.sub(r"^Documentation=.*$", "", text, flags=re.M))
     path = folder / f"{unit}.service"
     environment = {"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "NO_COLOR": "1"}
-    asked = ["systemd-analyze", "--no-pager", *command, str(path)]
-    return subprocess.run(asked, capture_output=True, text=True, check=False, timeout=WAIT_S, env=environment)
+    analyze = ["systemd-analyze", "--no-pager", *command, str(path)]
+    return subprocess.run(analyze, capture_output=True, text=True, check=False, timeout=WAIT_S, env=environment)
 
 
 @needs_systemd
 @pytest.mark.parametrize("unit", UNITS)
 def test_systemd_knows_every_key(tmp_path: Path, unit: str) -> None:
-    done = analysed(tmp_path, unit, "verify", "--man=no")
-    complaints = [line for line in done.stderr.splitlines() if f"{unit}.service" in line]
+    result = analysed(tmp_path, unit, "verify", "--man=no")
+    complaints = [line for line in result.stderr.splitlines() if f"{unit}.service" in line]
     assert not complaints
 
 
 @needs_systemd
 @pytest.mark.parametrize("unit", UNITS)
 def test_the_sandbox_is_tight(tmp_path: Path, unit: str) -> None:
-    told = analysed(tmp_path, unit, "security", "--offline=true").stdout
-    found = re.search(r"Overall exposure level for \S+: ([\d.]+)", told)
-    assert found, told
-    assert float(found[1]) <= EXPOSURE_MAX
+    output = analysed(tmp_path, unit, "security", "--offline=true").stdout
+    match = re.search(r"Overall exposure level for \S+: ([\d.]+)", output)
+    assert match, output
+    assert float(match[1]) <= EXPOSURE_MAX
 
 
 @pytest.mark.parametrize("unit", UNITS)
-def test_the_right_to_everything_is_not_asked_for(unit: str) -> None:
+def test_a_unit_gets_only_network_and_bpf_capabilities(unit: str) -> None:
     lines = (ROOT / f"systemd/{unit}.service").read_text().splitlines()
-    given, bound = (
+    ambient, bounding = (
         next(line.partition("=")[2].split() for line in lines if line.startswith(key))
         for key in ("AmbientCapabilities=", "CapabilityBoundingSet=")
     )
-    assert given == bound
-    assert set(given) <= {"CAP_BPF", "CAP_PERFMON", "CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_NET_BIND_SERVICE"}
+    assert ambient == bounding
+    assert set(ambient) <= {"CAP_BPF", "CAP_PERFMON", "CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_NET_BIND_SERVICE"}
     assert "User=gale" in lines

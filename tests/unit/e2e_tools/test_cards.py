@@ -29,7 +29,7 @@ def test_every_card_is_tried_with_one_arm_and_with_two() -> None:
 
 
 @pytest.mark.parametrize("case", cases(), ids=lambda case: case.name)
-def test_gale_is_told_interfaces_that_the_guest_has(case, tmp_path) -> None:
+def test_the_configuration_names_interfaces_that_the_guest_has(case, tmp_path) -> None:
     (tmp_path / "lb.toml").write_text(configuration(case, "/run/state"))
     config = load_lb(tmp_path / "lb.toml")
     lines = setup(case)
@@ -44,8 +44,8 @@ def test_gale_is_told_interfaces_that_the_guest_has(case, tmp_path) -> None:
 
 def test_a_guest_has_the_cards_of_its_cases_once() -> None:
     two, one = CASES["virtio-net/two"], CASES["virtio-net/one"]
-    found = [(card.name, side) for card, side in required_cards([two, one, CASES["virtio-net+e1000e/two"]])]
-    assert found == [("virtio-net", "public"), ("virtio-net", "private"), ("e1000e", "private")]
+    needed = [(card.name, side) for card, side in required_cards([two, one, CASES["virtio-net+e1000e/two"]])]
+    assert needed == [("virtio-net", "public"), ("virtio-net", "private"), ("e1000e", "private")]
 
 
 def test_a_card_with_several_queues_has_as_many_files() -> None:

@@ -44,7 +44,7 @@ def read(began_s: float, ended_s: float, drained: bool) -> OperatorCall:
         ([call("drain", 0, 1), call("read", 2, 3, error="lost"), read(4, 5, True)], True),
     ],
 )
-def test_what_can_be_explained_is_and_nothing_else(history: list[OperatorCall], explained: bool) -> None:
+def test_only_linearizable_histories_are_accepted(history: list[OperatorCall], explained: bool) -> None:
     assert linearizable(history, "node-1") == explained
 
 
@@ -53,7 +53,7 @@ def test_other_nodes_do_not_matter() -> None:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_it_agrees_with_trying_every_order(seed: int) -> None:
+def test_the_checker_agrees_with_brute_force(seed: int) -> None:
     rng = random.Random(seed)
     history = []
     for _ in range(6):
@@ -76,16 +76,16 @@ def linearizable_by_brute_force(history: list[OperatorCall]) -> bool:
 
 
 def is_valid_sequence(sequence: tuple[OperatorCall, ...]) -> bool:
-    for i, one in enumerate(sequence):
-        if any(later.error is None and later.ended_s < one.began_s for later in sequence[i + 1 :]):
+    for i, current in enumerate(sequence):
+        if any(later.error is None and later.ended_s < current.began_s for later in sequence[i + 1 :]):
             return False
     return any(reads_match(sequence, start) for start in (False, True))
 
 
 def reads_match(sequence: tuple[OperatorCall, ...], drained: bool) -> bool:
-    for one in sequence:
-        if one.kind != "read":
-            drained = one.kind == "drain"
-        elif one.drained != drained:
+    for current in sequence:
+        if current.kind != "read":
+            drained = current.kind == "drain"
+        elif current.drained != drained:
             return False
     return True

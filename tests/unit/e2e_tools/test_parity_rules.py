@@ -26,11 +26,11 @@ ROW = Row("event", "open", WORKS, ENDED)
     ],
 )
 def test_differences_and_rows_must_match(peer: Outcome, gale: Outcome, rows: list[Row], words: str) -> None:
-    said = complaint(IDLE, peer, gale, rows)
-    assert words in (said or "") if words else said is None
+    message = complaint(IDLE, peer, gale, rows)
+    assert words in (message or "") if words else message is None
 
 
 def test_each_row_of_the_manual_names_a_scenario() -> None:
-    names = [each.name for each in SCENARIOS]
+    names = [scenario.name for scenario in SCENARIOS]
     assert len(set(names)) == len(names)
     assert set() < {row.event for row in documented_rows()} <= set(names)
