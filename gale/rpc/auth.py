@@ -111,12 +111,13 @@ class WithoutCertificate:
         """Return why this peer may not call a method, or an empty string if it may."""
         name = method.rpartition("/")[2]
         source = _endpoint(peer)
+        caller = source[0] or "a caller whose address is unknown"  # gRPC forgets the peer of a cancelled call.
         if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ADMINS):
-            return f"{name} is not allowed for {source[0]}: run gale-ctl on a load balancer, or use [tls]"
+            return f"{name} is not allowed for {caller}: run gale-ctl on a load balancer, or use [tls]"
         if method in QUERIES:
             return ""
-        if not source[0]:  # gRPC no longer knows the peer of a call that was cancelled
-            return f"{name} is not allowed for a caller whose address is unknown"
+        if not source[0]:
+            return f"{name} is not allowed for {caller}"
         who = await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
         return who and f"{name} is not allowed for {who}"
 
