@@ -212,8 +212,8 @@ class MemoryDataplane:
     def attach(self) -> None:
         self.attachments = {"public": "memory", "private": "memory"}
 
-    def missing_preparation(self, heard: Container[str]) -> str:
-        return "" if self.awaited <= {address for address in self.awaited if address in heard} else "nodes"
+    def missing_preparation(self, checked_in: Container[str]) -> str:
+        return "" if self.awaited <= {address for address in self.awaited if address in checked_in} else "nodes"
 
     def refresh_neighbours(self) -> tuple[object, ...]:
         return ()
@@ -261,12 +261,12 @@ class MemoryLeases:
 
     def __init__(self) -> None:
         self.ends_ms: dict[int, int] = {}
-        self.unfit = "it starts"
+        self.ineligible_reason = "it starts"
         self.lends = True
         self.next: Assign | None = None
 
-    def declare(self, unfit: str, lends: bool) -> None:
-        self.unfit, self.lends = unfit, lends
+    def declare(self, ineligible_reason: str, lends: bool) -> None:
+        self.ineligible_reason, self.lends = ineligible_reason, lends
 
     def until_ms(self, assignment: int) -> int:
         return self.ends_ms.get(assignment, 0)

@@ -130,7 +130,9 @@ async def test_a_new_holder_sends_every_flow_again(next_holder: Box) -> None:
     own = next_holder.dataplane.sharing
     own.open(*range(100))
     async with api(next_holder, address), receiver(address) as other:
-        await eventually(lambda: other.dataplane.sharing.adopted == own.own and not other.consensus.leases.unfit)
+        await eventually(
+            lambda: other.dataplane.sharing.adopted == own.own and not other.consensus.leases.ineligible_reason
+        )
         own.open(*range(100, 200))
         list(own.changes())
         grant_lease(next_holder)
@@ -164,8 +166,8 @@ async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), receiver(address) as other:
         leases = other.consensus.leases
-        await eventually(lambda: leases.unfit == f"it has not received all flows from {ADDRESS} yet")
-        await eventually(lambda: not leases.unfit)
+        await eventually(lambda: leases.ineligible_reason == f"it has not received all flows from {ADDRESS} yet")
+        await eventually(lambda: not leases.ineligible_reason)
         assert other.dataplane.sharing.adopted == holder.dataplane.sharing.own
 
 
@@ -201,7 +203,7 @@ async def test_an_older_load_balancer_sends_no_flows_and_nobody_waits_for_it() -
         serving(None, echo("gale.v1.ManagementService", ["GetLocalStatus"])) as address,
         receiver(address) as other,
     ):
-        await eventually(lambda: other.consensus.leases.unfit == "")
+        await eventually(lambda: other.consensus.leases.ineligible_reason == "")
         assert not other.dataplane.sharing.adopted
 
 

@@ -134,11 +134,11 @@ async def test_the_reason_for_being_ineligible_is_declared_to_the_leader() -> No
     box = await Box().begin()
     for reason in ("it starts", "", "eth1 has no carrier"):
         await box.turn(reason)
-        assert box.leases.unfit == reason
+        assert box.leases.ineligible_reason == reason
     assert box.floating.to_hand_over
     box.floating.stopping = True
     await box.turn()
-    assert box.leases.unfit == "it stops"
+    assert box.leases.ineligible_reason == "it stops"
 
 
 async def test_the_leader_assigns_addresses_even_while_it_is_starting() -> None:
