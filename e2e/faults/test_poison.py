@@ -62,4 +62,4 @@ def test_an_invalid_command_is_skipped_by_all_load_balancers(lab: Lab, results: 
 
 
 def skipped(lab: Lab, name: str) -> int:
-    return lab.log(name).count("could not be applied and is skipped")
+    return lab.log(name).count("could not be applied, so every load balancer skips it")
