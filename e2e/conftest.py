@@ -21,19 +21,17 @@ LONG_TIMEOUT_S = 1_800
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("gale")
-    group.addoption("--faults", choices=["short", "long"], default="short", help="how long e2e/faults troubles gale")
-    group.addoption("--containers", action="store_true", help="also e2e/containers, on machines that boot for it")
-    group.addoption("--monitoring", action="store_true", help="also e2e/test_monitoring.py: Prometheus scrapes a lab")
-    group.addoption("--inventory", metavar="FILE", help="of ansible: also e2e/hosts, on the machines that it names")
+    group.addoption("--faults", choices=["short", "long"], default="short", help="which form of the fault tests to run")
+    group.addoption("--containers", action="store_true", help="also run e2e/containers, which boots containers")
+    group.addoption("--monitoring", action="store_true", help="also run e2e/test_monitoring.py with Prometheus")
+    group.addoption("--inventory", metavar="FILE", help="also run e2e/hosts on the machines of this Ansible inventory")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "discards: the lab is not used again after this test")
-    config.addinivalue_line(
-        "markers", "leaves_healthy: everything in the lab runs and routes after this test as before it"
-    )
-    config.addinivalue_line("markers", "lab(options): the lab that this test wants, if not its file's OPTIONS")
-    config.addinivalue_line("markers", "long_form: not in the short form")
+    config.addinivalue_line("markers", "leaves_healthy: this test leaves the lab healthy, so it needs no repair")
+    config.addinivalue_line("markers", "lab(options): this test needs these lab options instead of its file's OPTIONS")
+    config.addinivalue_line("markers", "long_form: this test runs only with --faults long")
 
 
 @pytest.fixture(scope="session", autouse=True)

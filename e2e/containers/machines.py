@@ -40,7 +40,7 @@ NSPAWN = [
     "--private-network",
 ]
 ALLOWED = ["--system-call-filter=bpf"]
-# systemd-networkd would wait for udev, which a container does not have.
+# This unit configures the interfaces, because systemd-networkd would wait for udev, which a container does not have.
 INTERFACES_UNIT = """\
 [Unit]
 Before=network-online.target

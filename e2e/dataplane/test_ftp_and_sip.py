@@ -62,7 +62,8 @@ def needs(program: str, package: str) -> pytest.MarkDecorator:
 
 
 def ports(name: str, mode: str) -> tuple[int, int, int]:
-    """Return a service's control port and the ends of its port range. They differ by mode, which share addresses."""
+    """Return a service's control port and the ends of its port range. The modes share addresses, so their ports
+    differ."""
     number = int(mode[1:])
     control = {"ftp": 2100, "sip": 5060}[name] + number
     return control, 10 * control, 10 * control + 9

@@ -68,7 +68,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
 
 
 @pytest.mark.long_form
-def test_downloads_go_on_when_the_machine_of_the_holder_dies(
+def test_downloads_continue_when_the_machine_of_the_holder_dies(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """A downloading client only acknowledges what arrives, so the new holder must already know its flow.

@@ -63,6 +63,8 @@ def read_header(reader: BinaryIO) -> str:
 
 
 class Server:
+    """A Server handles each connection in its own thread, and records how the connection ended."""
+
     def __init__(self, name: str, address: str, folder: Path) -> None:
         self.name, self.address, self.folder = name, address, folder
         self.numbers = itertools.count(1)

@@ -97,7 +97,7 @@ class WireguardLab:
         until(lambda: self.missing(*(node.name for node in self.topology.node_instances)), STARTS_WITHIN_S)
 
     def configuration(self, members: Sequence[tuple[str, str]], state: Path) -> str:
-        """The lb.toml. `members`: endpoint and public key of each load balancer. `state`: a folder."""
+        """Return an lb.toml. `members` has each load balancer's endpoint and public key, and `state` is a folder."""
         entries = "\n".join(
             f'    {{ ip = "10.99.0.{number}", endpoint = "{endpoint}", key = "{key}" }},'
             for number, (endpoint, key) in enumerate(members, 1)
