@@ -129,7 +129,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     first.start(first.ctl(f"cluster init --address {address}"))
     assert "exists already" in first.ctl(f"cluster init --address {address}", code=1)
     token = create_token(first)
-    first.ctl(f"service set web --port 80 --node {servers[0]}:8080 --node {servers[1]}:8080")
+    first.ctl(f"service set web --port 80 --node {servers[0]} --node {servers[1]}")
     until(lambda: None if answer() else first.log.read_text(), STARTS_WITHIN_S)
 
     with lab.traffic([f"{address}:80"], rate=50, keep=True) as traffic, ThreadPoolExecutor() as pool:
