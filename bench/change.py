@@ -61,7 +61,7 @@ class Aim:
 def aims() -> list[Aim]:
     """Return gale's aims.
 
-    Only a dead node may cost anything: its own connections, and the requests that are sent before its checks time out.
+    Clients may lose only a dead node's own connections, and the requests that are sent before its checks time out.
     """
     all_aims = []
     for scenario in (*scenarios(), HOLDER_DIES):
@@ -90,7 +90,7 @@ def figures(
     """
     counts = sum_of(intervals)
     slowest = counts.percentile_ms(100)
-    last = max((failure.started_s - began_s for counts in intervals for failure in counts.listed), default=0.0)
+    last = max((failure.started_s - began_s for part in intervals for failure in part.listed), default=0.0)
     return {
         "failed requests": ("", float(counts.failed)),
         "last failed request": ("s", max(0.0, last)),

@@ -22,7 +22,9 @@ def forged_syns(host: str, port: int, seed: int) -> Iterator[bytes]:
     forger = Forger(host, port, seed)
     for number in count():
         packet = forger.segment(forger.source()[0], 0, SYN)
-        head, sequence, tail = packet[:20], int.from_bytes(packet[24:28], "big"), packet[28:]
+        head = packet[:20]
+        sequence = int.from_bytes(packet[24:28], "big")
+        tail = packet[28:]
         for source_port in PORTS[number % 1000 :: 1000]:
             yield head + _PORTS_AND_SEQUENCE.pack(source_port, port, (sequence - source_port) % 0xFFFF) + tail
 
@@ -32,7 +34,8 @@ class Flood:
 
     def __init__(self, at: str, rate: int) -> None:
         host, _, port = at.rpartition(":")
-        self._to, self._rate = (host, int(port)), rate
+        self._to = (host, int(port))
+        self._rate = rate
 
     def run(self, seconds: int) -> tuple[float, float]:
         """Return the share of real clients that got a response in time, and the SYNs that were sent per second.

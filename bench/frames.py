@@ -221,7 +221,7 @@ def main(quick: bool, file: Path | None, child: tuple[int, int] | None) -> None:
         sys.exit(UNSUPPORTED_EXIT_CODE)
     rounds = 1 if quick else ROUNDS
     runs = list(frames(rounds, quick))
-    medians = {name: statistics.median(mpps for who, mpps in runs if who == name) for name, _ in runs}
+    medians = {name: statistics.median(mpps for other, mpps in runs if other == name) for name, _ in runs}
     print(medians)
     if file:
         file.write_text(json.dumps({"results": {"64-byte frames on one core, Mpps": medians}, "rounds": rounds}))

@@ -118,7 +118,8 @@ class PathProcess:
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdin
         assert self._process.stdout
-        self._requests, self._answers = self._process.stdin, self._process.stdout
+        self._requests = self._process.stdin
+        self._answers = self._process.stdout
 
     def call(self, *request: Any) -> Any:
         """Call a method of the child's PathRunner, and return its result."""
@@ -163,7 +164,8 @@ class UsedTables:
     """
 
     def __init__(self, rig: Any, case: Any) -> None:
-        self._rig, self._case = rig, case
+        self._rig = rig
+        self._case = case
         rig.forget_flows()
         for _ in range(USED_BATCHES):
             self._run(case.target, USED_BATCH_FLOWS)

@@ -32,7 +32,8 @@ class Scheme(Protocol):
 class Slots:
     """Slots is gale's own scheme, which rebalances a slot table and moves as few slots as possible."""
 
-    name, remembers = "gale", True
+    name = "gale"
+    remembers = True
 
     def __init__(self, seed: int) -> None:
         self._table = SlotTable.empty(SLOTS)
@@ -50,7 +51,8 @@ class Maglev:
     heaviest.
     """
 
-    name, remembers = "Maglev", False
+    name = "Maglev"
+    remembers = False
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -89,7 +91,8 @@ class Ring:
     Each node has a hundred points on the circle per unit of weight, and owns the arcs that end at its points.
     """
 
-    name, remembers = "ring", False
+    name = "ring"
+    remembers = False
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -128,7 +131,9 @@ def moved(before: Circle, after: Circle) -> float:
 
 def _pieces(before: Circle, after: Circle) -> Iterator[tuple[int, int, int]]:
     """Cut both circles at the ends of all arcs, and yield each piece's length, previous owner and new owner."""
-    first, second, start = 0, 0, 0
+    first = 0
+    second = 0
+    start = 0
     while first < len(before):
         end = min(before[first][0], after[second][0])
         yield end - start, before[first][1], after[second][1]

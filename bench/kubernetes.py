@@ -67,8 +67,8 @@ def many_services(cluster: Cluster) -> Figures:
 
     def addresses() -> set[str]:
         statuses = (service["status"]["loadBalancer"] for service in cluster.call("GET", "services")["items"])
-        found = {status["ingress"][0]["ip"] for status in statuses if status}
-        return found if len(found) == SERVICES else set()
+        assigned = {status["ingress"][0]["ip"] for status in statuses if status}
+        return assigned if len(assigned) == SERVICES else set()
 
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(add, range(SERVICES)))

@@ -64,7 +64,8 @@ class SimulatedNodes(Feed):
     """
 
     def __init__(self, lab: Lab, lbs: tuple[Instance, ...], nodes: int, interval_s: float, first: int = 1) -> None:
-        self.nodes, self.lbs = nodes, lbs
+        self.nodes = nodes
+        self.lbs = lbs
         self.line: dict[str, Any] = {}
         self.lines: list[dict[str, Any]] = []
         self._silenced: dict[str, float] = {}

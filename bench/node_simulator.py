@@ -152,7 +152,8 @@ class Node:
     """A Node is one simulated agent, which sends the same check on all of its streams."""
 
     def __init__(self, number: int, servers: list[str], reports_to: int) -> None:
-        self.name, self.address = name_of(number), address_of(number)
+        self.name = name_of(number)
+        self.address = address_of(number)
         self.streams: dict[str, CheckStream] = {}
         self.silent = False
         self.last_s = 0.0

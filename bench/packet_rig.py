@@ -184,7 +184,8 @@ class Rig:
         service = SERVICES[family.ip], PORT
         clients = [client(family.ip, number) for number in range(flows)]
         self.store_flows(TO_NODE, fast_frames(family, clients, service))
-        public, private = f"bench_public{family.ip}", f"bench_private{family.ip}"
+        public = f"bench_public{family.ip}"
+        private = f"bench_private{family.ip}"
         node = node_addresses(1)[family.ip == 6], PORT
         self.run(public, "gale_public", frame(family, clients[0], service, SYN), TO_NODE, flows, flows)
         answers = self._reply_sources(family, clients)

@@ -21,7 +21,8 @@ class Replica:
     """A Replica is the handle of one replica's process. It sends commands and reads the replies."""
 
     def __init__(self, address: str, quorum: list[str], directory: Path, certificates: Path | None) -> None:
-        self.address, self.directory = address, directory
+        self.address = address
+        self.directory = directory
         program = [sys.executable, "-P", str(Path(__file__).with_name("replica.py"))]
         arguments = ["--me", address, "--quorum", ",".join(quorum), "--directory", str(directory)]
         tls = ["--certificates", str(certificates)] if certificates else []
@@ -66,7 +67,8 @@ class ReplicaCluster:
     """A ReplicaCluster runs only consensus: the Raft library, and gale's transport, journal and state."""
 
     def __init__(self, disk: Path, certificates: Path | None = None, replicas: int = 3) -> None:
-        self._disk, self._certificates = disk, certificates
+        self._disk = disk
+        self._certificates = certificates
         self.addresses = addresses(replicas)
         self.running: dict[str, Replica] = {}
 

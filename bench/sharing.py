@@ -34,7 +34,8 @@ class Peer:
 
 def measure(family: Family, rounds: int) -> dict[str, float]:
     """Return the median CPU seconds and megabits that replicating FLOWS flows at once takes."""
-    holder, other = Peer(holds=True), Peer(holds=False)
+    holder = Peer(holds=True)
+    other = Peer(holds=False)
     turns = [replicate(family, holder, other) for _ in range(rounds)]
     return {figure: round(statistics.median(turn[figure] for turn in turns), 4) for figure in turns[0]}
 

@@ -156,7 +156,8 @@ def _cell(value: float | str | None) -> str:
 
 def origin(part: str, result: Figure) -> str:
     """Return the line below a table, which says how it was measured and on which version of gale."""
-    about, rows = result["about"], result["results"]
+    about = result["about"]
+    rows = result["results"]
     rounds = result.get("rounds") or (isinstance(rows, list) and rows[0].get("runs"))
     words = [f"`python -m bench {part}`"]
     if rounds:

@@ -149,7 +149,8 @@ class Lab:
 
         `check` is called often, and may raise an exception to abort the wait.
         """
-        topology, servers = self.topology, self.servers
+        topology = self.topology
+        servers = self.servers
         deadline = time.monotonic() + within_s
         with self.watch() as watch:
             while True:

@@ -52,7 +52,8 @@ class Faults:
         topology = self._lab.topology
         if not topology.layout.virtual:
             raise LabError("the lab has no virtual addresses: gale-lab up --virtual")
-        lb, new_owner = topology.instance(name), topology.instance(through)
+        lb = topology.instance(name)
+        new_owner = topology.instance(through)
         if {lb.role, new_owner.role} != {InstanceRole.LOAD_BALANCER}:
             raise LabError(f"{name} or {through} is not a load balancer: addresses move only between load balancers")
         routes = [topology.virtual_route(lb, new_owner, version) for version in topology.layout.versions]

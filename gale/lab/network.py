@@ -63,7 +63,8 @@ def remove(namespaces: list[str]) -> None:
 
 def enable_kernel_routing(topology: Topology, lb: Instance) -> None:
     """Let the kernel of `lb` route between the client and the nodes. This is the benchmarks' baseline."""
-    public, private = network(Segment.PUBLIC.number), network(Segment.PRIVATE.number)
+    public = network(Segment.PUBLIC.number)
+    private = network(Segment.PRIVATE.number)
     netns.inside(lb.namespace, lambda: _sysctl("ipv4/ip_forward", "1"))
     netns.inside(topology.client.namespace, lambda: set_routes([Route(private, str(lb.public))]))
     for node in topology.node_instances:
@@ -111,7 +112,8 @@ def _build_switch(topology: Topology) -> None:
                 for link in instance.links:
                     if layout.is_tunnel(link.segment):
                         continue
-                    port, mtu = topology.port(instance, link.interface), layout.mtu(link.segment)
+                    port = topology.port(instance, link.interface)
+                    mtu = layout.mtu(link.segment)
                     peer = {"ifname": link.interface, "net_ns_fd": target, "mtu": mtu}
                     master = bridges[link.segment]
                     route.link("add", ifname=port, kind="veth", master=master, mtu=mtu, state="up", peer=peer)

@@ -229,12 +229,11 @@ class Topology:
         if layout.direct and not layout.one_arm and not layout.subnets:
             segments = {"public": Segment.PUBLIC, **segments}
         segments |= {str(segment): segment for segment in self._underlay}
-        return tuple(
-            self._instance(
-                f"node-{number}", InstanceRole.NODE, *(Link(name, on, 100 + number) for name, on in segments.items())
-            )
-            for number in range(self.nodes)
-        )
+        nodes = []
+        for number in range(self.nodes):
+            links = [Link(interface, segment, 100 + number) for interface, segment in segments.items()]
+            nodes.append(self._instance(f"node-{number}", InstanceRole.NODE, *links))
+        return tuple(nodes)
 
     @property
     def client(self) -> Instance:
@@ -335,6 +334,7 @@ class Topology:
             yield from self._routes(instance, version)
 
     def _routes(self, instance: Instance, version: int) -> Iterator[Route]:
+        """Yield an instance's static routes for one IP version."""
         layout = self.layout
         everywhere = "0.0.0.0/0" if version == 4 else "::/0"
         front = layout.front.number

@@ -114,6 +114,7 @@ def _configure(topology: Topology, host: int) -> None:
     with IPRoute() as route:
         index = route.link_lookup(ifname=Segment.PRIVATE)[0]
         for version in topology.layout.versions:
-            own, length = address(Segment.PRIVATE.number, host, version), PREFIX_LENGTHS[version]
+            own = address(Segment.PRIVATE.number, host, version)
+            length = PREFIX_LENGTHS[version]
             route.addr("add", index=index, address=own, prefixlen=length)
         route.link("set", index=index, mtu=topology.layout.mtu(Segment.UNDERLAY) - OVERHEAD, state="up")

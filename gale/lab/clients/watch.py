@@ -38,7 +38,8 @@ async def poll(server: Server, fetch: Fetch, interval_s: float, count: int) -> N
     polls = 0
     while not count or polls < count:
         started_s = time.monotonic()
-        status, error = None, None
+        status = None
+        error = None
         try:
             status = await fetch(server, TIMEOUT_S)
         except GaleError as failure:

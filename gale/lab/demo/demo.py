@@ -137,7 +137,8 @@ class Demo:
     # Steps
 
     def _show_healthy_cluster(self) -> None:
-        address, holder = self._topology.endpoints[0], self._holder().name
+        address = self._topology.endpoints[0]
+        holder = self._holder().name
         self._screen.say(
             f"{self._leader().name} is the leader. Clients behind a router connect to {address}, which {holder} holds."
         )

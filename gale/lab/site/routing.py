@@ -20,8 +20,9 @@ def build(topology: Topology) -> None:
 
 def set_router(topology: Topology, router: Instance, *, works: bool) -> None:
     """Take a router down or bring it back, and update the other machines' routes as a routing protocol would."""
-    others = [other for other in topology.routers if other != router and is_working(topology, other)]
-    working = [candidate for candidate in topology.routers if candidate in others or (works and candidate == router)]
+    will_work = {other: is_working(topology, other) for other in topology.routers}
+    will_work[router] = works
+    working = [other for other in topology.routers if will_work[other]]
     if not working:
         raise LabError(f"{router.name} is the last router that works: start the other one first")
     for link in router.links:
