@@ -162,7 +162,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     draft.history = _history(draft, backup.state, why)
     draft.generation += 1
     # A restore neither brings back a removed load balancer, nor locks out a present one.
-    draft.revoked = (draft.revoked | draft.state.revoked) - {seat.key for seat in draft.roster.seats}
+    draft.revoked = (draft.revoked | draft.state.revoked) - {entry.key for entry in draft.roster.entries}
     draft.drained &= set(draft.members or draft.load_balancers)
     draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
     rename_listed_nodes(draft)

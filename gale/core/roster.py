@@ -1,6 +1,7 @@
 """Defines the list of load balancers of a cluster that manages that list itself, and the rules for changing it.
 
-The list is called the roster, and lives in the log. A load balancer goes through three roles:
+The list is called the roster. It is Raft's membership configuration, and lives in the log. A load balancer goes through
+three roles, of which the first corresponds to Raft's learner:
 
     added ──> joining ──has caught up──> voter ──an operator removes it──> leaving ──has handed over──> dropped
 
@@ -23,11 +24,11 @@ JOINING, VOTER, LEAVING = "joining", "voter", "leaving"
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
-    """A Seat is one load balancer's entry in the roster."""
+class RosterEntry:
+    """A RosterEntry describes one load balancer of the roster."""
 
     address: str  # "IP:PORT" of its Raft port
-    key: str  # This identifies the key in its certificate, which is revoked when the seat is dropped.
+    key: str  # This identifies the key in its certificate, which is revoked when the entry is dropped.
     role: str = JOINING
 
 
@@ -36,11 +37,11 @@ class Roster:
     """A Roster lists the load balancers, sorted by address. Version 0 is empty: the list is in each lb.toml then."""
 
     version: int = 0
-    seats: tuple[Seat, ...] = ()
+    entries: tuple[RosterEntry, ...] = ()
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        return tuple(seat.address for seat in self.seats)
+        return tuple(entry.address for entry in self.entries)
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -54,36 +55,36 @@ class Roster:
     def leaving(self) -> tuple[str, ...]:
         return self._in_role(LEAVING)
 
-    def seat(self, address: str) -> Seat | None:
-        return next((seat for seat in self.seats if seat.address == address), None)
+    def entry(self, address: str) -> RosterEntry | None:
+        return next((entry for entry in self.entries if entry.address == address), None)
 
     def may_hold_addresses(self, address: str) -> bool:
         """Return whether the roster lets a load balancer have floating addresses. Without a roster, all may."""
         return not self.version or address in self.voters
 
-    def with_seat(self, seat: Seat) -> "Roster":
-        """Return the next roster, in which this seat is new or replaces the one with its address."""
-        seats = sorted((*self.without(seat.address).seats, seat), key=lambda seat: seat.address)
-        return Roster(self.version + 1, tuple(seats))
+    def with_entry(self, entry: RosterEntry) -> "Roster":
+        """Return the next roster, in which this entry is new or replaces the one with its address."""
+        entries = sorted((*self.without(entry.address).entries, entry), key=lambda entry: entry.address)
+        return Roster(self.version + 1, tuple(entries))
 
     def with_role(self, address: str, role: str) -> "Roster":
-        seats = (replace(seat, role=role) if seat.address == address else seat for seat in self.seats)
-        return Roster(self.version + 1, tuple(seats))
+        entries = (replace(entry, role=role) if entry.address == address else entry for entry in self.entries)
+        return Roster(self.version + 1, tuple(entries))
 
     def without(self, address: str) -> "Roster":
-        return Roster(self.version + 1, tuple(seat for seat in self.seats if seat.address != address))
+        return Roster(self.version + 1, tuple(entry for entry in self.entries if entry.address != address))
 
     def follows(self, before: "Roster") -> bool:
         """Return whether this roster may replace `before`: it is the next version, and changes at most one voter."""
         return (
             self.version == before.version + 1
             and bool(self.voters)
-            and len(set(self.addresses)) == len(self.seats) <= MEMBERS_MAX
+            and len(set(self.addresses)) == len(self.entries) <= MEMBERS_MAX
             and len(set(self.voters) ^ set(before.voters)) <= 1
         )
 
     def _in_role(self, role: str) -> tuple[str, ...]:
-        return tuple(seat.address for seat in self.seats if seat.role == role)
+        return tuple(entry.address for entry in self.entries if entry.role == role)
 
 
 def successive(applied: Roster, proposed: Iterable[Roster]) -> list[Roster]:
@@ -102,20 +103,23 @@ def adding(roster: Roster, revoked: Collection[str], address: str, key: str) -> 
     """
     _require_roster(roster)
     if key in revoked:
-        raise ValueError(f"the key of {address} was revoked when it was removed: join with a new key")
+        raise ValueError(
+            f"the key of {address} was revoked when it was removed: stop its gale-lb, move its /etc/gale and its state"
+            " directory away, and join again"
+        )
     ip = address.rpartition(":")[0]
-    seat = next((seat for seat in roster.seats if seat.address.rpartition(":")[0] == ip), None)
-    if seat and seat.role == LEAVING:
-        raise ValueError(f"{seat.address} is being removed: try again when gale-ctl cluster status no longer lists it")
-    if seat and (seat.address, seat.key) == (address, key):
+    entry = next((entry for entry in roster.entries if entry.address.rpartition(":")[0] == ip), None)
+    if entry and entry.role == LEAVING:
+        raise ValueError(f"{entry.address} is being removed: try again when gale-ctl cluster status no longer lists it")
+    if entry and (entry.address, entry.key) == (address, key):
         return None
-    if seat and (seat.role == VOTER or seat.address != address):
-        raise ValueError(f"{seat.address} is in the cluster already: take it out with gale-ctl cluster remove {ip}")
-    if any(other.key == key for other in roster.seats):
+    if entry and (entry.role == VOTER or entry.address != address):
+        raise ValueError(f"{entry.address} is in the cluster already: take it out with gale-ctl cluster remove {ip}")
+    if any(other.key == key for other in roster.entries):
         raise ValueError(f"another load balancer has the key of {address}: join with a new key")
-    if not seat and len(roster.seats) >= MEMBERS_MAX:
+    if not entry and len(roster.entries) >= MEMBERS_MAX:
         raise ValueError(f"a cluster has at most {MEMBERS_MAX} load balancers: remove one first")
-    return roster.with_seat(Seat(address, key))
+    return roster.with_entry(RosterEntry(address, key))
 
 
 def removing(roster: Roster, address: str, working: Set[str]) -> Roster | None:
@@ -124,7 +128,7 @@ def removing(roster: Roster, address: str, working: Set[str]) -> Roster | None:
     `working` has the load balancers that can vote now. Raises ValueError if the rest would have no quorum.
     """
     _require_roster(roster)
-    if address in roster.leaving or not roster.seat(address):
+    if address in roster.leaving or not roster.entry(address):
         return None
     after = roster.with_role(address, LEAVING)
     if not after.voters:

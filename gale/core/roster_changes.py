@@ -1,7 +1,7 @@
 """Applies a new roster to the state, and chooses the changes of the roster that need no operator (roster.py)."""
 
 from gale.core.commands import SetRoster
-from gale.core.roster import VOTER, Roster, Seat
+from gale.core.roster import VOTER, Roster, RosterEntry
 from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
 
@@ -17,16 +17,16 @@ def set_roster(draft: StateBuilder, command: SetRoster) -> str:
     if not after.follows(before):
         return "" if after == before else CHANGED_MEANWHILE
     for address in sorted({*before.addresses, *after.addresses}):
-        old, new = before.seat(address), after.seat(address)
+        old, new = before.entry(address), after.entry(address)
         if old != new:
             cause = f"{_cause(old, new)}: {command.audit.why}" if command.audit.why else _cause(old, new)
             draft.record(f"load balancer {address}", old.role if old else "none", new.role if new else "removed", cause)
     draft.roster = after
-    draft.revoked |= {seat.key for seat in before.seats} - {seat.key for seat in after.seats}
+    draft.revoked |= {entry.key for entry in before.entries} - {entry.key for entry in after.entries}
     return ""
 
 
-def _cause(old: Seat | None, new: Seat | None) -> str:
+def _cause(old: RosterEntry | None, new: RosterEntry | None) -> str:
     if new is None:
         return "its certificate is revoked"
     if new.role == VOTER:
@@ -34,7 +34,7 @@ def _cause(old: Seat | None, new: Seat | None) -> str:
     return "an operator removes it" if old and old.role != new.role else "it asks to join"
 
 
-def next_roster(state: ClusterState, me: Seat, *, leads: bool, forwards: bool) -> Roster | None:
+def next_roster(state: ClusterState, me: RosterEntry, *, leads: bool, forwards: bool) -> Roster | None:
     """Return the roster that a load balancer should propose, or None. It must have caught up with the log.
 
     A new load balancer proposes its own promotion, which proves that it works and reaches the leader. The leader drops
@@ -43,8 +43,8 @@ def next_roster(state: ClusterState, me: Seat, *, leads: bool, forwards: bool) -
     """
     roster = state.roster
     if not roster.version:
-        return roster.with_seat(Seat(me.address, me.key, VOTER)) if leads else None
-    if roster.seat(me.address) == me and forwards and me.address in state.load_balancers:
+        return roster.with_entry(RosterEntry(me.address, me.key, VOTER)) if leads and state.birth else None
+    if roster.entry(me.address) == me and forwards and me.address in state.load_balancers:
         return roster.with_role(me.address, VOTER)
     if not leads:
         return None

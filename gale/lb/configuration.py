@@ -117,7 +117,9 @@ class Configurator(Feature):
         state = self._consensus.state
         preview = yield from preview_change(state, change, self._reserved)
         pieces = []
-        for piece in parts(change, limited=len(self._controller.me.members) > 1):
+        # With a roster, another load balancer may join at any moment.
+        has_peers = len(self._controller.me.members) > 1 or self._controller.state.roster.version > 0
+        for piece in parts(change, limited=has_peers):
             if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
                 if any(floating.own_sources for floating in piece.floating):

@@ -37,7 +37,7 @@ from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.programs.program import compile_ahead, is_compiled
 from gale.dataplane.services import require_unassigned
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.errors import HostError
+from gale.errors import ConfigError, HostError
 from gale.hangup import on_hangup
 from gale.host_info import machine
 from gale.lb.access import Access, is_upgraded
@@ -300,6 +300,7 @@ class LoadBalancerDaemon:
             self._dataplane.listeners,
             self._source_addresses,
             self._wireguard,
+            lambda: self._controller.state,
         )
         for server in self._node_servers:
             add_NodeServiceServicer_to_server(self._node_api, server)
@@ -415,7 +416,14 @@ class LoadBalancerDaemon:
     def _require_possible(self, shared: SharedConfig) -> None:
         """Raise ConfigError or HostError if gale-lb could not start on this machine with these entries."""
         require_unassigned(shared.floating, self._config.public_interface, self._config.private_interface)
-        validate_placement(replace(self._config, shared=shared))
+        listed = self._controller.state.roster.addresses  # lb.toml may not have all of these.
+        taken = {address.rpartition(":")[0] for address in listed}
+        for floating in shared.floating:
+            if clashing := sorted(taken.intersection((*floating.public, *floating.source))):
+                raise ConfigError(
+                    f"floating_address: {clashing[0]} belongs to a load balancer: choose an unused address"
+                )
+        validate_placement(replace(self._config, shared=shared, quorum=listed or self._config.quorum))
 
     async def _reload_config(self) -> None:
         """Read lb.toml again, and announce it to the other load balancers if it has changed."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from gale.core.commands import SetRoster
 from gale.core.conditions import Condition, Severity
-from gale.core.roster import Seat, failure_tolerance_warning
+from gale.core.roster import RosterEntry, failure_tolerance_warning
 from gale.core.roster_changes import next_roster
 from gale.core.state import ClusterState
 from gale.errors import ConsensusError
@@ -31,7 +31,7 @@ class RosterKeeper(Feature):
     def __init__(self, controller: Controller, key: str, founded: Callable[[], None] = lambda: None) -> None:
         self._controller = controller
         self._consensus = controller.consensus
-        self._me = Seat(controller.address, key)
+        self._me = RosterEntry(controller.address, key)
         self._founded: Callable[[], None] | None = founded
         self._proposer = Proposer(controller.consensus, lambda command, outcome: controller.wake())
         self._handing_over: asyncio.Task[None] | None = None

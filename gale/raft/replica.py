@@ -160,7 +160,7 @@ class Replica(Voter):
         snapshot. An uncommitted one is deleted, because it would block the log.
         """
         oversized = [entry[1] for entry in self.journal[:] if too_long(len(entry[0]))]
-        if not oversized or not self._has_peers:
+        if not oversized or len(self._members) == 1 or self._managed:  # `_follow_rosters` handles the last case.
             return
         self.forceLogCompaction()
         if uncommitted := [index for index in oversized if index > self.raftCommitIndex]:

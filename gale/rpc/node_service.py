@@ -4,7 +4,7 @@ A node's address is the source address of its connection. With TLS, its name mus
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import replace
 from functools import cache
 from typing import Protocol
@@ -16,7 +16,7 @@ from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
 from gale.core.names import is_name
 from gale.core.services.listed_node import own_address6
-from gale.core.state import NodeInfo
+from gale.core.state import ClusterState, NodeInfo
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
 from gale.net.tls import Identity
 from gale.rpc.auth import caller, peer_address
@@ -65,7 +65,9 @@ class NodeApi(services.NodeServiceServicer):
         listeners: Iterable[ListenerInfo] = (),
         addresses: Collection[str] = (),
         keys: KeyExchange | None = None,
+        state: Callable[[], ClusterState] = ClusterState,
     ) -> None:
+        self._state = state
         self._load_balancer = load_balancer
         self._keys = keys
         self._gate = gate
@@ -90,8 +92,13 @@ class NodeApi(services.NodeServiceServicer):
             self._node_setup = direct, addresses
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
-        policy = self._gate.policy()
+        policy, state = self._gate.policy(), self._state()
+        # A load balancer that is still receiving the log may have a list from before its own time.
+        listed = state.roster.addresses if state.birth and state.roster.entry(self._load_balancer) else ()
         return pb.GetConfigResponse(
+            load_balancers=[address.rpartition(":")[0] for address in listed],
+            roster_version=state.roster.version,
+            cluster=state.birth if listed else "",
             version=gale.__version__,
             load_balancer=self._load_balancer,
             interval_ms=policy.checks_timeout_ms // 3,
@@ -111,7 +118,7 @@ class NodeApi(services.NodeServiceServicer):
         who = caller(context)
         pace = RateLimiter(CHECKS_PER_S, CHECKS_BURST)
         timeout_ms = self._gate.policy().checks_timeout_ms
-        setup = self._node_setup
+        setup, roster_version = self._node_setup, self._state().roster.version
         previous = pb.Check()
         info = None
         last_status = None
@@ -135,6 +142,8 @@ class NodeApi(services.NodeServiceServicer):
                 last_status = status
             if self._gate.policy().checks_timeout_ms != timeout_ms or self._node_setup is not setup:
                 return  # the node fetches the new configuration
+            if self._state().roster.version != roster_version:
+                return  # the node fetches the new list of load balancers
 
 
 async def _validated_info(

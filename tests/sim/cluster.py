@@ -41,6 +41,7 @@ from tests.sim.machine import Machine
 from tests.sim.membership import MembershipChanges
 from tests.sim.nemesis import BY_SEED, LISTS, PROFILES, Nemesis, Weights
 from tests.sim.network import Network
+from tests.sim.rosters import MajorityChecker, RosterChanges
 from tests.sim.services import Editors, in_small_steps
 from tests.sim.trace import Trace, Violation
 from tests.sim.workload import Workload
@@ -102,6 +103,9 @@ class Setting:
         )
         if profile == "growth":
             return replace(setting, size=1, spares=2, seconds=8.0, faults_a_second=3.0, another_configuration=False)
+        if profile == "rosters":
+            setting = replace(setting, append_bytes=setting.append_bytes and 2_000, bytes_a_second=1e6)
+            return replace(ROSTERS, **{name: getattr(setting, name) for name in VARIED}, floating=rng.randint(0, 1))
         if profile == "services":
             setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # An entry must fit.
             return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
@@ -116,6 +120,8 @@ class Setting:
 
 FLOATING = Setting(PROFILES["floating"], seconds=8.0, faults_a_second=2.0, clients_pause_s=3.0, floating=2)
 HEALTH = Setting(PROFILES["health"], seconds=EPISODE_S + 0.1, faults_a_second=1e-9, health=True)
+ROSTERS = Setting(PROFILES["rosters"], size=1, spares=4, seconds=8.0, faults_a_second=5.0, clients_pause_s=2.0)
+VARIED = ("latency_max_s", "bytes_a_second", "entries_before_snapshot", "append_bytes", "piece_bytes")
 
 
 class Cluster:
@@ -175,13 +181,23 @@ class Cluster:
             machine for machine in everybody if machine.shared == shared and machine.address in members
         ]
         self.checker = InvariantChecker(self.network, self.trace, self.machines)
-        self.workload = Workload(self.participants, rng("work"), setting.clients_pause_s, setting.flood)
+        managed = "join" in setting.weights
+        self.workload = Workload(
+            everybody if managed else self.participants, rng("work"), setting.clients_pause_s, setting.flood
+        )
         self.editors = Editors(self.participants, rng("services")) if setting.services else None
         arguments = everybody, self.network, rng("faults"), self.trace, setting.weights, setting.faults_a_second
         self.membership = (
             MembershipChanges(*arguments, newest=self.checker.newest) if LISTS & setting.weights.keys() else None
         )
-        self.nemesis = self.membership or Nemesis(*arguments)
+        self.rosters = RosterChanges(*arguments, newest=self.checker.newest) if managed else None
+        self.majorities = MajorityChecker(everybody, self.checker) if managed else None
+        if managed:
+            for machine in everybody:
+                machine.key = f"key of {machine.ip}"
+                machine.founds = machine.address in members
+                machine.members = tuple(sorted({*members, machine.address}))
+        self.nemesis = self.rosters or self.membership or Nemesis(*arguments)
         self.nemesis.holders = self.holders if setting.floating else None
         self.world.after_turn = self._after_turn
         self.world.died = self._died
@@ -204,10 +220,12 @@ class Cluster:
     def _run(self) -> None:
         """Go through the four phases."""
         for machine in self.machines.values():
-            if machine.address in machine.members:
+            if machine.founds if self.rosters else machine.address in machine.members:
                 machine.boot()
         prepared = self.outside.create_task(self.workload.prepare())
         self._until(prepared.done, PREPARE_S, "nothing is committed at the start")
+        if self.rosters:
+            self._until(lambda: bool(self.checker.newest().roster.version), PREPARE_S, "no cluster is founded")
         if self.editors:
             self._until(self.editors.files_are_seen, PREPARE_S, "the first file does not enter the log")
             self.outside.create_task(self.editors.run())
@@ -229,6 +247,8 @@ class Cluster:
         if self.membership:
             self.participants = self.membership.listed
             self._until(self._has_one_list, LISTS_S, "the machines have different lists", self._describe_machines)
+        if self.rosters:
+            self._until(self._roster_has_settled, LISTS_S, "a join or a removal does not end", self._describe_roster)
         self._until(self._has_converged, CONVERGE_S, "the replicas do not converge", self._describe_machines)
         if self.editors:
             self._until(self.editors.files_are_seen, LISTS_S, "an edited file is ignored", self._describe_machines)
@@ -308,6 +328,16 @@ class Cluster:
             for machine, process in zip(self.participants, processes, strict=True)
         )
 
+    def _roster_has_settled(self) -> bool:
+        assert self.rosters
+        self.participants = self.rosters.listed
+        if not (self.rosters.has_settled() and self._has_converged()):
+            return False
+        return all(machine.replica and len(machine.replica.rosters()) == 1 for machine in self.participants)
+
+    def _describe_roster(self) -> str:
+        return f"{self.checker.newest().roster}; {self._describe_machines()}"
+
     def _describe_machines(self) -> str:
         return "; ".join(
             f"{machine.address}: " + (machine.process.refused or str(machine.status()) if machine.process else "down")
@@ -349,6 +379,8 @@ class Cluster:
                 raise Violation(f"the simulation itself: {loop.failures[0]}")
             return
         self.checker.check_after_turn(machine, loop)
+        if self.majorities:
+            self.majorities.check(self.world.now_s)
         process = machine.process
         if process and process.refused and not process.refusal_handled:
             process.refusal_handled = True

@@ -215,7 +215,8 @@ class InvariantChecker:
         when the peer could have replied to the last message that reached it.
         """
         replica = machine.replica
-        if machine.members == (machine.address,) or (replica and replica.state.members == (machine.address,)):
+        members = replica.state.roster.voters if replica and replica.state.roster.version else machine.members
+        if members == (machine.address,) or (replica and replica.state.members == (machine.address,)):
             return 0.0  # It needs no peers.
         touched_s = []
         for peer in self._machines.values():
@@ -225,7 +226,7 @@ class InvariantChecker:
                     answers_s = self._network.slowest_s + peer.drive.longest_s + 0.05
                     at_s = min(at_s, process.host.reached_ran_s.get(peer.ip, 0.0) + answers_s)
                 touched_s.append(at_s)
-        enough = len(machine.members) // 2
+        enough = max(1, len(members) // 2)
         return process.loop.ran_s - sorted(touched_s, reverse=True)[enough - 1]
 
     def _check_slots(self, state: ClusterState) -> None:

@@ -19,6 +19,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.loaded_files import LoadedFiles
+from gale.lb.roster_keeper import RosterKeeper
 from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
@@ -120,6 +121,8 @@ class Machine:
         self.address = address
         self.ip = address.rpartition(":")[0]
         self.members = members
+        self.key = ""  # With a key, the log holds the list of load balancers, and `members` has only first contacts.
+        self.founds = False  # It may start such a log.
         self.shared = SharedConfig()
         self.enforces = False
         self.configures = False  # If not, the leader's file stays in force, as it does beside older versions.
@@ -211,7 +214,7 @@ class Machine:
 
     async def _run_process(self, process: Process) -> None:
         """Build the parts of gale-lb, and run its controller."""
-        hello = Hello(self.address, self.members, self.shared, self.enforces)
+        hello = Hello(self.address, self.members, self.shared, self.enforces, managed=bool(self.key))
         me = Announce(
             time_ms=0,
             load_balancer=self.address,
@@ -223,7 +226,9 @@ class Machine:
             members=self.members,
         )
         try:
-            consensus = RaftConsensus(hello, process.disk, LogCodec(), process.host, self.clock, Refusals("refused"))
+            consensus = RaftConsensus(
+                hello, process.disk, LogCodec(), process.host, self.clock, Refusals("refused"), self.founds
+            )
             conf: Any = consensus._replica.conf  # type: ignore[attr-defined]
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
@@ -232,6 +237,8 @@ class Machine:
                 me, consensus, process.dataplane, self.clock, self.takes_over_without_quorum
             )
             process.controller.features.append(FloatingAddresses(process.controller, self.takes_over_without_quorum))
+            if self.key:
+                process.controller.features.append(RosterKeeper(process.controller, self.key, self._founded))
             if self.configures:
                 process.configurator = Configurator(process.controller, Reserved(), loaded=self.loaded)
                 process.controller.features.append(process.configurator)
@@ -252,6 +259,9 @@ class Machine:
             await process.controller.leave()
         await consensus.stop()
         asyncio.get_running_loop().call_soon(self._stopped, process)
+
+    def _founded(self) -> None:
+        self.founds = False
 
     def _stopped(self, process: Process) -> None:
         process.ended = True

@@ -68,6 +68,12 @@ PROFILES["lists"] = {
     "stop": 1,
     "flap": 1,
 }
+PROFILES["rosters"] = {
+    "join": 8,
+    "remove": 4,
+    **dict.fromkeys(("isolate", "cut", "kill", "power", "dies_writing", "pause"), 0.5),
+    **dict.fromkeys(("isolate_one_way", "power_all", "stop", "flap", "slow_link"), 0.25),
+}
 PROFILES["services"] = PROFILES["all"]
 PROFILES["health"] = {"flap": 1}  # The faults of this profile are in health.py.
 PROFILES["growth"] = {"grow": 1}

@@ -15,6 +15,7 @@ FIXED, FRESH = 6, 2
 FEW = 6
 """The quick tests run so many seeds."""
 LISTS_RUNS = 6
+ROSTER_RUNS = 15
 FEW_FLOATING = 4
 REGRESSION_SEEDS = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
 """Each of these seeds has found a defect in gale. Among them were a half-received snapshot, one sync for each message,
@@ -82,6 +83,13 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
     broken = [
         f"{r.violation}\n  {command(r, 'growth')}" for r in run_many(range(1, 6), "growth", jobs=1) if r.violation
     ]
+    assert not broken, "\n".join(broken)
+
+
+@thorough
+def test_there_are_never_two_majorities_while_load_balancers_join_and_leave() -> None:
+    results = run_many(range(1, ROSTER_RUNS + 1), "rosters", jobs=1)
+    broken = [f"{result.violation}\n  {command(result, 'rosters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
 
 

@@ -204,8 +204,8 @@ class Workload:
             await machine.consensus.propose(command)
 
     def _read(self, register: Register) -> object:
-        """Return a register's value during the preparation, or None until every machine has it."""
-        values = [self._value(machine.consensus.state, register) for machine in self._machines]
+        """Return a register's value during the preparation, or None until every running machine has it."""
+        values = [self._value(machine.consensus.state, register) for machine in self._machines if machine.process]
         return None if None in values else values[0]
 
     @staticmethod

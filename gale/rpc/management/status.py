@@ -76,9 +76,9 @@ async def cluster_status(
         voters=state.roster.voters,
     )
     for load_balancer in status.load_balancers:
-        seat = state.roster.seat(load_balancer.address)
-        if seat and seat.role != VOTER and load_balancer.role in ("follower", "learner"):
-            load_balancer.role = seat.role
+        entry = state.roster.entry(load_balancer.address)
+        if entry and entry.role != VOTER and load_balancer.role in ("follower", "learner"):
+            load_balancer.role = entry.role
         load_balancer.drained = load_balancer.address in state.drained
         load_balancer.addresses.extend(held_by(state, load_balancer.address))
     also_probed = frozenset(asked.doubted)

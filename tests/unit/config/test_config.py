@@ -73,6 +73,7 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
         "forwarding.learning_time": "60000ms",
         "load_balancer_quorum.addresses": "192.168.1.2:9090, 192.168.1.3:9090, 192.168.1.4:9090",
         "load_balancer_quorum.enforce_single_configuration": "false",
+        "load_balancer_quorum.managed": "false",
         "load_balancer_quorum.without_quorum": "take",
         "public_interface.arp_per_second": "10",
         "private_interface.api_port": "5555",

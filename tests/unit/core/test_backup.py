@@ -62,7 +62,7 @@ def used() -> ClusterState:
         "floating_address": [{"public": ["203.0.113.10"], "source": ["10.0.0.110"]}],
     }
     return after(
-        installed(),
+        replace(installed(), revoked=frozenset({"the key of a removed load balancer"})),
         *checking_in(*ADDRESSES),
         c.Configure(NOW_MS, change_of(shop, "team", True), audit=ANNA),
         c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), audit=ANNA),
