@@ -336,6 +336,8 @@ def _address_entries(settings: DataplaneSettings) -> dict[bytes, bytes]:
         for number, floating in enumerate(settings.floating, 1)
         for side, addresses in enumerate((_answered(floating), floating.source))
         for address in addresses
+        # Without an l4 service there is no TC program, so the address has to stay on the public side.
+        if side == 0 or settings.has_l4 or address not in floating.own_sources
     }
 
 
