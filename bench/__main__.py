@@ -38,6 +38,7 @@ PARTS = {
     "sharing": 20,
     "frames": 40,
     "spread": 60,
+    "first_start": 150,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 

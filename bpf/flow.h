@@ -77,7 +77,7 @@ static __always_inline bool same_version(__u64 before, __u64 after) {
  * is enough there. Other CPUs need an atomic operation, here an exchange that changes nothing.
  */
 static __always_inline __u64 read_word(__u64 *word) {
-#ifdef __x86_64__
+#if defined(__x86_64__) && !defined(WEAK_MEMORY_ORDER)
     asm volatile("" ::: "memory");
 
     __u64 value = *(const volatile __u64 *)word;
@@ -109,7 +109,7 @@ static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
     __u64 locked = read_word(word);
 
     new_word |= locked & ~(WORD_VERSION - 1);
-#ifdef __x86_64__
+#if defined(__x86_64__) && !defined(WEAK_MEMORY_ORDER)
     *(volatile __u64 *)word = new_word;
 #else
     __sync_lock_test_and_set(word, new_word);

@@ -20,19 +20,19 @@
 #define NODE_FIRST_FLIGHT 16384
 
 /* These are the idle timeouts of the states. gale/dataplane/flows/entry_state.py reads them from this file. */
-#define TIMEOUT_ENDED (JIFFIES_PER_S / 2)
-#define TIMEOUT_OPENING (60 * JIFFIES_PER_S)       /* Retransmitted SYN/ACKs are up to 32 s apart. */
-#define TIMEOUT_ESTABLISHED (7440 * JIFFIES_PER_S) /* This is two hours and four minutes (RFC 5382 REQ-5). */
-#define TIMEOUT_UNANSWERED (30 * JIFFIES_PER_S)    /* This is for UDP before the first reply. */
-#define TIMEOUT_ANSWERED (180 * JIFFIES_PER_S)     /* This is for UDP after a reply. */
+#define TIMEOUT_ENDED TICKS(0.5)
+#define TIMEOUT_OPENING TICKS(60)       /* Retransmitted SYN/ACKs are up to 32 s apart. */
+#define TIMEOUT_ESTABLISHED TICKS(7440) /* This is two hours and four minutes (RFC 5382 REQ-5). */
+#define TIMEOUT_UNANSWERED TICKS(30)    /* This is for UDP before the first reply. */
+#define TIMEOUT_ANSWERED TICKS(180)     /* This is for UDP after a reply. */
 
 /* If nothing else is free, a flow may be evicted once it has been idle for this long. */
-#define EVICT_OPENING_AFTER (3 * JIFFIES_PER_S)      /* This is for a half-open UDP flow. */
-#define EVICT_HANDSHAKE_AFTER (JIFFIES_PER_S / 2)    /* A spoofed SYN holds its port only for this long. */
-#define EVICT_ESTABLISHED_AFTER (60 * JIFFIES_PER_S) /* This is for an established flow. */
+#define EVICT_OPENING_AFTER TICKS(3)      /* This is for a half-open UDP flow. */
+#define EVICT_HANDSHAKE_AFTER TICKS(0.5)  /* A spoofed SYN holds its port only for this long. */
+#define EVICT_ESTABLISHED_AFTER TICKS(60) /* This is for an established flow. */
 
-#define PORT_REUSE_DELAY_TCP (60 * JIFFIES_PER_S) /* A node that closed first may be in TIME-WAIT this long. */
-#define PORT_REUSE_DELAY_UDP (120 * JIFFIES_PER_S)
+#define PORT_REUSE_DELAY_TCP TICKS(60) /* A node that closed first may be in TIME-WAIT this long. */
+#define PORT_REUSE_DELAY_UDP TICKS(120)
 
 /*
  * Return true if the port of an expired flow can safely go to another client. Before that, the port is reused only if

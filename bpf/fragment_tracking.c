@@ -8,7 +8,7 @@
  * Both directions share the table, which evicts the least recently used entry when it is full. Senders reuse fragment
  * IDs, so an entry is valid only for as long as a receiver would wait for the rest of a packet.
  */
-#define FRAGMENT_LIFETIME (30 * JIFFIES_PER_S)
+#define FRAGMENT_LIFETIME TICKS(30)
 
 /* Return the key of the packet that a fragment belongs to. IPv6 does not include the protocol. */
 static __always_inline struct fragment_key fragment_key(const struct packet_meta *meta) {

@@ -31,4 +31,4 @@ struct sampled_syn {
     __u32 seen;        /* This is when the SYN was sampled, in jiffies. */
 };
 #define SAMPLED_SYNS 1024
-#define SAMPLE_LIFETIME (4 * JIFFIES_PER_S)
+#define SAMPLE_LIFETIME TICKS(4)

@@ -13,8 +13,8 @@
  * packet does not rebuild the flow as if another load balancer had opened it.
  */
 
-#define KILLS_PER_FRAME 16                 /* One frame lists at most this many flows. */
-#define KILLED_MEMORY (60 * JIFFIES_PER_S) /* This is as long as DERIVE_PERIOD in floating.c. */
+#define KILLS_PER_FRAME 16      /* One frame lists at most this many flows. */
+#define KILLED_MEMORY TICKS(60) /* This is as long as DERIVE_PERIOD in floating.c. */
 
 /* Return true if a state word belongs to an entry that was killed recently. Such a word has ENDED without USED. */
 static __always_inline bool is_killed(__u64 word, __u32 now) {

@@ -47,6 +47,23 @@
 #define RETURN_ENTRIES LOAD_CONST32(14)
 #define PINNED_CONNECTIONS LOAD_CONST32(15)
 
+#define TICK_NS LOAD_CONST32(16) /* This is the length of a jiffy on the running kernel, in nanoseconds. */
+
+/*
+ * This is a duration in jiffies. Its placeholder holds the milliseconds, and the loader converts them, so no packet
+ * pays for a multiplication. It is volatile because LLVM would otherwise keep the value in a register between its uses.
+ */
+#define TICKS_MARK 0x7469636b00000000ULL
+#define TICKS(seconds)                                                                                                 \
+    ({                                                                                                                 \
+        __u64 ticks;                                                                                                   \
+        asm volatile("%0 = %1 ll" : "=r"(ticks) : "i"(TICKS_MARK + (__u64)((seconds) * 1000)));                        \
+        if (ticks >> 32)                                                                                               \
+            __builtin_unreachable();                                                                                   \
+        (__u32) ticks;                                                                                                 \
+    })
+#define JIFFIES_PER_S TICKS(1)
+
 /* These are direct pointers to the values of arrays with one entry. They need no lookup, and are never NULL. */
 #define LOAD_VALUE(number, map) ((struct map *)LOAD_CONST(number))
 #define BAN_FILTER LOAD_VALUE(127, ban_filter)

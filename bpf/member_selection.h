@@ -6,10 +6,10 @@
 #pragma once
 #include "abi.h"
 
-#define RETRIES 3                              /* A connection is retried on at most this many other members. */
-#define EJECTION_TIME (3 * JIFFIES_PER_S)      /* gale-lb extends an ejection while its probes fail. */
-#define RETRY_MEMORY (10 * JIFFIES_PER_S)      /* This is longer than a client waits between its first SYNs. */
-#define SYN_RETRANSMIT_MIN (JIFFIES_PER_S / 2) /* A SYN that comes again sooner than this is only a duplicate. */
+#define RETRIES 3                     /* A connection is retried on at most this many other members. */
+#define EJECTION_TIME TICKS(3)        /* gale-lb extends an ejection while its probes fail. */
+#define RETRY_MEMORY TICKS(10)        /* This is longer than a client waits between its first SYNs. */
+#define SYN_RETRANSMIT_MIN TICKS(0.5) /* A SYN that comes again sooner than this is only a duplicate. */
 
 /* A member is one TCP port of a node, reached over one IP version. */
 struct member {

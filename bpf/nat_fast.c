@@ -45,7 +45,7 @@ static __always_inline enum verdict finish_plain_send(enum verdict verdict, cons
 }
 
 /* The fast path requires a lease to last this much longer, so that it needs to read the clock only once per tick. */
-#define LEASE_MARGIN (4 * SECOND / JIFFIES_PER_S)
+#define LEASE_MARGIN (4 * TICK_NS)
 
 /*
  * Return true if the listener's address does not float, or is certainly held here. In the routed build, this sets

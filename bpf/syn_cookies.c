@@ -17,7 +17,7 @@
  * when it is next used, so nothing has to clean the filter. An entry lasts between one and two epochs.
  */
 
-#define COOKIE_EPOCH (125 * JIFFIES_PER_S) /* An epoch is a little longer than a cookie is valid. */
+#define COOKIE_EPOCH TICKS(125) /* An epoch is a little longer than a cookie is valid. */
 #define COOKIE_BITS 24
 #define COOKIE_MASK ((1ULL << COOKIE_BITS) - 1)
 #define COOKIE_SLACK 3 /* Linux encodes the segment size in the two lowest bits of a cookie. */

@@ -89,7 +89,7 @@ def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case,
     """
     needed, version = required_cards(wanted), linux(kernel)
     write_files(work, wanted)
-    compile_for(kernel, work)
+    compile_for(work)
     network = GuestNetwork(f"cards-{os.getpid()}", needed)
     try:
         network.build()
@@ -122,13 +122,11 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
         )
 
 
-def compile_for(kernel: Path, work: Path) -> None:
+def compile_for(work: Path) -> None:
     """Compile the bytecode and the BPF programs on the host, and put them where the slow guest looks for them."""
     environment = {**os.environ, "PYTHONPYCACHEPREFIX": str(work / "bytecode"), "PYTHONPATH": str(HERE)}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    (config,) = (kernel / "boot").glob("config-*")
-    (tick,) = re.findall(r"^CONFIG_HZ=(\d+)$", config.read_text(), re.MULTILINE)
-    command = [sys.executable, "-m", "e2e.kernel.precompile", str(work / "0.toml"), tick]
+    command = [sys.executable, "-m", "e2e.kernel.precompile", str(work / "0.toml")]
     subprocess.run(command, check=True, env=environment)
 
 

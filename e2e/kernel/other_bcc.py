@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from e2e.kernel.__main__ import CHROOT_SCRIPT
-from gale.linux.bpf import compiler, program_cache
+from gale.linux.bpf import compiler, package_build, program_cache
 
 
 def main() -> None:
@@ -24,6 +24,7 @@ def main() -> None:
         python.chmod(0o700)
         with (
             patch.object(compiler, "sys", SimpleNamespace(executable=str(python))),
+            patch.object(package_build, "sys", SimpleNamespace(executable=str(python))),
             patch.object(program_cache, "DIRECTORY", Path(debian, "var/cache/gale")),
         ):
             runpy.run_module(sys.argv[0], run_name="__main__")

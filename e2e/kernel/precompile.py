@@ -1,8 +1,7 @@
-"""Compiles the BPF programs on the host for a guest's configuration and tick rate, because the guest is slow."""
+"""Compiles the BPF programs on the host for a guest's configuration, because the guest is slow."""
 
 import sys
 from pathlib import Path
-from unittest.mock import patch
 
 from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
@@ -13,15 +12,14 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.addresses import initial_settings
 
 
-def compile_for_guest(config: LbConfig, tick: int) -> None:
-    """Compile the programs that gale-lb will need in a guest whose kernel has this tick rate."""
-    with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
-        compile_ahead(initial_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
+def compile_for_guest(config: LbConfig) -> None:
+    """Compile the programs that gale-lb will need in a guest."""
+    compile_ahead(initial_settings(config, "0.0.0.0", "::", ("0.0.0.0",)))
 
 
 def main() -> None:
     """Compile for the driver tests. Importing gale-lb here also writes its bytecode to PYTHONPYCACHEPREFIX."""
-    config, tick = load_lb(Path(sys.argv[1])), int(sys.argv[2])
+    config = load_lb(Path(sys.argv[1]))
     own = f"{PRIVATE}.{GALE}"
     settings = DataplaneSettings(
         public_interface=config.public_interface,
@@ -33,8 +31,7 @@ def main() -> None:
         flows=config.flows,
         learning_s=config.learning_s,
     )
-    with patch("gale.linux.bpf.jiffies.per_second", return_value=tick):
-        compile_ahead(settings)
+    compile_ahead(settings)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
-"""Checks the limits of tests/packet/builds.py on other kernels. `scripts/kernel-e2e verifier` starts it.
+"""Checks the shipped programs against the bounds of tests/packet/builds.py on other kernels.
 
-The host compiles the programs, and one guest for each kernel only loads them. The table shows the highest number of
-instructions that each verifier processed, over all combinations of load-time switches.
+This is `scripts/kernel-e2e verifier`. This machine compiles the programs as it does for a package, and a guest for each
+kernel only loads them. The table has the most instructions that each verifier has processed, of all combinations of
+load-time switches. Programs for another processor are loaded too, but only with all switches on, which saves minutes.
+They are all held to the higher limit, because atomic operations add to the count on aarch64.
 """
 
 import argparse
@@ -11,12 +13,16 @@ import platform
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from e2e.kernel import __main__ as vm
-from e2e.kernel.verifier_guest import RESULT, verify
-from tests.packet.builds import NAMES, bound, builds
+from e2e.kernel.verifier_guest import RESULT, Build, verify
+from gale.dataplane.programs.builds import all_builds
+from gale.dataplane.programs.program import compile_time_constants
+from gale.linux.bpf.compiler import ARCHITECTURES
+from gale.linux.bpf.package_build import compile_into
+from tests.packet.builds import NAMES, NODE, OTHERS_LIMIT, SETTINGS, bound, shipped_builds
 
 WITHIN_S = 1200
 _QEMU = "-smp", "1", "-nic", "none"
@@ -40,21 +46,37 @@ def violations(results: Sequence[Result], expected: int) -> Iterator[str]:
     if len(results) != expected:
         yield f"{len(results)} of {expected} programs were tried"
     for build, program, result in dict.fromkeys(results):
+        limit = OTHERS_LIMIT if build.endswith(tuple(ARCHITECTURES)) else bound(program)
         if isinstance(result, str):
             yield f"{build}: {result}"
-        elif not 0 < result < bound(program):
-            yield f"{build}: {program}: {result:,} instructions, and fewer than {bound(program):,} are allowed"
+        elif not 0 < result < limit:
+            yield f"{build}: {program}: {result:,} instructions, and fewer than {limit:,} are allowed"
 
 
 def table(by_kernel: Mapping[str, Sequence[Result]]) -> Iterator[str]:
-    yield f"{'':<32}" + "".join(f"{kernel.partition('-')[0].partition('+')[0]:>10}" for kernel in by_kernel)
+    yield f"{'':<40}" + "".join(f"{kernel.partition('-')[0].partition('+')[0]:>10}" for kernel in by_kernel)
     for row in dict.fromkeys(result[:2] for results in by_kernel.values() for result in results):
         cells = (_most([result[2] for result in results if result[:2] == row]) for results in by_kernel.values())
-        yield f"{row[0]:<10}{row[1]:<22}" + "".join(f"{cell:>10}" for cell in cells)
+        yield f"{row[0]:<18}{row[1]:<22}" + "".join(f"{cell:>10}" for cell in cells)
 
 
 def _most(results: Sequence[int | str]) -> str:
     return f"{max(results):,}" if results and all(isinstance(result, int) for result in results) else "refused"
+
+
+def shipped_cases(name: str) -> Iterator[tuple[str, Build]]:
+    """Compile one of NAMES as for a package, and yield its builds for every processor, each with a label."""
+    flags = [] if name == NODE else compile_time_constants(SETTINGS[name])
+    wanted = [(text, cflags) for text, cflags in all_builds() if flags in (cflags, cflags[:-1])]
+    with tempfile.TemporaryDirectory() as folder:
+        compile_into(Path(folder), wanted)
+        for machine in ARCHITECTURES:
+            for build in shipped_builds(name, Path(folder), machine):
+                if machine == platform.machine():
+                    yield name, build
+                else:
+                    first_loads = {load.program: load for load in reversed(build.loads)}
+                    yield f"{name}, {machine}", build._replace(loads=list(first_loads.values()))
 
 
 def main() -> int:
@@ -63,12 +85,7 @@ def main() -> int:
     parser.add_argument("--build", choices=NAMES, action="append", help="only this one")
     options = parser.parse_args()
     names = options.build or NAMES
-    with ProcessPoolExecutor(2) as compilers:
-        cases = [
-            (name, compiled)
-            for name, made in zip(names, compilers.map(builds, names), strict=True)
-            for compiled in made
-        ]
+    cases = [case for name in names for case in shipped_cases(name)]
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as guests:
         file = Path(folder, "builds")
         file.write_bytes(pickle.dumps(cases))

@@ -1,7 +1,6 @@
 """Tests gale's WireGuard network on a kernel with the WireGuard module. `scripts/kernel-e2e mesh` starts it."""
 
 import argparse
-import re
 import subprocess
 import sys
 import tempfile
@@ -24,22 +23,20 @@ def main() -> None:
     parser.add_argument("--kernel", type=Path, required=True)
     parser.add_argument("--seconds", type=float, default=3600)
     options, chosen = parser.parse_known_args()
-    prepare(options.kernel)
+    prepare()
     variables = ["env", f"{forks.WANTED}=yes", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"]
     command = vm.in_this_folder([*variables, sys.executable, *PYTEST, *(chosen or TESTS)])
     sys.exit(vm.run(options.kernel, command, options.seconds, steady=True))
 
 
-def prepare(kernel: Path) -> None:
-    """Compile on the host what the slow guest needs: bytecode, and the BPF programs for its kernel's tick rate."""
+def prepare() -> None:
+    """Compile on the host what the slow guest needs: bytecode, and the BPF programs."""
     subprocess.run([sys.executable, "-m", "compileall", "-q", "gale", "e2e", "tests"], check=True)
-    (file,) = (kernel / "boot").glob("config-*")
-    (tick,) = re.findall(r"^CONFIG_HZ=(\d+)$", file.read_text(), re.MULTILINE)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "lb.toml"
         lab, key = WireguardLab("guest", Path(directory)), public_key(new_private_key())
         path.write_text(lab.configuration([("192.0.2.1:51820", key)], Path(directory)))
-        compile_for_guest(load_lb(path), int(tick))
+        compile_for_guest(load_lb(path))
 
 
 if __name__ == "__main__":

@@ -36,7 +36,11 @@ DEFAULT_CONFIG = Path("/etc/gale/lb.toml")
     " daemon first.",
 )
 @click.option(
-    "--compile", "ahead", is_flag=True, help="Compile the BPF programs now so that the first start is quick, then exit."
+    "--compile",
+    "ahead",
+    is_flag=True,
+    help="Compile the BPF programs now so that the first start is quick, then exit. Only a clone needs this, because"
+    " packages contain the compiled programs.",
 )
 @log_format_option
 @debug_option

@@ -106,10 +106,10 @@ def _missing_interfaces(config: LbConfig) -> list[str]:
 
 def _installation_obstacles(config: LbConfig) -> Iterator[str]:
     """Yield a line for each library or file that gale-lb needs to start, and that is missing or unusable."""
-    from gale.linux.bpf.compiler import why_no_bcc
+    from gale.dataplane.programs.builds import why_unavailable
     from gale.net.wireguard_keys import read_key
 
-    yield from filter(None, [why_no_bcc()])
+    yield from filter(None, [why_unavailable()])
     try:
         if config.wireguard:
             read_key(config.wireguard.key_file)

@@ -12,6 +12,7 @@ from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.own_ports import conflicts
 from gale.dataplane.packets import build, dissect
+from gale.dataplane.programs.builds import EXPLAIN_FLAG
 from gale.dataplane.programs.program import Program, load_source
 from gale.dataplane.settings import MODES, DataplaneSettings, Listener, ListenerOption
 from gale.errors import DataplaneError
@@ -34,7 +35,7 @@ def explainers(program: Program, text: bytes | None = None) -> Program:
     programs = {"gale_explain_public": "xdp"}
     if program.private_fd is not None:
         programs["gale_explain_private"] = "tc"
-    cflags = [*program.cflags, "-DWITH_EXPLAIN"]
+    cflags = [*program.cflags, EXPLAIN_FLAG]
     return load_source(text or source(), cflags, programs, program.maps, program.load_constants)
 
 

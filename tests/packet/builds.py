@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 from e2e.kernel.verifier_guest import Build, Load
@@ -13,7 +14,7 @@ from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.programs.program import Secrets, load, load_source, sized
 from gale.dataplane.settings import MODES, DataplaneSettings, Listener
-from gale.linux.bpf import program_cache
+from gale.linux.bpf import program_cache, shipped
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY
@@ -69,6 +70,17 @@ def builds(name: str) -> list[Build]:
         )
         for compiled, programs in recorded
     ]
+
+
+def shipped_builds(name: str, folder: Path, machine: str) -> list[Build]:
+    """Return the same as `builds`, but from a package's folder of compiled programs. Fails if one is missing there."""
+    missing = AssertionError(f"{folder} lacks a program of the build {name} for {machine}")
+    with (
+        patch.object(shipped, "DIRECTORY", folder),
+        patch.object(shipped, "platform", SimpleNamespace(machine=lambda: machine)),
+        patch.object(program_cache, "_directory", side_effect=missing),
+    ):
+        return builds(name)
 
 
 def _load_all(name: str) -> Mapping[str, int]:

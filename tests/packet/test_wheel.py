@@ -32,7 +32,8 @@ def install(copy: Path, folder: Path) -> None:
     subprocess.run(into, input=files, cwd=ROOT, check=True)
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check"]
     what = ["--root-user-action=ignore", "--no-deps", "--no-build-isolation", "--no-compile", f"--target={folder}", "."]
-    done = subprocess.run([*pip, *what], cwd=copy, check=False, capture_output=True, text=True)
+    quick = os.environ | {"GALE_WITHOUT_PROGRAMS": "1"}  # e2e/installation tests wheels with compiled programs.
+    done = subprocess.run([*pip, *what], cwd=copy, check=False, capture_output=True, text=True, env=quick)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -50,6 +51,7 @@ def test_a_wheel_has_all_that_gale_needs(tmp_path: Path) -> None:
     install(copy, installed)
     files = [path for path in tracked_files("bpf", "gale") if path != Path("gale/bpf")]
     needed = [path if path.parts[0] == "gale" else "gale" / path for path in files]
+    needed += [Path("gale/units", path.name) for path in tracked_files("systemd")]
     assert not [str(path) for path in needed if not (installed / path).is_file()]
     for program, sample in (("gale-lb", "lb.toml"), ("gale-node", "node.toml")):
         python(installed, str(installed / "bin" / program), "--config", str(ROOT / "cmd" / sample), "--check")

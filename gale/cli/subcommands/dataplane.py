@@ -46,7 +46,7 @@ async def explain(session: Session, source: Endpoint, destination: Endpoint, pro
     changed. A TCP packet is treated as part of an open flow, or as the first packet where the flow is unknown. A packet
     to a load balancer's private address is treated as a node's reply.
 
-    The first call takes a few seconds, because each load balancer compiles a program for it.
+    The first call takes longer, because each load balancer loads a program for it.
 
     \b
     Examples:

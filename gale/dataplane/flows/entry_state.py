@@ -10,7 +10,7 @@ from functools import cache
 
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
-_TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) \((?P<seconds>\d+) \* JIFFIES_PER_S\)")
+_TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) TICKS\((?P<seconds>\d+)\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
 _GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
 WORD = 8  # bytes

@@ -12,6 +12,7 @@ from typing import Any
 from gale.dataplane.address import is_ipv6
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of
 from gale.dataplane.flows.table import is_port_reusable
+from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
 from gale.dataplane.programs.program import Program, Secrets, load_source
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -25,7 +26,6 @@ _BLOCK_ENTRIES = 1 << 7
 _MANY = 1 << 12
 """If more entries of a slice than this have changed, it is quicker to convert the whole slice."""
 _FRAME_HEAD = bytes(14)
-_FRAME_ENTRIES = 32  # One run of a helper program handles at most this many entries.
 _SET_OFFSETS = {"flows": tuple(range(8)), "returns": (0,)}
 """An entry is at its first index XOR one of these offsets. `flows` is 8-way set-associative (FLOW_WAYS of bpf/flow.h).
 """
@@ -48,7 +48,7 @@ def index_program(program: Program, secrets: Secrets | None = None) -> Program:
     If `secrets` are given, the helpers use them instead of those of `program`.
     """
     names = dict.fromkeys((*_INDEX_PROGRAMS.values(), _FINGERPRINTS_PROGRAM), "xdp")
-    cflags = [*program.cflags, f"-DENTRIES={_FRAME_ENTRIES}"]
+    cflags = [*program.cflags, REHASH_FLAG]
     load_constants = dict(program.load_constants)
     if secrets:
         load_constants |= {"SECRET_0": secrets.first, "SECRET_1": secrets.second}
@@ -71,8 +71,8 @@ def fingerprint_changes(
 
 def _fingerprints(addresses: Sequence[bytes], program: Program) -> list[int]:
     fingerprints = list[int]()
-    for start in range(0, len(addresses), _FRAME_ENTRIES):
-        payload = b"".join(addresses[start : start + _FRAME_ENTRIES])
+    for start in range(0, len(addresses), REHASH_ENTRIES):
+        payload = b"".join(addresses[start : start + REHASH_ENTRIES])
         result = run_program(program.fds[_FINGERPRINTS_PROGRAM], _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
         fingerprints += memoryview(result).cast("Q")[::2].tolist()
     return fingerprints
@@ -230,8 +230,8 @@ class TableMigration:
             return [old_index for old_index, _ in entries]
         descriptor = self._index_program.fds[_INDEX_PROGRAMS[self._name]]
         indexes: list[int] = []
-        for start in range(0, len(entries), _FRAME_ENTRIES):
-            payload = b"".join(bytes(entry) for _, entry in entries[start : start + _FRAME_ENTRIES])
+        for start in range(0, len(entries), REHASH_ENTRIES):
+            payload = b"".join(bytes(entry) for _, entry in entries[start : start + REHASH_ENTRIES])
             result = run_program(descriptor, _FRAME_HEAD + payload).packet[len(_FRAME_HEAD) :]
             indexes += StructArray(result, self._new.leaf).column("word").tolist()  # The program writes them there.
         return indexes

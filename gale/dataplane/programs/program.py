@@ -15,6 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from gale.dataplane.address import packed
+from gale.dataplane.programs.builds import packet_path_flags
 from gale.dataplane.settings import MODES, DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies, program_cache
@@ -43,7 +44,6 @@ FLOW_ENTRIES_PER_FLOW = 8
 RETURN_ENTRIES_PER_FLOW = 4
 """The tables have this many entries for each flow that the settings allow. They need spare entries, because each flow
 can only go into a few of them. bench/capacity.py counts the flows that find no free entry."""
-FRAGMENTS = 16384
 
 PINNED_CONNECTIONS = 1 << 17
 """At most this many connections in modes l2 and l3 can be pinned to their node when their slot moves. A start with
@@ -121,7 +121,7 @@ class Program:
         self.load_constants = load_constants
         """These are the values of the constants in bpf/load_constants.h."""
         self.file = file
-        """This is the cache file that the programs were read from. It is None if they were compiled."""
+        """This is the shipped or cached file that the programs were read from. It is None if they were compiled."""
         self.close = weakref.finalize(self, _close, tuple(fds.values()))
 
     @property
@@ -167,7 +167,7 @@ def compile_ahead(settings: DataplaneSettings) -> None:
 
 
 def is_compiled(settings: DataplaneSettings) -> bool:
-    """Return whether the programs for these settings are in the cache, so that a start need not compile them."""
+    """Return whether the programs for these settings are shipped or cached, so that a start need not compile them."""
     return program_cache.is_cached(*_request(settings))
 
 
@@ -241,14 +241,8 @@ def _new_map(layout: Layout) -> BpfMap:
 
 def compile_time_constants(settings: DataplaneSettings) -> list[str]:
     """Return the compiler flags for the compile-time constants that bpf/abi.h lists."""
-    values = {
-        "SLOTS": settings.slots,
-        "FRAGMENTS": FRAGMENTS,
-        "WITH_FLOATING": int(bool(settings.floating)),
-        "WITH_ROUTED": int(any(floating.routed for floating in settings.floating)),
-        "JIFFIES_PER_S": jiffies.per_second(),
-    }
-    return [f"-D{name}={value}" for name, value in values.items()]
+    routed = any(floating.routed for floating in settings.floating)
+    return packet_path_flags(floating=bool(settings.floating), routed=routed, slots=settings.slots)
 
 
 def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Container[str] = MODES) -> dict[str, int]:
@@ -268,6 +262,7 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "RETURN_STEP_MASK": 0xFFFFFFFF if secrets.placement else 0,
         "PORT_KEY": int.from_bytes(_digest(secrets, b"ports")),
         "LEARNING": jiffies.ticks(settings.learning_s),
+        "TICK_NS": 1_000_000_000 // jiffies.per_second(),
         "SERVES_IPV6": int(any(":" in address for address in served)),
         "HAS_SOURCE6": int(settings.source_address6 is not None),
         "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),

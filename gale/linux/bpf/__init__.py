@@ -1,8 +1,8 @@
 """Compiles and loads BPF programs, and reads and writes their maps.
 
 BCC is only used as a compiler, in a child process (`compiler.py`). Its output is a plain value (`bpf_object.py`) that
-`program_cache.py` keeps on disk, so most starts do not compile at all. Values that differ between starts are patched
-into the instructions when a program is loaded.
+can be stored. Packages contain it (`shipped.py`, `package_build.py`), so they need no BCC, and a clone keeps it in a
+cache (`program_cache.py`). Values that differ between starts are patched into the instructions at load time.
 
 Everything else calls bpf(2) directly (`syscall.py`). `bpf_map.py` gives access to maps, with ctypes classes built from
 BCC's type descriptions (`c_types.py`), and `struct_array.py` scans large tables in mapped memory.

@@ -20,6 +20,8 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 _MARK = re.compile(r"#define LATE_MARK (0x[0-9a-f]+)ULL")
 _LOAD_CONST = re.compile(r"#define (?P<name>\w+) LOAD_(?:CONST|CONST32|SWITCH)\((?P<number>\d+)\)")
 _LOAD_VALUE = re.compile(r"LOAD_VALUE\((?P<number>\d+), (?P<name>\w+)\)")
+_TICKS_MARK = 0x7469636B
+"""This is the upper half of a placeholder for TICKS(). The lower half is the duration in milliseconds."""
 
 # An instruction (linux/bpf.h) has an opcode, registers, an offset and a 32-bit immediate. The instruction that loads 64
 # bits keeps the upper half in the next instruction, and its source register says what kind of number it is.
@@ -54,6 +56,12 @@ class Compiled:
 
         Raises DataplaneError if the program uses a load-time constant that has no value.
         """
+
+        def constant(name: str) -> int:
+            if name not in load_constants:
+                raise DataplaneError(f"bpf/load_constants.h: {program} is loaded without a value for {name}")
+            return load_constants[name]
+
         names = {placeholder: name for name, placeholder in placeholders().items()}
         direct = placeholders(_LOAD_VALUE)
         values = {direct[layout.name]: number for number, layout in self.maps.items() if layout.name in direct}
@@ -69,11 +77,9 @@ class Compiled:
                 linked[at + 1] |= _MAP_VALUE << 4
                 _put(linked, at, maps[values[number]])
             elif kind == _NUMBER and number in names:
-                if names[number] not in load_constants:
-                    raise DataplaneError(
-                        f"bpf/load_constants.h: {program} is loaded without a value for {names[number]}"
-                    )
-                _put(linked, at, load_constants[names[number]])
+                _put(linked, at, constant(names[number]))
+            elif kind == _NUMBER and number >> 32 == _TICKS_MARK:
+                _put(linked, at, (number & 0xFFFFFFFF) * 1_000_000 // constant("TICK_NS"))
         return bytes(linked)
 
     def as_bytes(self) -> bytes:

@@ -7,6 +7,7 @@ module as a child process, which returns the compiled programs (bpf_object.py).
 import ctypes
 import json
 import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -22,6 +23,7 @@ from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.c_types import Layout
 from gale.linux.bpf.functions import link, names_in
 from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.linux.bpf.rootless import emulate_bpf_calls
 
 PARTS = (
     "common.c",
@@ -63,11 +65,23 @@ PARTS = (
 """These files make up the packet path. They are joined in this order, because BCC only finds maps in the main file."""
 
 WITHIN_S = 300.0  # An emulated machine takes more than a minute.
+PACKAGE_WITHIN_S = 3600.0  # No start waits for the build of a package.
 
 NO_BCC = (
-    "bcc is missing: apt-get install python3-bpfcc, and make the virtual environment from the distribution's Python "
-    "with --system-site-packages; for pipx, add --system-site-packages --python /usr/bin/python3"
+    "bcc is missing, and this installation has no compiled BPF programs that match its sources: install a wheel or a "
+    "Debian package of gale, or apt-get install python3-bpfcc linux-libc-dev and use the distribution's Python with "
+    "--system-site-packages"
 )
+ARCHITECTURES = {"x86_64": (), "aarch64": ("-DWEAK_MEMORY_ORDER",)}
+"""Packages have programs for these processors, which differ only by these flags (bpf/flow.h).
+
+BCC optimises for a real processor before it generates BPF. Packages always name x86 as that one, because the verifiers
+of Linux 6.1 and 6.12 refuse what BCC 0.26 produces for arm64.
+"""
+
+_USER_API = ("/usr/include", f"/usr/include/{sysconfig.get_config_var('MULTIARCH')}")
+"""This is set at import, because sysconfig returns nothing to a second thread while the first one initialises it."""
+_PROGRAM = re.compile(r"^int (gale_\w+)\(", re.MULTILINE)
 _AS_NEWER_CLANG = "-Werror=implicit-function-declaration"
 """The compiler of Debian 13 rejects implicit declarations by default, so older compilers are made to as well."""
 
@@ -89,26 +103,40 @@ def headers() -> list[tuple[str, bytes]]:
 
 def compile_text(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> Compiled:
     """Compile these programs. Raises HostError if BCC is missing, and DataplaneError if it rejects the text."""
-    user_api = ["/usr/include", f"/usr/include/{sysconfig.get_config_var('MULTIARCH')}"]
-    request = {
-        "text": text.decode(),
-        "cflags": ["-g0", _AS_NEWER_CLANG, *(f"-I{directory}" for directory in (BPF_DIRECTORY, *user_api)), *cflags],
-        "programs": list(programs),
-    }
     package = str(Path(gale.__file__).parents[1])
     path = os.pathsep.join([package, *filter(None, [os.environ.get("PYTHONPATH")])])
+    return _run_child(sys.executable, {"PYTHONPATH": path}, text, cflags, list(programs))
+
+
+def compile_for_package(python: str, machine: str, text: bytes, cflags: Sequence[str]) -> Compiled:
+    """Compile all programs of a text for one of ARCHITECTURES, with the BCC of another Python. This needs no root."""
+    # The caller's PYTHONPATH is left out, because pip uses it to hide the distribution's libraries from a build.
+    environment = {"PYTHONPATH": str(Path(gale.__file__).parents[1]), "ARCH": "x86"}
+    return _run_child(python, environment, text, [*cflags, *ARCHITECTURES[machine]], None)
+
+
+def _run_child(
+    python: str, environment: Mapping[str, str], text: bytes, cflags: Sequence[str], programs: list[str] | None
+) -> Compiled:
+    """Run the compiler. `programs` is None for a package, which gets all programs that the flags leave in the text."""
+    within_s = PACKAGE_WITHIN_S if programs is None else WITHIN_S
+    request = {
+        "text": text.decode(),
+        "cflags": ["-g0", _AS_NEWER_CLANG, *(f"-I{directory}" for directory in (BPF_DIRECTORY, *_USER_API)), *cflags],
+        "programs": programs,
+    }
     try:
         child = subprocess.run(
-            [sys.executable, "-P", "-m", "gale.linux.bpf.compiler"],
+            [python, "-P", "-m", "gale.linux.bpf.compiler"],
             input=json.dumps(request).encode(),
             capture_output=True,
-            timeout=WITHIN_S,
+            timeout=within_s,
             # BCC wants a kernel source tree; bpf/include stands in for one.
-            env=os.environ | {"BCC_KERNEL_SOURCE": str(BPF_DIRECTORY), "PYTHONPATH": path},
+            env=os.environ | {"BCC_KERNEL_SOURCE": str(BPF_DIRECTORY), **environment},
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        raise DataplaneError(f"bpf/: the compiler has not ended within {WITHIN_S:g} s") from error
+        raise DataplaneError(f"bpf/: the compiler has not ended within {within_s:g} s") from error
     if child.returncode == 0:
         return Compiled.of(child.stdout)
     reason = child.stdout.decode(errors="replace")
@@ -155,8 +183,14 @@ def _serve() -> int:
 def _compiled(bcc: Any, request: Mapping[str, Any]) -> Compiled:
     names = names_in(request["text"])
     numbers = [f"-DFUNCTION_{name}={number}" for number, name in enumerate(names)]
+    programs = request["programs"]
+    if programs is None:
+        emulate_bpf_calls()
     module = bcc.BPF(text=request["text"].encode(), cflags=[*request["cflags"], *numbers])
-    linked = {name: link(name, names, lambda function: _code(module, function)) for name in request["programs"]}
+    if programs is None:
+        defined = dict.fromkeys(_PROGRAM.findall(request["text"]))
+        programs = [name for name in defined if bcc.lib.bpf_function_start(module.module, name.encode())]
+    linked = {name: link(name, names, lambda function: _code(module, function)) for name in programs}
     return Compiled(
         _maps(bcc.lib, module.module),
         {name: code for name, (code, _) in linked.items()},

@@ -1,7 +1,7 @@
 """Caches compiled BPF programs on disk, so that most starts need no compiler.
 
 A file's name is a hash of everything that the result depends on (`key`), so a file is never out of date. If the cache
-cannot be used, gale compiles and logs why.
+cannot be used, gale compiles and logs why. Programs that came with the package (shipped.py) are preferred to both.
 """
 
 import fcntl
@@ -18,6 +18,7 @@ from pathlib import Path
 
 import structlog
 
+from gale.linux.bpf import shipped
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.compiler import compile_text, headers
 
@@ -35,8 +36,10 @@ _USER_API_VERSION = Path("/usr/include/linux/version.h")
 
 
 def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tuple[Compiled, Path | None]:
-    """Return the compiled programs, and the cache file if they came from one. Raises what `compile_text` raises."""
+    """Return the compiled programs, and the file if they came from one. Raises what `compile_text` raises."""
     names = list(programs)
+    if packaged := shipped.read(text, cflags, names):
+        return packaged
     with _directory() as folder:
         if folder is None:
             return compile_text(text, cflags, names), None
@@ -51,8 +54,8 @@ def compiled(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> tup
 
 
 def is_cached(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bool:
-    """Return whether the compiled programs are in the cache."""
-    return (DIRECTORY / (key(text, cflags, programs) + _SUFFIX)).exists()
+    """Return whether the compiled programs are in the package or in the cache."""
+    return shipped.path(text, cflags).exists() or (DIRECTORY / (key(text, cflags, programs) + _SUFFIX)).exists()
 
 
 def key(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> str:

@@ -40,7 +40,7 @@ SHARED_COUNTERS = (
 )
 REPEATABLE = ("random = now ^ flow_hash(", "random = flow_hash(")
 TIMELESS = [
-    (f"#define {name} (", f"#define {name} (9999 * ")
+    (f"#define {name} TICKS(", f"#define {name} TICKS(9999 * ")
     for name in ("EJECTION_TIME", "RETRY_MEMORY", "SYN_RETRANSMIT_MIN")
 ]
 """These changes make retries independent of the fuzzer's speed. test_retries.py tests the real timeouts."""

@@ -15,6 +15,7 @@ from gale.cli.lb import main as gale_lb
 from gale.cli.preflight import lb_obstacles, node_obstacles
 from gale.config import LbConfig, NodeConfig, TlsFiles, load_lb
 from gale.core.services.check import Check
+from gale.dataplane.programs import builds
 from gale.errors import ConfigError
 from gale.linux.bpf import compiler
 from gale.net.certificates import issue, make_ca, write
@@ -72,7 +73,7 @@ def test_only_keys_that_the_file_has_are_blamed_and_the_file_has_a_default_path(
 def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bcc.py").write_text("raise ImportError('libbcc.so.0 cannot be opened')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setattr(compiler, "why_no_bcc", compiler.why_no_bcc.__wrapped__)
+    monkeypatch.setattr(builds, "why_no_bcc", compiler.why_no_bcc.__wrapped__)
     first = next(lb_obstacles(load_lb(config(tmp_path))))
     assert first.startswith("bcc is missing")
     assert first.endswith("(libbcc.so.0 cannot be opened)")

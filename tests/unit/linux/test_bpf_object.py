@@ -1,5 +1,6 @@
 """Checks how maps and load-time constants are patched into instructions, and how compiled programs are stored."""
 
+import re
 import struct
 
 import pytest
@@ -8,6 +9,7 @@ from gale.dataplane.programs.program import Secrets, load_time_constants
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_object import Compiled, placeholders
 from gale.linux.bpf.c_types import ARRAY, Layout
+from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet.balancer import SETTINGS
 
 RETURN = struct.pack("=BBhi", 0x95, 0, 0, 0)
@@ -35,6 +37,14 @@ def test_maps_and_load_constants_are_patched_into_the_instructions() -> None:
     expected = [wide(40, 1), wide(value), wide(7), wide(value, register=5), wide(40, 1, register=9), RETURN]
     assert linked(code, {"SECRET_0": value, "SECRET_1": 5}) == b"".join(expected)
     assert linked(code, {"SECRET_0": 0})[16:32] == wide(0)
+
+
+@pytest.mark.parametrize("per_second", [100, 250, 300, 1000])
+def test_durations_are_converted_to_the_ticks_of_the_running_kernel(per_second: int) -> None:
+    mark = int(re.findall(r"#define TICKS_MARK (\w+)ULL", (BPF_DIRECTORY / "load_constants.h").read_text())[0], 16)
+    code = compiled(wide(mark + 500), wide(mark + 7_440_000))
+    expected = wide(per_second // 2) + wide(7440 * per_second) + RETURN
+    assert linked(code, {"TICK_NS": 1_000_000_000 // per_second}) == expected
 
 
 def test_linking_does_not_change_the_compiled_program() -> None:
