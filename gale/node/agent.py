@@ -21,6 +21,7 @@ from gale.log import Refusals
 from gale.net.renewal import NOT_RENEWED, keep_renewed
 from gale.net.tls import Credentials, Role, credentials
 from gale.node.drain import wait_until_drained
+from gale.node.load_balancers import LoadBalancerList, state_directory
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
@@ -47,6 +48,8 @@ class NodeAgent:
         self._leaving = asyncio.Event()  # Once this is set, the node drains and wants no new flows.
         self._stop = asyncio.Event()  # Once this is set, the sessions say goodbye and end.
         self._cleanup = ExitStack()
+        self._load_balancers = LoadBalancerList(config.load_balancers, state_directory())
+        self._weight: int | None = None
         self._conditions = ConditionTracker()
 
     async def run(self) -> None:
@@ -85,7 +88,7 @@ class NodeAgent:
         self._credentials = credentials(config.tls, Role.NODE, [config.name])
         private = ""
         if config.web_address == "private":
-            private = config.address or local_address(config.load_balancers)
+            private = config.address or local_address(self._load_balancers.addresses)
         self._refusals = Refusals("web connection refused")
         self._web_listeners = list(
             create_listeners(resolve_web_addresses(config.web_address, private), config.web_port, self._refusals, None)
@@ -100,23 +103,14 @@ class NodeAgent:
             "gale-node is up",
             version=gale.__version__,
             node=config.name,
-            load_balancers=",".join(config.load_balancers),
+            load_balancers=",".join(self._load_balancers.addresses),
         )
         self._prober = Prober(config.probe, config.probe_interval_s, config.probe_timeout_s)
         address6 = self._wireguard.address6 if self._wireguard else config.address6
-        self._preparation = PreparationLoop(Preparer(UndoFile(), len(config.load_balancers), address6))
-        self._sessions = [
-            LoadBalancerSession(
-                config,
-                Server(address, self._credentials, source=config.address),
-                self._prober,
-                self._preparation,
-                self._leaving,
-                self._stop,
-                self._wireguard,
-            )
-            for address in config.load_balancers
-        ]
+        self._preparation = PreparationLoop(Preparer(UndoFile(), len(self._load_balancers.addresses), address6))
+        self._sessions: list[LoadBalancerSession] = []
+        self._session_tasks: dict[LoadBalancerSession, asyncio.Task[None]] = {}
+        self._update_sessions()
         if self._wireguard:
             self._wireguard.answering = lambda: [session.server for session in self._sessions if session.phase]
         self._weight_command = WeightCommand(config.weight_command, config.weight, self._set_weight)
@@ -127,20 +121,49 @@ class NodeAgent:
             asyncio.create_task(keep_renewed(self._renew_if_due, self._conditions)),
             *([asyncio.create_task(self._wireguard.keep())] if self._wireguard else []),
         ]
-        self._session_tasks = [asyncio.create_task(session.run()) for session in self._sessions]
         site = NodeSite(
             lambda: snapshot(self._sessions, self._prober, self._preparation, self._refusals, self._credentials)
         )
         start_listeners(self._web_listeners, site.answer, config.web_names)
 
+    def _update_sessions(self) -> None:
+        """Start a session with each new load balancer, and end those with removed ones."""
+        addresses = self._load_balancers.addresses
+        self._load_balancers.changed.clear()
+        for session in [session for session in self._sessions if session.server not in addresses]:
+            self._sessions.remove(session)
+            self._session_tasks.pop(session).cancel()
+        self._preparation.set_load_balancers(addresses)
+        for address in addresses:
+            if all(session.server != address for session in self._sessions):
+                session = LoadBalancerSession(
+                    self._config,
+                    Server(address, self._credentials, source=self._config.address),
+                    self._prober,
+                    self._preparation,
+                    self._leaving,
+                    self._stop,
+                    self._wireguard,
+                    self._load_balancers,
+                )
+                session.weight = self._weight
+                self._sessions.append(session)
+                self._session_tasks[session] = asyncio.create_task(session.run())
+
     async def work_until_stopped(self) -> None:
-        """Wait for the first signal to stop."""
+        """Follow the list of load balancers until the first signal to stop."""
         leaving = asyncio.create_task(self._leaving.wait())
         reporting = asyncio.create_task(self._service_manager.report(loop_turned, self._status_line))
-        tasks = [leaving, reporting, *self._background, *self._session_tasks]
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()  # This raises the error of a task that has failed.
+        while True:
+            changed = asyncio.create_task(self._load_balancers.changed.wait())
+            tasks = [changed, leaving, reporting, *self._background, *self._session_tasks.values()]
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            changed.cancel()
+            for task in done:
+                task.result()  # This raises the error of a task that has failed.
+            if done != {changed}:
+                break
+            self._update_sessions()
         reporting.cancel()
 
     async def drain(self) -> None:
@@ -154,7 +177,7 @@ class NodeAgent:
     async def say_goodbye(self) -> None:
         """End the sessions, and then restore this machine's settings."""
         self._stop.set()
-        _, late = await asyncio.wait(self._session_tasks, timeout=GOODBYE_S)
+        _, late = await asyncio.wait(self._session_tasks.values(), timeout=GOODBYE_S)
         for task in (*late, *self._background):
             task.cancel()
         await self._preparation.undo()
@@ -180,6 +203,7 @@ class NodeAgent:
 
     def _set_weight(self, weight: int | None) -> None:
         """Send this weight with the next checks. None stands for the configured weight."""
+        self._weight = weight
         for session in self._sessions:
             session.weight = weight
 

@@ -17,6 +17,7 @@ from gale.core.state import Phase
 from gale.errors import RemoteError
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
+from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.prober import Prober
@@ -59,7 +60,9 @@ class LoadBalancerSession:
         leaving: asyncio.Event,
         stop: asyncio.Event,
         keys: NodeKeys | None = None,
+        load_balancers: LoadBalancerList | None = None,
     ) -> None:
+        self._load_balancers = load_balancers
         self._keys = keys
         self._config = config
         self._server = server
@@ -136,6 +139,10 @@ class LoadBalancerSession:
         try:
             async with node_link(self._server) as link:
                 config = await link.get_config(gale.__version__, CONNECT_S)
+                if self._load_balancers:
+                    self._load_balancers.learn(
+                        self.server, config.cluster, config.roster_version, config.load_balancers
+                    )
                 # After an interruption the node must be back before the load balancer misses its checks.
                 self._retry_max_s = min(RETRY_MAX_S, config.checks_timeout_ms / 2000)
                 await self._preparation.set_config(self.server, relevant_config(config, self._prepared_services))
@@ -184,7 +191,7 @@ class LoadBalancerSession:
             node=self._config.name,
             weight=self.weight or self._config.weight,
             services=self._config.services,
-            reports_to=len(self._config.load_balancers),
+            reports_to=len(self._load_balancers.addresses if self._load_balancers else self._config.load_balancers),
             condition=condition,
             address6=self._preparation.address6,
             reason=reason,

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -64,7 +64,7 @@ class Preparer:
 
     def __init__(self, undo_file: UndoFile, load_balancers: int = 0, address6: str = "") -> None:
         self._undo_file = undo_file
-        self._load_balancers = load_balancers
+        self.load_balancers = load_balancers  # Nothing is reverted until so many have sent their configurations.
         self._address6 = address6
         self._configurator = NodeConfigurator()
         self._undo_log: LockedUndoLog | None = None  # A node that needs no changes never takes the lock.
@@ -114,7 +114,7 @@ class Preparer:
 
     def _prepare(self, configs: Mapping[str, LoadBalancerConfig], host: Host, peers: frozenset[str]) -> dict[str, str]:
         """Make the changes, and return for each load balancer why the node cannot serve it, if it cannot."""
-        all_configs_received = len(configs) == self._load_balancers
+        all_configs_received = len(configs) == self.load_balancers
         address6 = self._own_address6(host)
         needed = needs(tuple(configs.values()), host, address6)
         undo_log = self._locked_undo_log()
@@ -179,6 +179,11 @@ class PreparationLoop:
     def reason(self, load_balancer: str) -> str:
         """Return why this node cannot serve a load balancer's services, or an empty string if it can."""
         return self._outcome.reasons.get(load_balancer, "this node is being prepared")
+
+    def set_load_balancers(self, addresses: Collection[str]) -> None:
+        """Expect configurations from these load balancers. The next check reverts what only others needed."""
+        self._preparer.load_balancers = len(addresses)
+        self._configs = {address: config for address, config in self._configs.items() if address in addresses}
 
     async def set_config(self, load_balancer: str, config: LoadBalancerConfig) -> None:
         """Store a load balancer's configuration, and wait until an attempt to prepare for it has ended."""

@@ -1,0 +1,243 @@
+"""Tests a cluster that manages its list of load balancers, with real Raft, TLS and gRPC on loopback addresses."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+import gale
+from gale.clock import SystemClock
+from gale.codec.log import LogCodec
+from gale.config import NodeConfig
+from gale.config.node import NodeTls
+from gale.core.commands import Announce, AuditInfo
+from gale.core.handshake import Hello
+from gale.core.state import Phase
+from gale.errors import ConsensusError, RemoteError
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.founding import allow_founding, end_founding, may_found
+from gale.lb.operations import Operations
+from gale.lb.removal import watch_for_removal
+from gale.lb.roster_keeper import RosterKeeper
+from gale.log import Refusals
+from gale.net.rate_limit import API_LIMITS
+from gale.net.tls import Role
+from gale.node.agent import NodeAgent
+from gale.node.load_balancers import LoadBalancerList
+from gale.raft.consensus import RaftConsensus
+from gale.raft.disk import Disk
+from gale.raft.tcp import TcpStreams
+from gale.rpc.client import Server, ask, fetch_local_status
+from gale.rpc.management.roster import add_load_balancer
+from gale.rpc.management.service import ManagementApi
+from gale.rpc.node_service import NodeApi
+from gale.rpc.server import listen
+from gale.rpc.v1 import api_pb2 as pb
+from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
+from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from gale.systemd import ServiceManager
+from tests.fakes import MemoryDataplane
+from tests.raft.trio import free_addresses
+from tests.rpc.box import SHARED
+from tests.rpc.certificates import Folder
+from tests.timeouts import WAIT_S, eventually
+
+pytestmark = pytest.mark.thorough("several load balancers")
+T = TypeVar("T")
+
+
+class Member:
+    """A Member is one load balancer with a new key and an empty disk. Only its BPF maps are in memory."""
+
+    def __init__(self, directory: Path, ip: str, ports: tuple[int, int]) -> None:
+        self.ip, self.address, self.api = ip, f"{ip}:{ports[0]}", f"{ip}:{ports[1]}"
+        self.directory = directory
+        self.contacts: tuple[str, ...] = (self.address,)
+        self._api_port = ports[1]
+        self._running = AsyncExitStack()
+
+    def certify(self, folder: Folder) -> None:
+        self.credentials = folder.issue(Role.LOAD_BALANCER, self.ip)
+        self.credentials._reload_interval_s = float("inf")  # A later member with this address replaces the files.
+
+    async def start(self) -> None:
+        clock, refusals, tls = SystemClock(), Refusals("refused"), self.credentials
+        streams = TcpStreams(self.address, self.contacts, refusals, tls)
+        hello = Hello(self.address, self.contacts, SHARED, managed=True)
+        founds = may_found(self.directory)
+        self.consensus = RaftConsensus(hello, Disk(self.directory), LogCodec(), streams, clock, refusals, founds)
+        self._running.push_async_callback(self.consensus.stop)
+        tls.revoked = lambda: self.consensus.state.revoked
+        me = Announce(0, self.address, self.api, gale.__version__, SHARED, False, False, self.contacts)
+        self.controller = controller = Controller(me, self.consensus, MemoryDataplane(), clock)
+        controller.features.append(RosterKeeper(controller, tls.who.key, partial(end_founding, self.directory)))
+        self.operator = Operations(controller, FloatingAddresses(controller))
+        server = await listen([self.api], API_LIMITS, tls)
+        add_ManagementServiceServicer_to_server(
+            ManagementApi(self.operator, self.contacts, self._api_port, tls), server
+        )
+        nodes = NodeApi(self.address, HeartbeatReceiver(controller), state=lambda: controller.state)
+        add_NodeServiceServicer_to_server(nodes, server)
+        await server.start()
+        self._running.push_async_callback(server.stop, None)
+        await self.consensus.start(controller.wake)
+        for work in (controller.run(), watch_for_removal(controller, tls, self.directory, self._api_port)):
+            self._running.callback(asyncio.create_task(work).cancel)
+
+    async def stop(self) -> None:
+        await self._running.aclose()
+
+    def knows_its_removal(self) -> bool:
+        return "removed" in self.controller.local_status().problems
+
+
+class Site:
+    """A Site has the authority and the members of one cluster."""
+
+    def __init__(self, directory: Path) -> None:
+        self.folder = Folder(directory / "tls")
+        self.members: list[Member] = []
+        self._admin = self.folder.issue(Role.OPERATOR, "admin")
+        self._directory = directory
+        raft, api = (int(address.rpartition(":")[2]) for address in free_addresses(2))
+        self._ports = raft, api
+
+    def machine(self, number: int) -> Member:
+        member = Member(self._directory / str(len(self.members)), f"127.0.0.{number}", self._ports)
+        member.certify(self.folder)
+        self.members.append(member)
+        return member
+
+    async def found(self) -> Member:
+        first = self.machine(1)
+        allow_founding(first.directory)
+        await first.start()
+        await eventually(lambda: first.consensus.state.roster.voters == (first.address,))
+        return first
+
+    async def admit(self, through: Member, new: Member) -> None:
+        key = new.credentials.who.key
+        new.contacts = await retried(lambda: add_load_balancer(through.operator, new.address, key, AuditInfo()))
+
+    async def join(self, through: Member, number: int) -> Member:
+        new = self.machine(number)
+        await self.admit(through, new)
+        await new.start()
+        await eventually(lambda: all(new.address in lb.consensus.state.roster.voters for lb in (through, new)))
+        return new
+
+    async def remove(self, through: Member, old: Member) -> None:
+        async def unless_gone() -> None:
+            if old.address in through.consensus.state.roster.addresses:
+                await self.ask_to_remove(through, old)
+
+        await retried(unless_gone)
+        await eventually(lambda: old.address not in through.consensus.state.members)
+
+    async def ask_to_remove(self, through: Member, old: Member) -> None:
+        request = pb.RemoveLoadBalancerRequest(load_balancer=old.ip)
+        await ask(Server(through.api, self._admin), "RemoveLoadBalancer", request, WAIT_S)
+
+    async def aclose(self) -> None:
+        for member in self.members:
+            await member.stop()
+
+
+async def retried(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call that fails, because on an overloaded machine an election may come at any time."""
+    end_s = time.monotonic() + WAIT_S
+    while True:
+        try:
+            return await call()
+        except (ConsensusError, RemoteError):
+            if time.monotonic() > end_s:
+                raise
+        await asyncio.sleep(0.1)
+
+
+async def refused(call: Callable[[], Awaitable[object]], words: str) -> None:
+    """Repeat a call until it is refused with these words. It must never succeed."""
+
+    async def once() -> None:
+        with pytest.raises(RemoteError) as refusal:
+            await call()
+        if words not in str(refusal.value):
+            raise refusal.value
+
+    await retried(once)
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    async with aclosing(Site(tmp_path)) as site:
+        yield site
+
+
+async def test_an_interrupted_join_costs_no_quorum_and_can_be_repeated(site: Site) -> None:
+    first = await site.found()
+    await eventually(lambda: not may_found(first.directory))
+    await site.admit(first, site.machine(2))
+    await retried(first.operator.barrier)
+    assert "is joining" in "".join(first.controller.local_status().warnings)
+    await refused(lambda: site.ask_to_remove(first, first), "the last load balancer that votes")
+
+    second = await site.join(first, 2)
+    await eventually(lambda: any("a third" in "".join(lb.controller.local_status().warnings) for lb in (first, second)))
+    with pytest.raises(ValueError, match="in the cluster already"):
+        await site.admit(first, site.machine(2))
+
+
+async def test_a_removed_load_balancer_is_locked_out_and_can_join_again(site: Site) -> None:
+    first = await site.found()
+    second, third = await site.join(first, 2), await site.join(first, 3)
+    await third.stop()
+    await refused(lambda: site.ask_to_remove(first, second), "would have no quorum")
+    await site.remove(first, third)
+    await refused(lambda: fetch_local_status(Server(first.api, third.credentials), WAIT_S), "certificate is revoked")
+    with pytest.raises(ValueError, match="was revoked"):
+        await site.admit(first, third)
+    await third.start()
+    await eventually(third.knows_its_removal)
+    await third.stop()
+
+    again = await site.join(second, 3)
+    await site.remove(again, first)
+    await eventually(first.knows_its_removal)
+    for member in (first, second, again):
+        await member.stop()
+    for member in (second, again):
+        await member.start()
+    await retried(again.operator.barrier)
+    assert again.consensus.state.roster.voters == (second.address, again.address)
+
+
+async def test_a_node_follows_the_list_and_remembers_it(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "node"))
+    first = await site.found()
+    site.folder.issue(Role.NODE, "web")
+    files = NodeTls(*(site.folder.path / name for name in ("ca.crt", "web.crt", "web.key")))
+    config = NodeConfig("web", (first.api,), tls=files, address="127.0.0.9")
+    agent = NodeAgent(config, lambda: config, ServiceManager.of({}))
+    agent.open_wireguard()
+    agent.bind_ports()
+    agent.start()
+    working = asyncio.create_task(agent.work_until_stopped())
+    try:
+        second = await site.join(first, 2)
+        await eventually(lambda: [session.server for session in agent._sessions] == [first.api, second.api])
+        await site.remove(second, first)
+        await eventually(lambda: [(s.server, s.phase) for s in agent._sessions] == [(second.api, Phase.ROUTING.value)])
+    finally:
+        agent._leaving.set()
+        await working
+        await agent.say_goodbye()
+    assert LoadBalancerList(config.load_balancers, tmp_path / "node").addresses == (second.api,)
