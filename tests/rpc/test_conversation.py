@@ -173,7 +173,7 @@ async def test_the_status_has_the_documented_fields() -> None:
     async with load_balancer((ADDRESS, other)) as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         status = await fetch_cluster_status(box.api, 3)
-    lists = {"load_balancers", "nodes", "degraded", "unheld"}
+    lists = {"load_balancers", "nodes", "degraded", "unheld", "voters"}
     assert set(status) == {"leader", "term", "quorum", "generation", "applied_index", *lists}
     assert (status["leader"], status["quorum"], status["generation"]) == (ADDRESS, True, 2)
     local, remote = status["load_balancers"]

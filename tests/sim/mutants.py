@@ -42,7 +42,7 @@ from gale.raft.consensus import RaftConsensus
 from gale.raft.journal import Journal
 from gale.raft.replica import Replica
 from gale.raft.transport import Peer, PeerTransport
-from tests.sim.cluster import FLOATING, HEALTH, Setting
+from tests.sim.cluster import FLOATING, HEALTH, ROSTERS, Setting
 from tests.sim.disk import SimDisk
 from tests.sim.nemesis import PROFILES
 
@@ -60,6 +60,20 @@ class Mutant:
     patches: Callable[[], Patches]
     setting: Setting
     runs: int
+
+
+def applied_roster_only() -> Patches:
+    """Ignore the rosters that are in the log, but not applied yet."""
+    yield mock.patch.object(Replica, "rosters", lambda replica: [replica.state.roster])
+
+
+def votes_of_non_voters() -> Patches:
+    """Count the vote of a load balancer that is joining or leaving."""
+
+    def decide_without_me(replica: Replica, peers: Set[str]) -> bool:
+        return all(2 * len(peers) > len(voters) for voters in replica._voter_lists())
+
+    yield mock.patch.object(Replica, "decide_without_me", decide_without_me)
 
 
 def late_answers() -> Patches:
@@ -464,6 +478,8 @@ MUTANTS: dict[str, Mutant] = {
             Setting({"grow": 1}, size=1, spares=2, faults_a_second=3.0),
             20,
         ),
+        Mutant("a roster counts only once it is applied", applied_roster_only, ROSTERS, 3),
+        Mutant("votes of non-voters count", votes_of_non_voters, ROSTERS, 3),
         Mutant("time read in apply", clock_in_apply, Setting({"jump_clock": 1}, seconds=2.0), 3),
         Mutant("slot tables in the order of a set", slots_in_set_order, Setting(NETWORK, seconds=2.0), 3),
         Mutant(
