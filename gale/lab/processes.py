@@ -43,7 +43,11 @@ def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mappin
     actions += [(os.POSIX_SPAWN_OPEN, output, str(log), flags, 0o644) for output in (1, 2)]
     argv = namespace_command(namespace, command)
     try:
-        pid = os.posix_spawn(argv[0], argv, {**os.environ, **(environment or {})}, file_actions=actions, setsid=True)
+        variables = {**os.environ, **(environment or {})}
+        try:
+            pid = os.posix_spawn(argv[0], argv, variables, file_actions=actions, setsid=True)
+        except NotImplementedError:  # A Python that was built for an old C library, such as conda-forge's, lacks it.
+            pid = os.posix_spawnp("setsid", ["setsid", *argv], variables, file_actions=actions)
     except FileNotFoundError:
         raise LabError(f"{argv[0]} is missing: install the package util-linux") from None
     return child(pid)
