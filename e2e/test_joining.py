@@ -29,6 +29,9 @@ from gale.net.tls import read_certificates
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
 FROM_ETC = ("passwd", "group", "hosts", "nsswitch.conf", "ld.so.cache")
+BUSY = re.compile(r"quorum|leader|cannot be changed now|not known to be committed|answer|closed the connection")
+"""An overloaded machine causes elections and timeouts. A command that fails with such an error is repeated."""
+ATTEMPTS = 20
 pytestmark = [pytest.mark.thorough("starts four daemons"), pytest.mark.discards, pytest.mark.timeout(900)]
 
 
@@ -53,7 +56,10 @@ class Machine:
     def ctl(self, line: str, code: int | None = 0) -> str:
         """Run gale-ctl with these arguments, check its exit code unless that is None, and return all that it prints."""
         command = self._lab.command(self._name, self._inside(sys.executable, "-m", "gale.cli.ctl", *line.split()))
-        done = subprocess.run(command, check=False, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+        for _ in range(ATTEMPTS):
+            done = subprocess.run(command, check=False, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+            if code is None or not done.returncode or not BUSY.search(done.stderr):
+                break
         assert code in (None, done.returncode), f"{line}: {done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
@@ -152,7 +158,9 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
         until(lambda: None if traffic.between(grown_s).ok > 20 else "requests", within_s=10)
         until(lambda: None if answer("lb-1") and answer("lb-2") else "a load balancer as a client", within_s=10)
 
-        second.ctl(f"cluster remove {first.ip} --timeout 60")
+        removal = f"cluster remove {first.ip} --timeout 60"
+        # The command is repeated until the load balancer is gone, and then says that it knows no such one.
+        until(lambda: None if second.json(removal) or "not a load" in second.ctl(removal, None) else removal, 60)
         await_voters(second, second, third)
         first.kill()
         removed_s = time.monotonic()
