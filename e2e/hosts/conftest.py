@@ -14,7 +14,7 @@ HEALTHY_WITHIN_S = 120.0
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _root() -> None:
+def _machine() -> None:
     """These tests change nothing on the machine that runs them. They need only a user whose SSH keys are accepted."""
 
 
