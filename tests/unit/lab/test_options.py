@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 import tomli
 
-from gale.config import TlsFiles, load_lb, load_node
+from gale.config import load_lb, load_node
+from gale.config.node import NodeTls
 from gale.errors import ConfigError
 from gale.lab import certificates
 from gale.lab.options import LabOptions, lb_toml, node_toml
@@ -51,7 +52,7 @@ def test_every_instance_of_a_tls_lab_has_a_certificate_with_its_identity(tmp_pat
     }
     file = tmp_path / "node-0.toml"
     file.write_text(node_toml(topology, options, "node-0") + certificates.toml(tmp_path, "node-0"))
-    assert load_node(file).tls == TlsFiles(tmp_path / "ca.crt", tmp_path / "node-0.crt", tmp_path / "node-0.key")
+    assert load_node(file).tls == NodeTls(tmp_path / "ca.crt", tmp_path / "node-0.crt", tmp_path / "node-0.key")
 
 
 @pytest.mark.parametrize(
