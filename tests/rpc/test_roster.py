@@ -3,10 +3,10 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
@@ -53,6 +53,18 @@ pytestmark = pytest.mark.thorough("several load balancers")
 T = TypeVar("T")
 
 
+class RecordedRefusals(Refusals):
+    """RecordedRefusals keeps the reason of every refusal, although at most one a second is logged."""
+
+    def __init__(self) -> None:
+        super().__init__("refused")
+        self.reasons: list[str] = []
+
+    def note(self, **fields: Any) -> None:
+        self.reasons.append(fields["reason"])
+        super().note(**fields)
+
+
 class Member:
     """A Member is one load balancer with a new key and an empty disk. Only its BPF maps are in memory."""
 
@@ -68,7 +80,8 @@ class Member:
         self.credentials._reload_interval_s = float("inf")  # A later member with this address replaces the files.
 
     async def start(self) -> None:
-        clock, refusals, tls = SystemClock(), Refusals("refused"), self.credentials
+        clock, refusals, tls = SystemClock(), RecordedRefusals(), self.credentials
+        self.refusals = refusals
         streams = TcpStreams(self.address, self.contacts, refusals, tls)
         hello = Hello(self.address, self.contacts, SHARED, managed=True)
         founds = may_found(self.directory)
@@ -174,6 +187,20 @@ async def refused(call: Callable[[], Awaitable[object]], words: str) -> None:
     await retried(once)
 
 
+async def refuses_revoked_key_at_raft_port(server: Member, removed: Member) -> bool:
+    """Connect with the removed member's certificate from its address, which another member may have by now."""
+    server.refusals.reasons.clear()
+    host, _, port = server.address.rpartition(":")
+    tls = removed.credentials.client_context()
+    with suppress(OSError):
+        reader, writer = await asyncio.open_connection(host, int(port), ssl=tls, local_addr=(removed.ip, 0))
+        try:
+            assert await reader.read(1) == b""
+        finally:
+            writer.transport.abort()
+    return any("certificate is revoked" in reason for reason in server.refusals.reasons)
+
+
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     async with aclosing(Site(tmp_path)) as site:
@@ -208,6 +235,7 @@ async def test_a_removed_load_balancer_is_locked_out_and_can_join_again(site: Si
     await third.stop()
 
     again = await site.join(second, 3)
+    await eventually(lambda: refuses_revoked_key_at_raft_port(second, third))
     await site.remove(again, first)
     await eventually(first.knows_its_removal)
     for member in (first, second, again):

@@ -277,6 +277,17 @@ async def test_tls_accepts_clients_without_a_certificate_and_loopback_stays_plai
         assert "gale_certificate_expiry_timestamp_seconds 1." in (await site.get("/metrics"))[2]
 
 
+async def test_a_revoked_certificate_is_refused(tmp_path: Path) -> None:
+    folder = Folder(tmp_path)
+    own, removed = folder.issue(Role.LOAD_BALANCER, OTHER), folder.issue(Role.LOAD_BALANCER, "127.0.0.9")
+    request = "GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+    async with load_balancer() as box, shown(box, own) as site:
+        assert (await site.ask(request, OTHER, removed.client_context()))[0] == 200
+        own.revoked = lambda: {removed.who.key}
+        code, _, body = await site.ask(request, OTHER, removed.client_context())
+    assert (code, "its certificate is revoked" in body) == (403, True)
+
+
 async def test_a_request_has_the_identity_of_its_certificate(tmp_path: Path) -> None:
     folder, asked = Folder(tmp_path), list[Identity | None]()
     own = folder.issue(Role.LOAD_BALANCER, OTHER)
