@@ -56,3 +56,17 @@ def test_a_wheel_has_all_that_gale_needs(tmp_path: Path) -> None:
     for program, sample in (("gale-lb", "lb.toml"), ("gale-node", "node.toml")):
         python(installed, str(installed / "bin" / program), "--config", str(ROOT / "cmd" / sample), "--check")
     assert python(installed, "-c", COMPILE_SCRIPT).split() == [str(installed / "gale/__init__.py"), "True"]
+
+
+IN_A_CONTAINER = """
+import errno, platform, sys
+from gale.linux.bpf.compiler import compile_for_package, source
+from gale.linux.bpf.rootless import filter_bpf_calls
+
+filter_bpf_calls(0x00050000 | errno.EPERM)  # This is SECCOMP_RET_ERRNO, as in Docker and systemd-nspawn.
+print(*compile_for_package(sys.executable, platform.machine(), source("decap.c"), []).programs)
+"""
+
+
+def test_programs_are_compiled_for_a_package_where_a_container_forbids_bpf() -> None:
+    assert "gale_" in python(ROOT, "-c", IN_A_CONTAINER)

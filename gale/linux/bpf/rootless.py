@@ -1,54 +1,73 @@
 """Lets BCC compile without the right to use BPF, so that any user can build a package, also in a container.
 
 BCC creates every map in the kernel while it compiles, and writes the file descriptors into the instructions. gale uses
-those numbers only to tell the maps apart. So a seccomp filter hands each bpf(2) call of the compiler's process to a
-thread, which answers with a new descriptor of /dev/null. No such call reaches the kernel's BPF subsystem.
+those numbers only to tell the maps apart. So a seccomp filter turns each bpf(2) call of the compiler's process into the
+signal SIGSYS, whose handler answers with a new descriptor of /dev/null. No such call reaches the kernel's BPF
+subsystem.
+
+Containers have a filter of their own, which makes bpf(2) fail. Of all seccomp actions that let the process continue,
+only the signal takes precedence over such an error.
 """
 
 import ctypes
-import fcntl
 import os
 import platform
+import signal
 import struct
-import threading
-from contextlib import suppress
+from typing import NamedTuple
 
-_SYSCALLS = {"x86_64": (317, 321), "aarch64": (277, 280)}
-"""These are the numbers of seccomp(2) and bpf(2)."""
 
-# These constants come from linux/prctl.h, linux/filter.h and linux/seccomp.h.
+class _Architecture(NamedTuple):
+    """An _Architecture has the numbers of two system calls, and the offset of a call's result in `ucontext_t`."""
+
+    seccomp: int
+    bpf: int
+    result_offset: int
+
+
+_ARCHITECTURES = {"x86_64": _Architecture(317, 321, 144), "aarch64": _Architecture(277, 280, 184)}
+
+# These constants come from linux/prctl.h, linux/filter.h, linux/seccomp.h and signal.h.
 _NO_NEW_PRIVILEGES = 38
 _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
-_SET_FILTER, _NEW_LISTENER = 1, 8
-_NOTIFY, _ALLOW = 0x7FC00000, 0x7FFF0000
-_RECEIVE, _SEND = 0xC0502100, 0xC0182101
-_NOTIFICATION = struct.Struct("=Q72x")
-_RESPONSE = struct.Struct("=Qq8x")
+_SET_FILTER = 1
+_TRAP, _ALLOW = 0x00030000, 0x7FFF0000
+_SA_SIGINFO = 4
+_SIGACTION = struct.Struct("P128xi4xP")
 
 
 def emulate_bpf_calls() -> None:
     """Answer all later bpf(2) calls of this thread. If the kernel refuses the filter, they stay real and need root."""
-    if platform.machine() not in _SYSCALLS:
+    if platform.machine() not in _ARCHITECTURES:
         return
-    seccomp, bpf = _SYSCALLS[platform.machine()]
-    rules = [(_LOAD_WORD, 0, 0, 0), (_JUMP_IF_EQUAL, 0, 1, bpf), (_RETURN, 0, 0, _NOTIFY), (_RETURN, 0, 0, _ALLOW)]
+    action = _SIGACTION.pack(ctypes.cast(_HANDLER, ctypes.c_void_p).value, _SA_SIGINFO, 0)
+    if ctypes.CDLL(None).sigaction(signal.SIGSYS, action, None) == 0:
+        filter_bpf_calls(_TRAP)
+
+
+def filter_bpf_calls(action: int) -> None:
+    """Install a seccomp filter that applies this action to bpf(2), and allows all other calls."""
+    numbers = _ARCHITECTURES[platform.machine()]
+    rules = [
+        (_LOAD_WORD, 0, 0, 0),
+        (_JUMP_IF_EQUAL, 0, 1, numbers.bpf),
+        (_RETURN, 0, 0, action),
+        (_RETURN, 0, 0, _ALLOW),
+    ]
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *rule) for rule in rules))
     program = struct.pack("HP", len(rules), ctypes.addressof(code))
     libc = ctypes.CDLL(None)
     libc.prctl(_NO_NEW_PRIVILEGES, *map(ctypes.c_ulong, (1, 0, 0, 0)))
-    listener = libc.syscall(*map(ctypes.c_long, (seccomp, _SET_FILTER, _NEW_LISTENER)), program)
-    if listener >= 0:
-        threading.Thread(target=_answer_calls, args=(listener,), daemon=True).start()
+    libc.syscall(*map(ctypes.c_long, (numbers.seccomp, _SET_FILTER, 0)), program)
 
 
-def _answer_calls(listener: int) -> None:
-    """Answer until the process ends. After an error the listener is closed, so that calls fail and do not hang."""
+def _answer_call(_signal: int, _info: int, context: int) -> None:
+    """Set the result of the trapped call. The signal arrives only within that call, so running Python here is safe."""
+    result = ctypes.c_long.from_address(context + _ARCHITECTURES[platform.machine()].result_offset)
     try:
-        while True:
-            with suppress(InterruptedError, FileNotFoundError):  # A signal has interrupted one of the two threads.
-                notification = bytearray(_NOTIFICATION.size)
-                fcntl.ioctl(listener, _RECEIVE, notification)
-                (call,) = _NOTIFICATION.unpack(notification)
-                fcntl.ioctl(listener, _SEND, _RESPONSE.pack(call, os.open(os.devnull, os.O_RDONLY)))
-    finally:
-        os.close(listener)
+        result.value = os.open(os.devnull, os.O_RDONLY)
+    except OSError as error:
+        result.value = -(error.errno or 1)
+
+
+_HANDLER = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(_answer_call)
