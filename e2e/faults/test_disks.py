@@ -193,7 +193,7 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
     with lab.watch(0.1, local=True) as watch:
         helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
     log = lab.log(name)[before:]
-    if "Traceback" in log or (expected == REPAIRED and "torn" not in log):
+    if "Traceback" in log or (expected == REPAIRED and "removed an incomplete write" not in log):
         wrong = log
     return wrong
 
