@@ -7,6 +7,7 @@ Run it on a load balancer: python -m e2e.tools.every_output CERTIFICATES ADDRESS
 import asyncio
 import http.client
 import json
+import re
 import ssl
 import sys
 from collections.abc import Iterator, Sequence
@@ -80,7 +81,7 @@ def pages(address: str, port: int, context: ssl.SSLContext | None) -> dict[str, 
         connection.request(method, path)
         return connection.getresponse().read().decode()
 
-    paths = fetch("/no-such-path").partition("there are ")[2].strip().split(", ")
+    paths = re.findall(r"(?<= )/[\w.-]*", fetch("/no-such-path"))
     return {path: fetch(path) + fetch(path, "POST") for path in (*paths, COMMAND_PATH)}
 
 
