@@ -97,6 +97,13 @@ async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(bo
     history = json.loads(await ctl(box, "config history -o json"))
     assert (history[2]["owner"], history[2]["why"]) == (FILE, "growth")
     assert "growth" in await ctl(box, "events")
+    events = json.loads(await ctl(box, "events --last 0 -o json"))
+    for since in {event["time"] for event in (events[0], events[-1])}:
+        assert json.loads(await ctl(box, f"events --since {since} -o json")) == [
+            event for event in events if event["time"] >= since
+        ]
+    assert await ctl(box, "events --since 2999-01-01 -o json") == "[]\n"
+    assert "is not a time" in await ctl(box, "events --since noon", code=2)
 
 
 async def test_members_and_keys_change_without_the_rest_of_the_service(box):
