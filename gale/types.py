@@ -41,7 +41,8 @@ class NodeStatus:
     flows: int | None = None  # A node that is about to stop learns how many flows it has left (Operator.flows_left).
     accepted_key: str = ""  # This is the WireGuard key that the node has offered, once this load balancer accepts it.
     renew_key: bool = False  # An operator wants the node to offer a new key.
-    proxy_ports: tuple[str, ...] = ()  # At these port ranges, the node's probe must send a PROXY header.
+    # At these port ranges, the node's probe must send a PROXY header of this version.
+    proxy_ports: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,13 +142,15 @@ class SharedConfig:
                 for member in service.by_node[node]
             )
 
-    def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Return the port ranges of a node whose servers expect a PROXY header."""
-        ports = set[str]()
+    def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> Mapping[str, int]:
+        """Return the port ranges of a node whose servers expect a PROXY header, each with the header's version."""
+        ports = dict[str, int]()
         for service, member in self.members_on(name, address, services) if self._has_proxy_protocol else ():
             if service.proxy_protocol:
-                ports |= {str(member.port or service.target_port), *service.ports}
-        return tuple(sorted(ports))
+                ports |= dict.fromkeys(
+                    (str(member.port or service.target_port), *service.ports), service.header_version
+                )
+        return dict(sorted(ports.items()))
 
     @cached_property
     def _has_proxy_protocol(self) -> bool:

@@ -48,18 +48,18 @@ class Result:
 
 
 async def probe(
-    check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxied: bool = False
+    check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxy_version: int = 0
 ) -> Result:
     """Run a check against an address, and return its result. This function never raises.
 
     `timeout_s` applies unless the check has a timeout of its own. `source` provides a load balancer's source address
-    and ports, and is None in gale-node. `proxied` says that the server expects a PROXY header.
+    and ports, and is None in gale-node. `proxy_version` is that of the PROXY header that the server expects, or 0.
     """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
     error_number = 0
     try:
         async with AsyncExitStack() as cleanup, asyncio.timeout(timeout_s):
-            return await _Probe(check, str(address), source, proxied, cleanup).run()
+            return await _Probe(check, str(address), source, proxy_version, cleanup).run()
     except TimeoutError:
         problem = f"no answer within {timeout_s:.3g} s"
         error_number = errno.ETIMEDOUT
@@ -89,7 +89,7 @@ class _Probe:
     check: Check
     address: str
     source: SourcePorts | None
-    proxied: bool
+    proxy_version: int
     cleanup: AsyncExitStack  # These callbacks run once the result is known, outside the timeout.
 
     async def run(self) -> Result:
@@ -141,8 +141,8 @@ class _Probe:
         opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
         self.cleanup.callback(writer.transport.abort)
-        if self.proxied:
-            writer.write(PROXY_LOCAL)
+        if self.proxy_version:
+            writer.write(_text_header(writer) if self.proxy_version == 1 else PROXY_LOCAL)
         if context:
             await writer.start_tls(context, server_hostname=name)
         self.cleanup.push_async_callback(_with_close_timeout, writer.wait_closed)
@@ -236,3 +236,13 @@ def _unverified_context() -> ssl.SSLContext:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_ciphers("DEFAULT")  # This is OpenSSL's default list, which clients use too. Python's is shorter.
     return context
+
+
+def _text_header(writer: asyncio.StreamWriter) -> bytes:
+    """Return a PROXY header of version 1 with the check's own addresses, as HAProxy sends it.
+
+    That version has no command LOCAL, and not every server accepts its "PROXY UNKNOWN".
+    """
+    source, source_port, *_ = writer.get_extra_info("sockname")
+    server, server_port, *_ = writer.get_extra_info("peername")
+    return f"PROXY TCP{6 if ':' in source else 4} {source} {server} {source_port} {server_port}\r\n".encode()

@@ -124,9 +124,9 @@ def _mode(service: Plain) -> str:
     if service["tunnel"]:
         text += f" in {service['tunnel']}"
     if service["proxy_protocol"]:
-        text += ", proxy_protocol"
-    if service["balance"] == "least_connections":
-        text += ", least_connections"
+        text += ", proxy_protocol v1" if service["proxy_version"] == 1 else ", proxy_protocol"
+    if service["balance"] not in ("", "hash"):
+        text += f", {service['balance']}"
     return text
 
 

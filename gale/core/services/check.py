@@ -4,6 +4,7 @@ gale/net/probe.py runs the checks.
 """
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
@@ -173,10 +174,13 @@ class Check:
         url = self.url("node")
         return url.port or (443 if url.scheme == "https" else 80)
 
-    def sends_data_to(self, ports: tuple[str, ...]) -> bool:
-        """Return whether the check sends data to a port in these ranges. A plain TCP check sends none."""
+    def header_version(self, ports: Mapping[str, int]) -> int:
+        """Return the version of the PROXY header that the check has to send, or 0 for none.
+
+        `ports` has the version for each range of ports that expects a header. A plain TCP check sends no data.
+        """
         port = self.probed_port if ports and not self.tcp else 0
-        return any(port in span(text) for text in ports)
+        return next((version for text, version in ports.items() if port in span(text)), 0)
 
     def hidden(self, unredacted: bool = False) -> "Check":
         """Return the check without what may be a secret. With `unredacted`, queries and arguments stay."""

@@ -156,10 +156,11 @@ class Service:
     # If this is empty, every node that serves the service is a member.
     nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
     check: Check | None = key(read_check, None, since=(0, 4))  # This is the check of each member.
-    balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
+    balance: str = key(one_of("hash", "least_connections", "round_robin"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
+    proxy_version: int = key(number(1, 2), 0, since=(0, 5))  # 0 stands for version 2.
     # This says what a failed check does to open connections. If it is empty, they are reset, unless the member's port
     # merely refuses new connections.
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
@@ -190,6 +191,7 @@ class Service:
             target_port=self.target_port or port,
             addresses=tuple(sorted(self.addresses)),
             protocols=tuple(sorted(protocols)),
+            proxy_version=0 if self.proxy_version == 2 else self.proxy_version,
         )
 
     def _require_l4(self) -> None:
@@ -198,6 +200,8 @@ class Service:
             require(self.mode == "l4", "balance", self.balance, f"{self.mode} does not count connections: use mode l4")
             rule = 'affinity = "client" picks the node by itself: leave one of them out'
             require(self.affinity == "none", "balance", self.balance, rule)
+        rule = "has no effect without proxy_protocol = true: set that too, or leave this out"
+        require(self.proxy_protocol or self.proxy_version != 1, "proxy_version", 1, rule)
         if self.proxy_protocol:
             rule = f"in {self.mode} nodes see the client's address already: leave it out, or use mode l4"
             require(self.mode == "l4", "proxy_protocol", True, rule)
@@ -235,7 +239,12 @@ class Service:
     @property
     def addressing(self) -> tuple[object, ...]:
         """Return the keys that say how packets reach a member, and that its server has to be set up for."""
-        return self.mode, self.tunnel, self.target_port, self.proxy_protocol
+        return self.mode, self.tunnel, self.target_port, self.header_version
+
+    @property
+    def header_version(self) -> int:
+        """Return the version of the PROXY header that connections begin with, or 0 if they have none."""
+        return (self.proxy_version or 2) if self.proxy_protocol else 0
 
     def own_port(self, member: Member) -> int:
         """Return a member's own port, or 0 if it serves on the target port."""
