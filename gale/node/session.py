@@ -75,6 +75,7 @@ class LoadBalancerSession:
         # It holds `phase`, `refusal` and `lacks` of the last reply.
         self._last_status: tuple[str, str, str] | None = None
         self._proxy_ports: dict[str, int] = {}
+        self._revision = ""  # This identifies the settings that the load balancer sent last.
         self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
         self.weight: int | None = None  # node.weight_command sets this to override the configured weight.
@@ -139,6 +140,7 @@ class LoadBalancerSession:
         try:
             async with node_link(self._server) as link:
                 config = await link.get_config(gale.__version__, CONNECT_S)
+                self._revision = config.revision
                 if self._load_balancers:
                     self._load_balancers.learn(
                         self.server, config.cluster, config.roster_version, config.load_balancers
@@ -198,6 +200,7 @@ class LoadBalancerSession:
             leaving=self._leaving.is_set() or self._prober.drains,
             next_key=self._keys.offered if self._keys else "",
             backup=self._config.backup,
+            revision=self._revision,
         )
 
     def _take_reply(self, reply: pb.CheckReply) -> None:

@@ -153,10 +153,15 @@ class NodeLink:
 
     async def checks(self, checks: AsyncIterator[node_pb2.Check]) -> AsyncIterator[node_pb2.CheckReply]:
         """Send checks and yield the replies, until the load balancer ends the stream."""
+        replied = False
         try:
             async for reply in self._stub.Checks(checks):
+                replied = True
                 yield reply
         except grpc.aio.AioRpcError as error:
+            if replied and error.code() == grpc.StatusCode.UNAVAILABLE:
+                # The connection has worked, so the usual guesses about TLS and firewalls would mislead.
+                raise NoAnswerError(f"{self._server}: the connection broke: has that gale-lb stopped?") from error
             raise _as_remote_error(self._server, error) from error
 
 

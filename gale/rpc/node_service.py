@@ -72,6 +72,7 @@ class NodeApi(services.NodeServiceServicer):
         self._keys = keys
         self._gate = gate
         self._node_setup: object = None
+        self._setup_changes = 0
         self.renew(listeners, addresses)
 
     def renew(self, listeners: Iterable[ListenerInfo], addresses: Collection[str]) -> None:
@@ -90,6 +91,12 @@ class NodeApi(services.NodeServiceServicer):
         }
         if (direct, addresses) != self._node_setup:
             self._node_setup = direct, addresses
+            self._setup_changes += 1
+
+    def _revision(self) -> str:
+        """Return a text that changes whenever nodes must fetch their settings or the list of load balancers again."""
+        roster_version = self._state().roster.version
+        return f"{self._gate.policy().checks_timeout_ms}.{self._setup_changes}.{roster_version}"
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy, state = self._gate.policy(), self._state()
@@ -106,6 +113,7 @@ class NodeApi(services.NodeServiceServicer):
             checks_before_routing=policy.checks_before_routing,
             services=self._services(),
             addresses=self._addresses,
+            revision=self._revision(),
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
@@ -117,8 +125,7 @@ class NodeApi(services.NodeServiceServicer):
         address = peer_address(context.peer())
         who = caller(context)
         pace = RateLimiter(CHECKS_PER_S, CHECKS_BURST)
-        timeout_ms = self._gate.policy().checks_timeout_ms
-        setup, roster_version = self._node_setup, self._state().roster.version
+        revision_at_start = self._revision()
         previous = pb.Check()
         info = None
         last_status = None
@@ -140,10 +147,9 @@ class NodeApi(services.NodeServiceServicer):
             if not quiet or status != last_status:
                 await context.write(_reply(status))
                 last_status = status
-            if self._gate.policy().checks_timeout_ms != timeout_ms or self._node_setup is not setup:
-                return  # the node fetches the new configuration
-            if self._state().roster.version != roster_version:
-                return  # the node fetches the new list of load balancers
+            # The node's own revision also reveals a change between its GetConfig and the start of this stream.
+            if (check.revision or revision_at_start) != self._revision():
+                return  # The node reconnects, and fetches its settings again.
 
 
 async def _validated_info(

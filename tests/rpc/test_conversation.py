@@ -31,7 +31,7 @@ from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from tests.fakes import MemoryConsensus, MemoryDataplane
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
-from tests.timeouts import eventually
+from tests.timeouts import WAIT_S, eventually
 
 RARELY = replace(SHARED, health=HealthPolicy(1, 60_000))
 """With this configuration checks are 20 seconds apart, so a quicker report cannot have waited for the next one."""
@@ -94,6 +94,36 @@ async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
         await asyncio.sleep(1.6)  # This is 600 ms longer than the previous timeout.
         assert box.phase() is Phase.ROUTING
         assert not box.consensus.state.nodes["web"].fails
+
+
+async def test_a_stream_ends_if_the_settings_changed_just_before_it_began() -> None:
+    announce = Announce(0, ADDRESS, "127.0.0.1:1", gale.__version__, SHARED, enforces=False, leads=False)
+    gate = HeartbeatReceiver(Controller(announce, MemoryConsensus(ADDRESS), MemoryDataplane(), SystemClock()))
+    api, server = NodeApi(ADDRESS, gate), grpc.aio.server()
+    port = server.add_insecure_port("127.0.0.1:0")
+    add_NodeServiceServicer_to_server(api, server)
+    await server.start()
+
+    async def open_stream(revision: str, checks: int) -> grpc.aio.StreamStreamCall:
+        """Open a stream, and exchange this many checks and replies on it."""
+        serving = node_pb2.CONDITION_SERVING
+        stream = stub.Checks()
+        for _ in range(checks):
+            await stream.write(node_pb2.Check(node="web", weight=1, reports_to=1, condition=serving, revision=revision))
+            assert await stream.read() is not grpc.aio.EOF
+        return stream
+
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            stub = node_pb2_grpc.NodeServiceStub(channel)
+            stale = (await stub.GetConfig(node_pb2.GetConfigRequest())).revision
+            api.renew((), PRIVATE)
+            stream = await open_stream(stale, checks=1)
+            assert await asyncio.wait_for(stream.read(), WAIT_S) is grpc.aio.EOF
+            await open_stream((await stub.GetConfig(node_pb2.GetConfigRequest())).revision, checks=3)
+            await open_stream("", checks=3)  # Nodes before 0.5 send no revision.
+    finally:
+        await server.stop(None)
 
 
 async def test_an_unhealthy_node_fails_at_once_and_returns_after_its_checks() -> None:

@@ -76,6 +76,7 @@ class GetConfigResponse(_message.Message):
     LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
     ROSTER_VERSION_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     load_balancer: _builtins.str
     """This is the load balancer's quorum address, "IP:PORT"."""
@@ -88,6 +89,8 @@ class GetConfigResponse(_message.Message):
     """This increases with every change of that list."""
     cluster: _builtins.str
     """This identifies the cluster. Only versions of the same cluster can be compared."""
+    revision: _builtins.str
+    """This changes whenever the node should fetch this response again. The node repeats it in its checks."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedService]:
         """The load balancer serves these services. Nodes use them to configure themselves."""
@@ -113,10 +116,11 @@ class GetConfigResponse(_message.Message):
         load_balancers: _abc.Iterable[_builtins.str] | None = ...,
         roster_version: _builtins.int = ...,
         cluster: _builtins.str = ...,
+        revision: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "roster_version", b"roster_version", "services", b"services", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -184,6 +188,7 @@ class Check(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     NEXT_KEY_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """This is the node's name, which is unique in the cluster."""
     weight: _builtins.int
@@ -203,6 +208,8 @@ class Check(_message.Message):
     """The node wants to use this public key next in gale's WireGuard network. If it is empty, the node keeps its key."""
     backup: _builtins.bool
     """A backup gets new flows only while no other node of the service is healthy."""
+    revision: _builtins.str
+    """This is the revision of the last GetConfigResponse from this load balancer. Nodes before 0.5 leave it empty."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It takes part in these services. An empty list means all services."""
@@ -221,10 +228,11 @@ class Check(_message.Message):
         leaving: _builtins.bool = ...,
         next_key: _builtins.str = ...,
         backup: _builtins.bool = ...,
+        revision: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address6", b"address6", "backup", b"backup", "condition", b"condition", "leaving", b"leaving", "next_key", b"next_key", "node", b"node", "quiet", b"quiet", "reason", b"reason", "reports_to", b"reports_to", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address6", b"address6", "backup", b"backup", "condition", b"condition", "leaving", b"leaving", "next_key", b"next_key", "node", b"node", "quiet", b"quiet", "reason", b"reason", "reports_to", b"reports_to", "revision", b"revision", "services", b"services", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
