@@ -48,8 +48,14 @@ def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | N
     return None if host in hosts(wireguard_lab, lb) else f"{lb} sends nothing to {host}"
 
 
+def count_failures(wireguard_lab: WireguardLab) -> int:
+    """Count how often the cluster's events mention a failed node."""
+    return wireguard_lab.ctl("lb-0", "events", "--last", "0", "-o", "json").count('"failed"')
+
+
 def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) -> None:
     moves = {node: (f"10.77.3.{100 + number}", f"10.77.3.{150 + number}") for number, node in enumerate(sorted(NODES))}
+    failures_before = count_failures(cluster)  # Other tests restart the nodes of this lab.
     with cluster.download("lb-0") as download, ThreadPoolExecutor(1) as thread:
         upload = thread.submit(cluster.upload, "lb-0", LONG)
         download.wait_for_progress()
@@ -68,7 +74,7 @@ def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) 
         assert results.in_time(not upload.done())
         assert upload.result() == LONG
     assert cluster.missing(*NODES) is None
-    assert '"failed"' not in cluster.ctl("lb-0", "events", "-o", "json")
+    assert count_failures(cluster) == failures_before
 
 
 def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster: WireguardLab) -> None:
