@@ -38,6 +38,7 @@ from gale.types import (
     FlowSyncMessage,
     LocalStatus,
     NodeStatus,
+    OpenConnections,
     PacketQuery,
     Reached,
     ReloadEffects,
@@ -233,6 +234,9 @@ class Operator(Protocol):
         """Stream the flows of the addresses held here to another load balancer, endlessly. Raises DataplaneError."""
 
     async def counters(self) -> Counters: ...
+
+    async def open_connections(self) -> OpenConnections:
+        """Return a recent count of the open connections. It never waits long, and is empty while there is no count."""
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         """Return what would happen to a packet. Raises DataplaneError.

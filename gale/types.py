@@ -132,6 +132,15 @@ class Counters:
 
 
 @dataclass(frozen=True, slots=True)
+class OpenConnections:
+    """OpenConnections counts one load balancer's flows of mode l4 by name. A service that is missing has no count."""
+
+    services: Mapping[str, int] = field(default_factory=dict)
+    members: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # The keys are a service and a member.
+    nodes: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class PacketQuery:
     """A PacketQuery describes a packet to explain. Both addresses have the same IP version."""
 

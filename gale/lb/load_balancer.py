@@ -356,7 +356,9 @@ class LoadBalancerDaemon:
         for server in (*self._node_servers, *self._api_servers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
-        site = Site(self._operations, self._refusals, self._credentials)
+        site = Site(
+            self._operations, self._refusals, self._credentials, lambda: self._dataplane.settings.public_addresses
+        )
         start_listeners(self._web_listeners, site.answer, self._config.web_names)
         await self._consensus.start(changed=self._controller.wake)
         tune_gc()

@@ -865,9 +865,12 @@ class GetCountersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HERE_FIELD_NUMBER: _builtins.int
+    WITH_OPEN_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
+    with_open: _builtins.bool
+    """This asks for the open connections too. Counting them reads the flow table."""
     page_size: _builtins.int
     """These request the response in pages, as ManagementService describes."""
     page_token: _builtins.str
@@ -875,12 +878,13 @@ class GetCountersRequest(_message.Message):
         self,
         *,
         here: _builtins.bool = ...,
+        with_open: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token", "with_open", b"with_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -976,12 +980,54 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OpenByServiceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class OpenByNodeEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    OPEN_BY_SERVICE_FIELD_NUMBER: _builtins.int
+    OPEN_BY_NODE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -996,6 +1042,12 @@ class Counters(_message.Message):
     def nodes(self) -> _containers.MessageMap[_builtins.str, Global___Traffic]:
         """The keys are node names. A node that has been forgotten appears as "#" and its number."""
 
+    @_builtins.property
+    def open_by_service(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """With `with_open`, these have the open connections of mode l4 by name. A service that is missing has no count."""
+
+    @_builtins.property
+    def open_by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
         *,
@@ -1005,10 +1057,12 @@ class Counters(_message.Message):
         verdicts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         services: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
         nodes: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
+        open_by_service: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        open_by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "services", b"services", "time_ms", b"time_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
