@@ -98,10 +98,8 @@ def test_listed_nodes_can_be_drained_banned_and_weighted(lab: Lab) -> None:
     lab.wait_routing(10)
 
 
-@pytest.mark.parametrize(
-    "order",
-    [("lb-0", "lb-1", "lb-2"), pytest.param(("lb-2", "lb-0", "lb-1"), marks=pytest.mark.thorough("another order"))],
-)
+@pytest.mark.thorough("twenty seconds")
+@pytest.mark.parametrize("order", [("lb-0", "lb-1", "lb-2"), ("lb-2", "lb-0", "lb-1")])
 def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) -> None:
     """One node is removed, another changes its weight, and then the first one returns.
 

@@ -87,6 +87,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: P
         assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
 
 
+@pytest.mark.thorough("a lab of its own")
 def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
     """As in docs/HIGH-AVAILABILITY.md, the first load balancer restarts with the list, and then the new ones start."""
     names = ["lb-1", "lb-2", "lb-3"]

@@ -16,6 +16,7 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
+from tests.sampling import sampled
 
 WITHIN_S = 1_200
 """The timeout is long because these tests run at idle priority, beside others."""
@@ -101,7 +102,7 @@ def test_processes_share_the_epochs() -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("name", sampled(MUTANTS))
 def test_a_mutant_is_detected(name: str) -> None:
     """This holds for any seed. The failing sequence can be shrunk, because the same frames give the same result."""
     text = patched_source(source(), MUTANTS[name])
@@ -110,6 +111,11 @@ def test_a_mutant_is_detected(name: str) -> None:
     first_failure = next((failure for failure in failures if failure), None)
     assert first_failure, f"{fuzzer.inputs} inputs, and nobody noticed"
     assert len(first_failure.inputs) < 20, "the sequence that shows it could be shorter"
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_every_mutant_still_fits_the_source(name: str) -> None:
+    assert patched_source(source(), MUTANTS[name]) != patched_source(source(), ())
 
 
 def test_lists_and_bans_agree_with_the_model() -> None:

@@ -67,6 +67,7 @@ def run_release(folder: Path, script: str, *arguments: str) -> None:
     subprocess.run([sys.executable, "-c", script, *arguments], cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
 
 
+@pytest.mark.thorough("ten seconds")
 def test_the_host_is_unchanged_after_detach(net: Network) -> None:
     before = host_configuration()
     started(net, EVERYTHING).close()

@@ -171,6 +171,7 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(bpf: None) -> None:
         dataplane.close()
 
 
+@pytest.mark.thorough("more programs to load")
 def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane: BpfDataplane) -> None:
     with net.listen(WEB_ON_NODES), net.connect(WEB) as client:
         port = client.getsockname()[1]

@@ -17,6 +17,7 @@ pytestmark = [
 PING = "icmp type echo-request"
 
 
+@pytest.mark.thorough("waits for pings")
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [

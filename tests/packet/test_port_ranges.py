@@ -116,6 +116,7 @@ def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
     assert struct.calcsize("H") * (1 << 16) < table.value_size
 
 
+@pytest.mark.thorough("fills the table")
 def test_the_largest_number_of_listeners(bpf: None) -> None:
     """The kernel accepts a map of that size, and a restart can take it over."""
     listeners = tuple(Listener("web", VIP, port, "tcp", port) for port in range(1, LISTENERS_MAX + 1))

@@ -1,7 +1,10 @@
 """Checks that the simulation notices each mutant within the stated number of runs, and raises no false alarm."""
 
+from contextlib import ExitStack
+
 import pytest
 
+from tests.sampling import sampled
 from tests.sim.mutants import MUTANTS
 from tests.sim.run import command, run_many
 
@@ -11,7 +14,13 @@ pytestmark = pytest.mark.thorough("many runs")
 ONE_FOR_EACH_SETTING = list({repr(mutant.setting): name for name, mutant in MUTANTS.items()}.values())
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+def test_every_mutant_still_fits_the_code() -> None:
+    for name, mutant in MUTANTS.items():
+        with ExitStack() as patched:
+            assert [patched.enter_context(patch) for patch in mutant.patches()], f"{name} changes nothing"
+
+
+@pytest.mark.parametrize("name", sampled(MUTANTS))
 def test_a_mutant_is_caught(name: str) -> None:
     mutant = MUTANTS[name]
     runs = run_many(range(1, mutant.runs + 1), mutant=name, jobs=1)

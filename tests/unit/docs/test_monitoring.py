@@ -94,6 +94,7 @@ def test_every_alert_is_on_the_page_with_its_severity_and_runbook() -> None:
     assert listed == {(rule["alert"], rule["labels"]["severity"], rule["annotations"]["runbook"]) for rule in rules()}
 
 
+@pytest.mark.thorough("ten seconds")
 @needs_promtool
 def test_promtool_accepts_the_alerts_and_they_fire_when_they_should() -> None:
     assert promtool("check", "rules", ALERTS.name) == ""
