@@ -869,7 +869,7 @@ Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):
-    """The fields of the next four messages are keys of lb.toml."""
+    """The fields of the next five messages are keys of lb.toml."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -924,8 +924,16 @@ class HealthCheck(_message.Message):
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
     RISE_FIELD_NUMBER: _builtins.int
     FALL_FIELD_NUMBER: _builtins.int
+    UDP_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    QUERY_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
-    """In `tcp` and `tls`, the value 65536 means the member's own port."""
+    """In `tcp`, `tls` and `udp`, the value 65536 means the member's own port."""
     http: _builtins.str
     tls: _builtins.int
     ping: _builtins.bool
@@ -940,11 +948,24 @@ class HealthCheck(_message.Message):
     """In the next three fields, 0 means the value from [node_health]."""
     rise: _builtins.int
     fall: _builtins.int
+    udp: _builtins.int
+    protocol: _builtins.str
+    """This selects ready-made steps, which the next four fields adjust."""
+    role: _builtins.str
+    user: _builtins.str
+    password: _builtins.str
+    query: _builtins.str
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each header is written as "Name: value"."""
+
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckStep]: ...
+    @_builtins.property
+    def body(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckStep]:
+        """These steps test the body of an HTTP response."""
 
     def __init__(
         self,
@@ -965,16 +986,64 @@ class HealthCheck(_message.Message):
         interval_ms: _builtins.int = ...,
         rise: _builtins.int = ...,
         fall: _builtins.int = ...,
+        udp: _builtins.int = ...,
+        steps: _abc.Iterable[Global___CheckStep] | None = ...,
+        protocol: _builtins.str = ...,
+        role: _builtins.str = ...,
+        user: _builtins.str = ...,
+        password: _builtins.str = ...,
+        query: _builtins.str = ...,
+        body: _abc.Iterable[Global___CheckStep] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "verify", b"verify"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "command", b"command", "drain_status", b"drain_status", "fall", b"fall", "headers", b"headers", "host", b"host", "http", b"http", "interval_ms", b"interval_ms", "method", b"method", "ping", b"ping", "port", b"port", "rise", b"rise", "status", b"status", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "body", b"body", "command", b"command", "drain_status", b"drain_status", "fall", b"fall", "headers", b"headers", "host", b"host", "http", b"http", "interval_ms", b"interval_ms", "method", b"method", "password", b"password", "ping", b"ping", "port", b"port", "protocol", b"protocol", "query", b"query", "rise", b"rise", "role", b"role", "status", b"status", "steps", b"steps", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "udp", b"udp", "user", b"user", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__verify: _TypeAlias = _typing.Literal["verify"]  # noqa: Y015
     _WhichOneofArgType__verify: _TypeAlias = _typing.Literal["_verify", b"_verify"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__verify) -> _WhichOneofReturnType__verify | None: ...
 
 Global___HealthCheck: _TypeAlias = HealthCheck  # noqa: Y015
+
+@_typing.final
+class CheckStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEND_FIELD_NUMBER: _builtins.int
+    SEND_HEX_FIELD_NUMBER: _builtins.int
+    EXPECT_FIELD_NUMBER: _builtins.int
+    EXPECT_HEX_FIELD_NUMBER: _builtins.int
+    EXPECT_REGEX_FIELD_NUMBER: _builtins.int
+    INVERT_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    send: _builtins.str
+    send_hex: _builtins.str
+    expect: _builtins.str
+    expect_hex: _builtins.str
+    expect_regex: _builtins.str
+    invert: _builtins.bool
+    until: _builtins.str
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        send: _builtins.str = ...,
+        send_hex: _builtins.str = ...,
+        expect: _builtins.str = ...,
+        expect_hex: _builtins.str = ...,
+        expect_regex: _builtins.str = ...,
+        invert: _builtins.bool = ...,
+        until: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "expect", b"expect", "expect_hex", b"expect_hex", "expect_regex", b"expect_regex", "invert", b"invert", "send", b"send", "send_hex", b"send_hex", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckStep: _TypeAlias = CheckStep  # noqa: Y015
 
 @_typing.final
 class ListedNode(_message.Message):
