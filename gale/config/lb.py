@@ -28,7 +28,15 @@ from gale.config.reading import (
     read_text,
     refuse_unless,
 )
-from gale.config.services import PolicyKeys, ServiceKeys, as_config_error, own_tables, pinned_services, shared_config
+from gale.config.services import (
+    PolicyKeys,
+    ServiceKeys,
+    as_config_error,
+    default_service_warnings,
+    own_tables,
+    pinned_services,
+    shared_config,
+)
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
@@ -333,7 +341,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         arp_per_second=public.arp_per_second,
         takes_over_without_quorum=without_quorum == "take",
         state_directory=Path(file.state.directory),
-        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved)),
+        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved), *default_service_warnings(tables, shared)),
         own={
             **own_keys(file),
             "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),

@@ -434,6 +434,9 @@ class LoadBalancerDaemon:
         # This runs in a thread, because reading a large file takes longer than a lease lasts.
         self._config = await asyncio.to_thread(reread, running, self._read_config, compare, self._service_manager)
         if self._config is not running:
+            for warning in self._config.warnings:
+                if warning not in running.warnings:
+                    log.warning(warning)
             if not self._consensus.status().quorum:
                 log.warning("there is no quorum: the edit of lb.toml is merged and applied when there is one again")
             shared, enforces = self._config.shared, self._config.enforces
