@@ -101,7 +101,7 @@ class ServiceRows:
             "state": state,
             "reason": reason,
             "weight": member.weight,
-            "backup": member.backup,
+            "backup": member.priority > 0,
             "open": None if opened is None else opened.get(member.name, 0),
         }
 

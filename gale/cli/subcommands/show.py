@@ -12,6 +12,8 @@ from gale.cli.command import Session, complete_service, error_lines, node_argume
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
 from gale.cli.tables import in_colour, weight_text
+from gale.core.services.keys import duration_text
+from gale.core.services.service import RESET
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -127,6 +129,10 @@ def _mode(service: Plain) -> str:
         text += ", proxy_protocol v1" if service["proxy_version"] == 1 else ", proxy_protocol"
     if service["balance"] not in ("", "hash"):
         text += f", {service['balance']}"
+    if service["idle_timeout_ms"]:
+        text += f", idle_timeout {duration_text(service['idle_timeout_ms'])}"
+    if service["on_recovery"] == RESET:
+        text += ", on_recovery reset"
     return text
 
 

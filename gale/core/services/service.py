@@ -18,6 +18,7 @@ from gale.core.services.check import TCP, Check
 from gale.core.services.keys import (
     boolean,
     duration,
+    duration_text,
     from_table,
     identifier,
     ipv4_address,
@@ -38,7 +39,10 @@ from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
 NODES_MAX = 1_000  # One service may list this many nodes.
 OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
-KEEP, RESET = "keep", "reset"  # values of `on_failure`
+KEEP, RESET = "keep", "reset"  # values of `on_failure` and `on_recovery`
+PRIORITY_MAX = 1_000
+# At 1,000 ticks a second, this is just below half of the range of a flow's 32-bit timestamp.
+IDLE_TIMEOUT_MAX_MS = 24 * 86_400_000
 read_check = table(Check)
 
 
@@ -65,6 +69,8 @@ class Member:
     backup: bool = key(boolean, False)
     check: Check | None = key(read_check, None)  # This replaces the service's check.
     drain: bool = key(boolean, False)  # The member gets no new flows.
+    # The healthy members with the lowest number get all new flows. If this is 0, a backup has priority 1.
+    priority: int = key(number(0, PRIORITY_MAX), 0, since=(0, 5))
 
     @property
     def name(self) -> str:
@@ -77,7 +83,8 @@ class Member:
         """Describe the member for hashes and differences. See Check.text for `unredacted`."""
         weight = self.weight and f"weight {self.weight}"
         check = self.check and f"check {check_text(self.check, unredacted)}"
-        words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
+        priority = self.priority and f"priority {self.priority}"
+        words = self.name or "[]", weight, self.backup and "backup", priority, self.drain and "drain", check
         return " ".join(str(word) for word in words if word)
 
 
@@ -164,6 +171,10 @@ class Service:
     # This says what a failed check does to open connections. If it is empty, they are reset, unless the member's port
     # merely refuses new connections.
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
+    # With "reset", a backup's connections end as soon as a member with a better priority gets the new ones.
+    on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
+    # A flow ends after this long without a packet. With 0, the timeouts of bpf/flow_timeout.h apply.
+    idle_timeout_ms: int = key(duration, 0, since=(0, 5))
     # These three make exceptions for single nodes, so that a service without `nodes` still takes every new node.
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
     except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
@@ -182,6 +193,7 @@ class Service:
         at_once = 'write "1s" to "1h", or "0s" to give nodes their whole share at once'
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
         self._require_l4()
+        self._require_flows()
         port, ports = self._ports()
         self._require_members(self.target_port or port, bool(ports))
         return replace(
@@ -206,6 +218,16 @@ class Service:
             rule = f"in {self.mode} nodes see the client's address already: leave it out, or use mode l4"
             require(self.mode == "l4", "proxy_protocol", True, rule)
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
+
+    def _require_flows(self) -> None:
+        """Check the keys that end flows, which only mode l4 keeps."""
+        rule = f"{self.mode} does not track connections: leave it out, or use mode l4"
+        require(self.on_recovery == KEEP or self.mode == "l4", "on_recovery", self.on_recovery, rule)
+        if idle_ms := self.idle_timeout_ms:
+            written = duration_text(idle_ms)
+            require(self.mode == "l4", "idle_timeout", written, rule)
+            is_valid = idle_ms % 1_000 == 0 and idle_ms <= IDLE_TIMEOUT_MAX_MS
+            require(is_valid, "idle_timeout", written, 'write whole seconds from "1s" to "24d"')
 
     def _ports(self) -> tuple[int, tuple[str, ...]]:
         """Return the main port, which may have a target port, and the other ports.

@@ -1460,6 +1460,8 @@ class ServiceStatus(_message.Message):
     AFFINITY_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    ON_RECOVERY_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     PROXY_VERSION_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -1481,6 +1483,12 @@ class ServiceStatus(_message.Message):
     balance: _builtins.str
     proxy_protocol: _builtins.bool
     """If set, connections start with a PROXY protocol header."""
+    on_recovery: _builtins.str
+    """With "reset", a backup's connections end when a member with a better priority gets the new ones. Otherwise this is
+    "keep".
+    """
+    idle_timeout_ms: _builtins.int
+    """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
     proxy_version: _builtins.int
     """This is 1 if that header has version 1, or 0 for version 2."""
     owner: _builtins.str
@@ -1525,12 +1533,14 @@ class ServiceStatus(_message.Message):
         affinity: _builtins.str = ...,
         balance: _builtins.str = ...,
         proxy_protocol: _builtins.bool = ...,
+        on_recovery: _builtins.str = ...,
+        idle_timeout_ms: _builtins.int = ...,
         proxy_version: _builtins.int = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1551,6 +1561,7 @@ class Share(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     node: _builtins.str
@@ -1564,6 +1575,8 @@ class Share(_message.Message):
     """This is "NODE", or "NODE:PORT" if the member has its own port. `phase` and `weight` refer to this member."""
     port: _builtins.int
     backup: _builtins.bool
+    priority: _builtins.int
+    """The healthy members with the lowest number get all new flows. It is 0 unless the member is a backup."""
     check: _builtins.str
     """This is the health check of this member alone, or empty."""
     reason: _builtins.str
@@ -1580,12 +1593,13 @@ class Share(_message.Message):
         member: _builtins.str = ...,
         port: _builtins.int = ...,
         backup: _builtins.bool = ...,
+        priority: _builtins.int = ...,
         check: _builtins.str = ...,
         reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -781,6 +781,8 @@ class Service(_message.Message):
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
+    ON_RECOVERY_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     MORE_NODES_FIELD_NUMBER: _builtins.int
     EXCEPT_NODES_FIELD_NUMBER: _builtins.int
     DRAINED_NODES_FIELD_NUMBER: _builtins.int
@@ -802,6 +804,10 @@ class Service(_message.Message):
     """This says what a failed check does to open connections: "keep" or "reset". If it is empty, they are reset, unless
     the service's port only refuses new ones.
     """
+    on_recovery: _builtins.str
+    """With "reset", a backup's connections end when a member with a better priority gets the new ones."""
+    idle_timeout_ms: _builtins.int
+    """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -855,13 +861,15 @@ class Service(_message.Message):
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
         on_failure: _builtins.str = ...,
+        on_recovery: _builtins.str = ...,
+        idle_timeout_ms: _builtins.int = ...,
         more_nodes: _abc.Iterable[Global___Member] | None = ...,
         except_nodes: _abc.Iterable[_builtins.str] | None = ...,
         drained_nodes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -879,11 +887,14 @@ class Member(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     port: _builtins.int
     weight: _builtins.int
     backup: _builtins.bool
     drain: _builtins.bool
+    priority: _builtins.int
+    """The healthy members with the lowest number get all new flows."""
     @_builtins.property
     def check(self) -> Global___HealthCheck: ...
     def __init__(
@@ -895,10 +906,11 @@ class Member(_message.Message):
         backup: _builtins.bool = ...,
         check: Global___HealthCheck | None = ...,
         drain: _builtins.bool = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "priority", b"priority", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
