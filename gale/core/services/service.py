@@ -165,6 +165,7 @@ class Service:
     check: Check | None = key(read_check, None, since=(0, 4))  # This is the check of each member.
     balance: str = key(one_of("hash", "least_connections", "round_robin"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
+    log: bool = key(boolean, False, since=(0, 5))  # Each connection leaves a record in the connection log.
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
     proxy_version: int = key(number(1, 2), 0, since=(0, 5))  # 0 stands for version 2.
@@ -218,6 +219,8 @@ class Service:
             rule = f"in {self.mode} nodes see the client's address already: leave it out, or use mode l4"
             require(self.mode == "l4", "proxy_protocol", True, rule)
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
+        if self.log:
+            require(self.mode == "l4", "log", True, f"{self.mode} does not track connections: use mode l4")
 
     def _require_flows(self) -> None:
         """Check the keys that end flows, which only mode l4 keeps."""

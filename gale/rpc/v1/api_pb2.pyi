@@ -38,6 +38,7 @@ from gale.rpc.v1.flows_pb2 import FlowBatch as FlowBatch
 from gale.rpc.v1.flows_pb2 import FlowChoice as FlowChoice
 from gale.rpc.v1.flows_pb2 import FlowCount as FlowCount
 from gale.rpc.v1.flows_pb2 import FlowCounts as FlowCounts
+from gale.rpc.v1.flows_pb2 import FlowHistory as FlowHistory
 from gale.rpc.v1.flows_pb2 import FlowListener as FlowListener
 from gale.rpc.v1.flows_pb2 import FlowReset as FlowReset
 from gale.rpc.v1.flows_pb2 import FlowResets as FlowResets
@@ -45,12 +46,15 @@ from gale.rpc.v1.flows_pb2 import FlowThere as FlowThere
 from gale.rpc.v1.flows_pb2 import FlowsKilled as FlowsKilled
 from gale.rpc.v1.flows_pb2 import FlowsThere as FlowsThere
 from gale.rpc.v1.flows_pb2 import FollowFlowsRequest as FollowFlowsRequest
+from gale.rpc.v1.flows_pb2 import GetFlowHistoryRequest as GetFlowHistoryRequest
+from gale.rpc.v1.flows_pb2 import GetFlowHistoryResponse as GetFlowHistoryResponse
 from gale.rpc.v1.flows_pb2 import GetFlowResetsRequest as GetFlowResetsRequest
 from gale.rpc.v1.flows_pb2 import GetFlowResetsResponse as GetFlowResetsResponse
 from gale.rpc.v1.flows_pb2 import GetFlowsRequest as GetFlowsRequest
 from gale.rpc.v1.flows_pb2 import GetFlowsResponse as GetFlowsResponse
 from gale.rpc.v1.flows_pb2 import KillFlowsRequest as KillFlowsRequest
 from gale.rpc.v1.flows_pb2 import KillFlowsResponse as KillFlowsResponse
+from gale.rpc.v1.flows_pb2 import LoggedConnection as LoggedConnection
 from gale.rpc.v1.orders_pb2 import AddressStatus as AddressStatus
 from gale.rpc.v1.orders_pb2 import DrainLoadBalancerRequest as DrainLoadBalancerRequest
 from gale.rpc.v1.orders_pb2 import DrainLoadBalancerResponse as DrainLoadBalancerResponse
@@ -1463,6 +1467,7 @@ class ServiceStatus(_message.Message):
     ON_RECOVERY_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     PROXY_VERSION_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -1491,6 +1496,8 @@ class ServiceStatus(_message.Message):
     """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
     proxy_version: _builtins.int
     """This is 1 if that header has version 1, or 0 for version 2."""
+    log: _builtins.bool
+    """If set, each connection leaves a record in the connection log."""
     owner: _builtins.str
     """This is "lb.toml", "operator", or the owner name that the service was applied with."""
     @_builtins.property
@@ -1536,11 +1543,12 @@ class ServiceStatus(_message.Message):
         on_recovery: _builtins.str = ...,
         idle_timeout_ms: _builtins.int = ...,
         proxy_version: _builtins.int = ...,
+        log: _builtins.bool = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -778,6 +778,7 @@ class Service(_message.Message):
     BALANCE_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     PROXY_VERSION_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
@@ -800,6 +801,8 @@ class Service(_message.Message):
     proxy_protocol: _builtins.bool
     proxy_version: _builtins.int
     """This is 1 for a PROXY header of version 1, or 0 for version 2."""
+    log: _builtins.bool
+    """If set, each connection leaves a record in the connection log."""
     on_failure: _builtins.str
     """This says what a failed check does to open connections: "keep" or "reset". If it is empty, they are reset, unless
     the service's port only refuses new ones.
@@ -858,6 +861,7 @@ class Service(_message.Message):
         balance: _builtins.str = ...,
         proxy_protocol: _builtins.bool = ...,
         proxy_version: _builtins.int = ...,
+        log: _builtins.bool = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
         on_failure: _builtins.str = ...,
@@ -869,7 +873,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
