@@ -390,7 +390,7 @@ def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoin
 
 def _unserved_warnings(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
     """Yield a warning if some services have no listed node, although no gale-node can check in either."""
-    served = {name for node in shared.nodes if node.address for name in node.services or ("",)}
+    served = {name for node in shared.nodes if node.agentless for name in node.services or ("",)}
     names = [service.name for service in shared.implicit_member_services if not served & {service.name, ""}]
     if names and not reserved.agents:
         yield (

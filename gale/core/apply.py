@@ -49,6 +49,7 @@ from gale.core.commands import (
     RemoveNode,
     Report,
     ReportMembers,
+    Resolve,
     Restore,
     RevokeJoinToken,
     SetAlive,
@@ -58,6 +59,7 @@ from gale.core.commands import (
     SlowStart,
     Unban,
 )
+from gale.core.dns.answers import apply_resolve
 from gale.core.floating.assignment import assign, release, share_secret
 from gale.core.health import HealthChange, health_change
 from gale.core.legacy import downgrade_if_needed
@@ -152,6 +154,9 @@ def apply_in_steps(
                 _evaluate_all_nodes(draft)
         case ReportMembers():
             outcome = apply_member_report(draft, command)
+        case Resolve():
+            outcome = apply_resolve(draft, command)
+            rename_listed_nodes(draft)
         case Barrier():
             outcome = Applied()
     if not draft.changes_forwarding:

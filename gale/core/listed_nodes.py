@@ -97,7 +97,8 @@ def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
     """
     state = known if isinstance(known, ClusterState) else known.state
     for name in () if info.agentless else known.addresses.get(info.address, ()):
-        node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")
-        if name != info.id and entry is None and is_delisted(node, None):
+        node, listed = known.nodes[name], state.shared.listed.get(name)
+        has_entry = f"node {name}" in state.shared.entries or (listed and not listed.named_only)
+        if name != info.id and not has_entry and is_delisted(node, None):
             return name if state.config_in_log and not state.why_unsupported(AGENT_CONTINUES_SINCE) else ""
     return ""

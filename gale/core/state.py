@@ -258,6 +258,26 @@ class JoinToken:
 
 
 @dataclass(frozen=True, slots=True)
+class Server:
+    """A Server is one of the machines behind a host name."""
+
+    address: str
+    address6: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """An Answer has the servers that a host name stands for, in the order of their addresses (dns/tracking.py)."""
+
+    servers: tuple[Server, ...] = ()
+    rotates: bool = False  # Each reply of DNS has only some of them.
+
+    @property
+    def addresses(self) -> list[str]:
+        return [address for server in self.servers for address in (server.address, server.address6) if address]
+
+
+@dataclass(frozen=True, slots=True)
 class Transition:
     """A Transition is an event: one change of the state, as `gale-ctl events` shows it."""
 
@@ -311,6 +331,7 @@ class ClusterState:
     # If the cluster manages its list of load balancers, this is that list, and `members` has its addresses.
     roster: Roster = field(default_factory=Roster)
     revoked: frozenset[str] = frozenset()  # the keys of load balancers that were dropped from the roster
+    answers: Mapping[str, Answer] = field(default_factory=dict)  # by host name
 
     @property
     def revision(self) -> int:
@@ -382,6 +403,11 @@ class ClusterState:
         # The leader's file may repeat entries of other owners.
         leader = self.load_balancers.get(self.leader) if self.config_in_log else None
         return leader is None or leader.shared.hash != announced.shared.hash
+
+    @property
+    def unanswered_hostnames(self) -> set[str]:
+        """Return the configuration's host names that have never had an address."""
+        return self.shared.written.hostnames.keys() - self.answers.keys()
 
     def voters(self) -> frozenset[str]:
         """Return the load balancers whose health reports count: those that are alive and not ignored."""

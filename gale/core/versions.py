@@ -29,6 +29,7 @@ ADDRESS_AS_SOURCE_SINCE = (0, 5)  # A floating address may be its own source.
 ROUND_ROBIN_SINCE = (0, 5)  # This is a new value of an older key.
 RESTORE_SINCE = (0, 5)
 ROSTER_SINCE = (0, 5)  # The log can hold the list of load balancers.
+HOSTNAMES_SINCE = (0, 5)  # servers by host name
 REDACTION_SINCE = (0, 5)  # Events and the history leave out the queries and arguments of checks.
 
 

@@ -64,6 +64,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.founding import end_founding, may_found
+from gale.lb.hostnames import HostnameLookups
 from gale.lb.identity import own_credentials
 from gale.lb.joining import JoinPort
 from gale.lb.least_connections import ConnectionRecount
@@ -81,6 +82,7 @@ from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
+from gale.net.resolver import Resolver
 from gale.raft.connection import Alone, Streams
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
@@ -274,6 +276,7 @@ class LoadBalancerDaemon:
             founded = partial(end_founding, config.state_directory)
             controller.features.append(RosterKeeper(controller, self._credentials.who.key, founded))
         controller.features.append(self._configurator)
+        controller.features.append(HostnameLookups(controller, Resolver().look_up))
         controller.features.append(ReplicaMonitor(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]

@@ -192,7 +192,7 @@ API = f'[[service]]\nname = "api"\nport = 8000\ntarget_port = 8080\nnodes = ["{A
         ("service set vip --port 81 --address 192.0.2.50", "", "only if your routers send"),
         ("service remove api", "", "service api is removed"),
         ("config undo", "", "service api is removed"),
-        ("member add api web1.example.internal", "", "does not resolve host names"),
+        ("member add api web1.example.internal", "", "or dns+web1.example.internal for a host name"),
         (f"member drain default {A} {B}", "", "no member left"),
         ("apply FILE", "", "service api is removed"),
         ("apply FILE", API + FLOATING, "service api moves to other addresses"),

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from gale.core.access.networks import AccessList, allowed_networks, networks, summary
 from gale.core.services.address_ranges import RANGES_MAX, address_range, bounds, extent
 from gale.core.services.check import TCP, Check
+from gale.core.services.hostnames import DNS_PREFIX, host_name
 from gale.core.services.keys import (
     boolean,
     duration,
@@ -28,6 +29,7 @@ from gale.core.services.keys import (
     number,
     one_of,
     port_number,
+    read_key,
     require,
     service_address,
     string,
@@ -56,6 +58,8 @@ def is_address(node: str) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _node_name(text: str) -> str:
+    if text.startswith(DNS_PREFIX):
+        return DNS_PREFIX + host_name(text.removeprefix(DNS_PREFIX))
     return node_address(text) if is_address(text) else identifier(text)
 
 
@@ -63,7 +67,7 @@ def _node_name(text: str) -> str:
 class Member:
     """A Member is a node's part in one service."""
 
-    node: str = key(lambda value: _node_name(string(value)))  # its name, or its IPv4 address
+    node: str = key(lambda value: _node_name(string(value)))  # a name, an IPv4 address, or "dns+HOST"
     port: int = key(port_number, 0)  # 0 stands for the service's target port.
     weight: int = key(number(1, 1_000), 0)  # 0 stands for the node's weight.
     backup: bool = key(boolean, False)
@@ -92,7 +96,14 @@ NO_MEMBERS = (Member(""),)  # This stands for `nodes = []`, because an empty tup
 
 
 def read_member(written: object) -> Member:
-    """Read a member, which is written as a table, as "NODE" or as "NODE:PORT"."""
+    """Read a member, which is written as a table, as "NODE" or as "NODE:PORT".
+
+    In a table, `hostname = "HOST"` is another way to write `node = "dns+HOST"`.
+    """
+    if isinstance(written, dict) and "hostname" in written:
+        require("node" not in written, "hostname", written["hostname"], "write either node or hostname")
+        others = {name: value for name, value in written.items() if name != "hostname"}
+        written = {"node": DNS_PREFIX + read_key("hostname", host_name, written["hostname"]), **others}
     if not isinstance(written, str):
         return from_table(Member, written)
     node, colon, port = written.partition(":")

@@ -184,6 +184,7 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", also_pro
         health,
         "open connections go on" if node.keeps_flows else "",
         node.stop_reason,
+        _origin(node, state),
         node.info.why_not_in_all_services(state.shared.services),
         *(_service_exceptions(node, state, how) for how in ("drained in", "left out of")),
     )
@@ -204,6 +205,12 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", also_pro
         backup=node.info.backup,
         failed_in=services[:FAILED_IN_MAX],
     )
+
+
+def _origin(node: Node, state: ClusterState) -> str:
+    """Name the host names that have this node's address."""
+    hostnames = state.shared.hostnames_by_address.get(node.info.address)
+    return f"an address of {join_some(hostnames)}" if hostnames else ""
 
 
 def _service_exceptions(node: Node, state: ClusterState, how: str) -> str:

@@ -84,6 +84,7 @@ class Command(_message.Message):
     ADD_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     SET_ROSTER_FIELD_NUMBER: _builtins.int
+    RESOLVE_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -143,6 +144,8 @@ class Command(_message.Message):
     @_builtins.property
     def set_roster(self) -> Global___SetRoster: ...
     @_builtins.property
+    def resolve(self) -> Global___Resolve: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """For an admin command, this says who gave it and why."""
 
@@ -178,13 +181,14 @@ class Command(_message.Message):
         add_join_token: Global___AddJoinToken | None = ...,
         revoke_join_token: Global___RevokeJoinToken | None = ...,
         set_roster: Global___SetRoster | None = ...,
+        resolve: Global___Resolve | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -302,6 +306,97 @@ class Restore(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Restore: _TypeAlias = Restore  # noqa: Y015
+
+@_typing.final
+class Resolve(_message.Message):
+    """Resolve carries the new answers for some host names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Answer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Answer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]: ...
+    def __init__(
+        self,
+        *,
+        answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resolve: _TypeAlias = Resolve  # noqa: Y015
+
+@_typing.final
+class Answer(_message.Message):
+    """An Answer has the servers that a host name stands for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVERS_FIELD_NUMBER: _builtins.int
+    ROTATES_FIELD_NUMBER: _builtins.int
+    rotates: _builtins.bool
+    """Each reply of DNS has only some of them."""
+    @_builtins.property
+    def servers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Server]: ...
+    def __init__(
+        self,
+        *,
+        servers: _abc.Iterable[Global___Server] | None = ...,
+        rotates: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotates", b"rotates", "servers", b"servers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Answer: _TypeAlias = Answer  # noqa: Y015
+
+@_typing.final
+class Server(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ADDRESS6_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    address6: _builtins.str
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        address6: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Server: _TypeAlias = Server  # noqa: Y015
 
 @_typing.final
 class SetRoster(_message.Message):
@@ -893,6 +988,7 @@ class Member(_message.Message):
     DRAIN_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
+    """This is a name, an IPv4 address, or "dns+" and a host name."""
     port: _builtins.int
     weight: _builtins.int
     backup: _builtins.bool
@@ -1073,12 +1169,14 @@ class ListedNode(_message.Message):
     ADDRESS6_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     NAMED_ONLY_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
     weight: _builtins.int
     address6: _builtins.str
     backup: _builtins.bool
     named_only: _builtins.bool
+    hostname: _builtins.str
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1094,10 +1192,11 @@ class ListedNode(_message.Message):
         address6: _builtins.str = ...,
         backup: _builtins.bool = ...,
         named_only: _builtins.bool = ...,
+        hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "backup", b"backup", "check", b"check", "name", b"name", "named_only", b"named_only", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "backup", b"backup", "check", b"check", "hostname", b"hostname", "name", b"name", "named_only", b"named_only", "services", b"services", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2361,6 +2460,27 @@ class SnapshotHead(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Answer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Answer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     BEFORE_LAST_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -2379,6 +2499,7 @@ class SnapshotHead(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     ROSTER_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     generation: _builtins.int
     forgotten_epoch: _builtins.int
@@ -2422,6 +2543,10 @@ class SnapshotHead(_message.Message):
     def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These are the hashes of the keys of load balancers that were removed."""
 
+    @_builtins.property
+    def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]:
+        """These are the addresses of each host name."""
+
     def __init__(
         self,
         *,
@@ -2443,10 +2568,11 @@ class SnapshotHead(_message.Message):
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         roster: Global___Roster | None = ...,
         revoked: _abc.Iterable[_builtins.str] | None = ...,
+        answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference", "roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "join_tokens", b"join_tokens", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "answers", b"answers", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "join_tokens", b"join_tokens", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reference: _TypeAlias = _typing.Literal["reference"]  # noqa: Y015
     _WhichOneofArgType__reference: _TypeAlias = _typing.Literal["_reference", b"_reference"]  # noqa: Y015

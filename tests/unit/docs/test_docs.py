@@ -17,8 +17,10 @@ from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
 from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services import change
+from gale.core.services.hostnames import HOSTNAMES_MAX
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import NODES_MAX, FloatingAddress, Service
@@ -282,6 +284,7 @@ LIMITS = {
     "combinations of address, port and protocol, in all services together": (LISTENERS_MAX,),
     "services": (change.SERVICES_MAX,),
     "members in the `nodes` of one service": (NODES_MAX, PART_BYTES // 1024),
+    "host names of servers": (HOSTNAMES_MAX, SERVERS_MAX, ALL_SERVERS_MAX),
     "services that one node can name": (SERVICES_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
