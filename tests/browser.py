@@ -81,11 +81,15 @@ class Page:
         await self.call("Page.addScriptToEvaluateOnNewDocument", source=FAST_TIMERS_SCRIPT)
 
     async def open(self, url: str, width: int, height: int, phone: bool = False, dark: bool = False) -> None:
+        await self.show_on(width, height, phone, dark)
+        await self.call("Page.navigate", url=url)
+
+    async def show_on(self, width: int, height: int, phone: bool = False, dark: bool = False) -> None:
+        """Change the screen without loading the page again."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": phone}
         await self.call("Emulation.setDeviceMetricsOverride", **size)
         theme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.call("Emulation.setEmulatedMedia", features=[theme])
-        await self.call("Page.navigate", url=url)
 
     async def value(self, expression: str) -> Any:
         reply = await self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)

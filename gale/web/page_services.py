@@ -73,7 +73,7 @@ class ServiceRows:
         members = self._state.members_of(service)
         known = {member.name for member in members}
         # The log does not know a listed node before it has passed a check.
-        members += [MemberState(new, None, 0, 0, 1, False, None, "unknown") for new in reasons if new not in known]
+        members += [MemberState(new, None, 0, 0, 1, 0, None, "unknown") for new in reasons if new not in known]
         ejected = dict(self._local.refusing)
         rows = [self._member(service, member, reasons, ejected) async for member in in_slices(members)]
         ranks = {"failed": 0, "ejected": 0, "healthy": 2, "standby": 3}
@@ -101,7 +101,7 @@ class ServiceRows:
             "state": state,
             "reason": reason,
             "weight": member.weight,
-            "backup": member.priority > 0,
+            "priority": member.priority,
             "open": None if opened is None else opened.get(member.name, 0),
         }
 
