@@ -48,7 +48,7 @@ _ADVICE = by_keyword(
             static_routes, static_rules, static_ipaddress, bfd_instance, local_address_group""",
         (Effect.NOTHING, "gale needs no such setting"): """global_defs, router_id, lvs_id, enable_script_security,
             script_user, alpha, omega, ha_suspend, hashed, nat_mask, ip_family, http_protocol, snmp_name,
-            sorry_server_inhibit, warmup, log_all_failures, fast_recovery""",
+            warmup, log_all_failures, fast_recovery""",
     }
 )
 
