@@ -274,7 +274,7 @@ static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct pac
     struct plain_args args = {.index = index, .listener = packet->listener, .tags = packet->tags, .version = version};
     enum verdict verdict;
 
-    if (listener->options & FULL_PATH_OPTIONS || listener->earlier)
+    if (listener->options & (FULL_PATH_OPTIONS | (known ? 0 : BALANCING_OPTIONS)) || listener->earlier)
         return UNDECIDED;
     if (known)
         verdict = version == 4 ? CALL_ON(track_plain4, ctx, &args) : CALL_ON(track_plain6, ctx, &args);

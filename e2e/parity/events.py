@@ -7,9 +7,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
-from e2e.parity.connections import Greeted, Request
-from e2e.parity.outcomes import SPARE
+from e2e.parity.connections import Greeted, Request, probe_server
+from e2e.parity.outcomes import FIRST, SPARE
 from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import POLL_S, PRODUCTS, Trial
@@ -115,6 +116,24 @@ def ban_client(trial: Trial) -> None:
 
 def deny_client(trial: Trial) -> None:
     trial.reconfigure(lines=f"tcp-request connection reject if {{ src {trial.client_address} }}")
+
+
+def send_text_header(trial: Trial) -> None:
+    """Switch to version 1 of the PROXY header, and let the server refuse version 2 from then on."""
+    trial.reconfigure(header="send-proxy")
+    (trial.server.folder / "text").touch()
+
+
+def share_in_turn(trial: Trial) -> None:
+    """Give both servers connections by round robin, and wait until each product strictly alternates between them."""
+    trial.reconfigure(lines="balance roundrobin", shared=True)
+
+    def out_of_turn(product: str) -> str | None:
+        names = [probe_server(trial.path(product, PLAIN)) for _ in range(24)]
+        return None if names in ([FIRST, SPARE] * 12, [SPARE, FIRST] * 12) else f"turns in {product}: {names}"
+
+    for product in PRODUCTS:
+        until(partial(out_of_turn, product), STARTS_WITHIN_S / 2, POLL_S)
 
 
 def for_udp(*command: str, **changes: object) -> Event:

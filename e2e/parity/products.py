@@ -39,6 +39,8 @@ class Settings:
     other_port: bool = False  # The first server is addressed at its other ports.
     swapped: bool = False  # The service without a PROXY header gets one, and the other way round.
     moved: bool = False  # Clients connect to other ports.
+    header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
+    shared: bool = False  # The spare server is no backup, and shares the connections with the first one.
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,7 @@ class Allocation:
         ports = (port + OTHER_PORTS * settings.other_port, port + SPARE_PORTS * settings.spare_port)
         ports = (DATABASE_PORT, DATABASE_PORT) if service == DATABASE else ports
         first = [(self.name, self.address, ports[0], False)] * settings.first
-        return first + [("spare", SPARE_ADDRESS, ports[1], settings.first)] * settings.spare
+        return first + [("spare", SPARE_ADDRESS, ports[1], settings.first and not settings.shared)] * settings.spare
 
 
 def sends_header(service: int, settings: Settings) -> bool:
@@ -116,7 +118,7 @@ class HAProxy(Peer):
             for name, address, port, is_backup in self.allocation.servers(service, settings):
                 words = [f"server {name} {address}:{port} check", settings.options]
                 words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
-                lines.append(" ".join(words + ["send-proxy-v2"] * sends_header(service, settings)))
+                lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
         self._publish("\n".join(lines) + "\n")
 
     def reload(self) -> None:

@@ -79,6 +79,14 @@ SCENARIOS = [
     planned("server removed with shutdown-sessions", change(first=False), WORKS, SPARE, RESETTING),
     planned("server's port changed", change(other_port=True), WORKS, OTHER_PORT, Settings(spare=False)),
     planned("PROXY header switched", change(swapped=True), WORKS, FIRST),
+    Scenario("PROXY header changed to version 1", events.send_text_header, WORKS, FIRST),
+    without_database(
+        "balance changed to roundrobin",
+        events.share_in_turn,
+        WORKS,
+        f"{FIRST} or {SPARE}",
+        Settings(lines="balance random"),
+    ),
     planned(
         "all servers replaced by others with other settings",
         change(first=False, spare=True, spare_port=True, swapped=True, lines="option httpchk GET /slow"),

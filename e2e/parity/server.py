@@ -8,6 +8,7 @@ header. It appends what it observes to FOLDER/observed. Files in FOLDER control 
     page      "STATUS DELAY UNTIL": how the health page answers, until this time of the monotonic clock
     finish    downloads end, and waiting requests get their answers
     busy      it accepts nothing, and its accept queue is tiny
+    text      it accepts only version 1 of the PROXY header
 
 The page /slow always takes a second. SIGQUIT closes the listening sockets and lets open connections finish.
 """
@@ -53,10 +54,13 @@ def require(condition: object) -> None:
         raise ConnectionError("the connection ended, or carried something unexpected")
 
 
-def read_header(reader: BinaryIO) -> str:
-    """Return the client's address and port from a PROXY header of version 2. A check's header has none."""
+def read_header(reader: BinaryIO, text_only: bool) -> str:
+    """Return the client's address and port from a PROXY header. A check's header of version 2 has none."""
     head = reader.read(16)
-    require(len(head) == 16 and head.startswith(SIGNATURE))
+    if head.startswith(b"PROXY TCP4 "):
+        _, _, address, _, port, _ = (head + reader.readline()).decode().split()
+        return f"{address}:{port}"
+    require(len(head) == 16 and head.startswith(SIGNATURE) and not text_only)
     body = reader.read(int.from_bytes(head[14:]))
     require(len(body) >= 12)
     return f"{socket.inet_ntoa(body[:4])}:{struct.unpack_from('!H', body, 8)[0]}"
@@ -130,7 +134,8 @@ class Server:
 
     def serve(self, sock: socket.socket, reader: BinaryIO) -> None:
         port, number = sock.getsockname()[1], next(self.numbers)
-        client = read_header(reader) if port % OTHER_PORTS == HEADER_PORT % OTHER_PORTS else ":"
+        has_header = port % OTHER_PORTS == HEADER_PORT % OTHER_PORTS
+        client = read_header(reader, (self.folder / "text").exists()) if has_header else ":"
         sock.sendall(f"{self.name_at(port)},{number},{client}\n".encode())
         try:
             kind = reader.readline().strip()

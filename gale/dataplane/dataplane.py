@@ -12,6 +12,7 @@ from dataclasses import replace
 import structlog
 
 from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, WrittenView
+from gale.core.round_robin import round_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import HandshakeCounts
 from gale.core.view import View
@@ -187,8 +188,8 @@ class BpfDataplane:
         match write:
             case SetNode(number, address, address6, port):
                 self.nodes.put(number, address, address6, port)
-            case SetSlots(service, owners):
-                self._maps.slots.assign(service, owners)
+            case SetSlots(service, owners, weights):
+                self._maps.slots.assign(service, owners, round_of(owners, weights) if weights else b"")
             case LoadList(access, upto):
                 self._maps.access.load(access, upto)
             case SetBans(number, shard):

@@ -69,11 +69,11 @@ class ListenerEntry:
     def is_compatible_with(self, other: "ListenerEntry") -> bool:
         """Return whether the flows of this entry can continue with the other one.
 
-        The mode must be the same. In l4, so must the target port, the source address and the use of the PROXY protocol.
+        The mode must be the same. In l4, so must the target port, the source address and the kind of PROXY header.
         In l2 and l3, so must the affinity, because the slot is computed again for each packet.
         """
         if self.mode == "l4":
-            if (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL:
+            if (self.options ^ other.options) & (ListenerOption.PROXY_PROTOCOL | ListenerOption.PROXY_TEXT):
                 return False
             return (other.mode, other.target_port, other.source) == ("l4", self.target_port, self.source)
         return (other.mode, other.affinity) == (self.mode, self.affinity)

@@ -152,10 +152,14 @@ def _options(service: Service, port: int) -> ListenerOption:
     options = ListenerOption.NONE
     if service.proxy_protocol:
         options |= ListenerOption.PROXY_PROTOCOL
+    if service.header_version == 1:
+        options |= ListenerOption.PROXY_TEXT
     if port in service.ports_in_ranges:
         options |= ListenerOption.IN_RANGE
     if service.balance == "least_connections":
         options |= ListenerOption.LEAST_CONNECTIONS
+    if service.balance == "round_robin":
+        options |= ListenerOption.ROUND_ROBIN
     return options
 
 

@@ -35,6 +35,8 @@ class ListenerOption(IntFlag):
     NONE = 0
     PROXY_PROTOCOL = 1
     LEAST_CONNECTIONS = 2
+    ROUND_ROBIN = 4
+    PROXY_TEXT = 8  # Together with PROXY_PROTOCOL, this selects version 1 of the header.
     IN_RANGE = 128
 
 

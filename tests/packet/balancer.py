@@ -202,6 +202,7 @@ class Balancer:
             "attempts",
             "suspects",
             "connection_counts",
+            "rounds",
         ):
             self.table(name).clear()
         with self.table("cookie_filter").mmap() as cookies:

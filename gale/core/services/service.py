@@ -221,7 +221,7 @@ class Service:
     def _require_l4(self) -> None:
         """Refuse the keys that work only in mode l4, or only without certain other keys."""
         if self.balance != "hash":
-            require(self.mode == "l4", "balance", self.balance, f"{self.mode} does not count connections: use mode l4")
+            require(self.mode == "l4", "balance", self.balance, f"{self.mode} keeps no table of flows: use mode l4")
             rule = 'affinity = "client" picks the node by itself: leave one of them out'
             require(self.affinity == "none", "balance", self.balance, rule)
         rule = "has no effect without proxy_protocol = true: set that too, or leave this out"

@@ -219,7 +219,8 @@ def translation(remote: Listeners, local: Listeners) -> dict[int, int]:
 def _variant(entry: ListenerEntry) -> int:
     """Return a number, never 0, that tells a listener from the previous ones at the same address and port."""
     settings = (entry.mode, entry.target_port, entry.source, ListenerOption.PROXY_PROTOCOL in entry.options)
-    return zlib.crc32(repr(settings).encode()) % 0xFFFF + 1
+    is_text = ListenerOption.PROXY_TEXT in entry.options
+    return zlib.crc32(repr((*settings, "text") if is_text else settings).encode()) % 0xFFFF + 1
 
 
 def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:

@@ -49,6 +49,7 @@ PARTS = (
     "nat_return.c",
     "nat_errors.c",
     "syn_cookies.c",
+    "proxy_header.c",
     "proxy_protocol.c",
     "proxy_protocol_return.c",
     "retry.c",

@@ -68,12 +68,14 @@ def explanation_message(
         else:
             message.node = f"#{answer.node}"
     service = state.shared.by_name.get(answer.service)
-    balanced = service is not None and service.balance != "hash" and answer.verdict == "opened"
-    if balanced:
-        message.meaning += "; least_connections picks the node"
-    if answer.passed_over:
+    balance = service.balance if service and answer.verdict == "opened" else "hash"
+    if balance != "hash":
+        message.meaning += f"; {balance} picks the node"
+    if balance == "round_robin":
+        message.meaning += ", and it is this node's turn now"
+    elif answer.passed_over:
         names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
-        why = "has more connections, or takes none now" if balanced else "takes no connections now"
+        why = "has more connections, or takes none now" if balance != "hash" else "takes no connections now"
         message.meaning += f"; the slot's owner {next(names, f'#{answer.passed_over}')} {why}"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
