@@ -263,12 +263,13 @@ async def _read_body(http: h11.Connection, reader: asyncio.StreamReader, status_
             else:
                 in_head = False
     except h11.RemoteProtocolError:
-        if not in_head:
-            raise OSError("not an HTTP answer: its body is incomplete") from None
         # Health pages made by shell scripts have headers that h11 refuses. Their body ends with the connection.
-        while len(raw) <= LINE_MAX + ANSWER_MAX and (data := await reader.read(LINE_MAX)):
+        while in_head and len(raw) <= LINE_MAX + ANSWER_MAX and (data := await reader.read(LINE_MAX)):
             raw += data
-        return b"".join(re.split(rb"\n\r?\n", raw, maxsplit=1)[1:])[: ANSWER_MAX + 1]
+        end_of_head = re.search(rb"\n\r?\n", raw[:LINE_MAX])
+        if not in_head or end_of_head is None:
+            raise OSError("not an HTTP answer: its body is incomplete") from None
+        body = raw[end_of_head.end() :]
     return bytes(body[: ANSWER_MAX + 1])
 
 

@@ -75,6 +75,8 @@ async def service_show(session: Session, name: str) -> CommandResult:
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
         yield endpoint_table(service["load_balancers"])
+        if service["check_summary"]:
+            yield escape(f" check: {service['check_summary']}")
         yield share_table("node", service["shares"], {name: service["slots"]})
 
     return CommandResult(service, shown, failed=not service["routing"])

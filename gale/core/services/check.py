@@ -179,6 +179,8 @@ class Check:
             require(self.tls == OWN_PORT, "tls", self.tls, "with http, write tls = true and put the number in port")
             kinds.remove("tls")
         require(len(kinds) == 1, "", written, f"write one of {', '.join(KINDS)}")
+        if (self.protocol or self.steps) and not self.http:
+            require(not self.port, "port", self.port, f"applies only to http: write {kinds[0]} = {self.port}")
         for name, owners in _BELONGS_TO.items():
             rule = f"applies only to a check by {' or '.join(owners)}"
             require(name not in written or kinds[0] in owners, name, written.get(name), rule)

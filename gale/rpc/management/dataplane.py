@@ -77,6 +77,8 @@ def explanation_message(
         names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
         why = "has more connections, or takes none now" if balance != "hash" else "takes no connections now"
         message.meaning += f"; the slot's owner {next(names, f'#{answer.passed_over}')} {why}"
+    if service and service.check and (service.check.dialogue or service.check.body):
+        message.meaning += f"; the service's check is {service.check}"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)

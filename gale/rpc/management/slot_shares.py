@@ -43,6 +43,7 @@ async def _service(
         orphans=held[NO_NODE],
         routing=len(serving),
         failed=len(failed),
+        check_summary=service.check.text() if service.check else "",
         owner=owner_of(state, f"service {service.name}"),
     )
     if service.mode != "l3":

@@ -1457,6 +1457,7 @@ class ServiceStatus(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    CHECK_SUMMARY_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
@@ -1483,6 +1484,8 @@ class ServiceStatus(_message.Message):
     routing: _builtins.int
     failed: _builtins.int
     """This counts the members whose check fails."""
+    check_summary: _builtins.str
+    """This describes the service's own check without its secrets. It is empty if the service has none."""
     affinity: _builtins.str
     """With "client", all connections from one client address reach the same node. Otherwise this is "none"."""
     balance: _builtins.str
@@ -1533,6 +1536,7 @@ class ServiceStatus(_message.Message):
         nodes: _builtins.int = ...,
         routing: _builtins.int = ...,
         failed: _builtins.int = ...,
+        check_summary: _builtins.str = ...,
         shares: _abc.Iterable[Global___Share] | None = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
@@ -1548,7 +1552,7 @@ class ServiceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,7 +98,7 @@ listen a
  server four 10.0.0.4:80
 listen b
  bind :53
- option ssl-hello-chk
+ option redis-check
  server three 10.0.0.3
 """)
     outcome = run(str(file))
@@ -110,7 +110,7 @@ listen b
         {"node": "two", "backup": True, "check": asked},
         {"node": "four", "check": asked},
     ]
-    assert tables["service"][0]["check"] == {"tls": True, **timing}
+    assert tables["service"][0]["check"] == {"tcp": True, "protocol": "redis", **timing}
     require_accepted(outcome.stdout, tmp_path)
 
 

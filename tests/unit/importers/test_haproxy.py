@@ -259,8 +259,8 @@ def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -
             "rate-limit sessions 9",
         ),
         *("option tcpka", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
-        *("http-check expect string master", "http-check send body x", "http-check connect addr 10.0.0.9"),
-        *("http-check send hdr A %[srv_name]", "option mysql-check user a", "option external-check"),
+        *("http-check expect hdr name A", "http-check send body x", "http-check connect addr 10.0.0.9"),
+        *("http-check send hdr A %[srv_name]", "option ldap-check", "option external-check"),
         *("server b 10.0.0.2", "server b 10.0.0.2 check addr 10.0.0.9", "server b 10.0.0.2 check check-ssl"),
     ],
 )
@@ -297,7 +297,7 @@ backend second
     ("lines", "check"),
     [
         ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a")),
-        ("option ssl-hello-chk\n timeout check 9s", Check(tls=OWN_PORT, timeout_ms=9_000)),
+        ("option redis-check\n timeout check 9s", Check(tcp=OWN_PORT, protocol="redis", timeout_ms=9_000)),
         ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a")),
         ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404")),
     ],

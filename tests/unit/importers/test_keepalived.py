@@ -216,7 +216,7 @@ def test_schedulers_that_hash(lines: str, affinity: str) -> None:
         ),
         ("", """MISC_CHECK { misc_path "/a 'b c' 😀" }""", Check(command=("/a", "b c", "😀"), timeout_ms=5_000)),
         ("", "PING_CHECK { }", PING),
-        ("protocol UDP", "DNS_CHECK { }", PING),
+        ("protocol UDP", "DNS_CHECK { }", Check(udp=80, protocol="dns", query=". SOA", timeout_ms=5_000)),
         ("protocol UDP", "TCP_CHECK { }", Check(tcp=80)),
     ],
 )
