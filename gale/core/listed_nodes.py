@@ -81,6 +81,11 @@ def rename_listed_nodes(draft: StateBuilder) -> None:
     draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
+def list_name(shared: SharedConfig) -> str:
+    """Say where the listed nodes come from, for messages."""
+    return "lb.toml or DNS" if shared.written.hostnames else "lb.toml"
+
+
 def is_delisted(node: Node, entry: ListedNode | None) -> bool:
     """Return whether a node without gale-node is still in use, although it is no longer listed.
 

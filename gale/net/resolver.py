@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address
@@ -111,9 +110,8 @@ async def _ask(resolver: "dns.asyncresolver.Resolver", name: str) -> Reply:
     addresses = tuple(address for answer in answers for address in _addresses(answer))
     if not addresses:
         return Reply(error="DNS has no address for it", is_negative=True)
-    # The expiration is that of the shortest TTL in a chain of aliases.
-    ttl_s = round(min(answer.expiration for answer in answers if answer.rrset) - time.time())
-    return Reply(addresses, max(0, ttl_s), lacks_ipv6=len(answers) == 1)
+    ttl_s = min(answer.chaining_result.minimum_ttl for answer in answers if answer.rrset)  # It includes aliases.
+    return Reply(addresses, ttl_s, lacks_ipv6=len(answers) == 1)
 
 
 def _addresses(answer: "dns.resolver.Answer") -> list[str]:

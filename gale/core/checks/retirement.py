@@ -11,6 +11,8 @@ from gale.core.checks.check_plan import CheckPlan
 from gale.core.checks.tally import Subject
 from gale.core.state import ClusterState, Node, Phase
 
+LOOKUP_WAIT_MS = 15_000  # With host names, a node waits this much longer for its successors, which DNS has to name.
+
 
 class Retirement:
     """Retirement follows the delisted nodes until they have left."""
@@ -34,6 +36,7 @@ class Retirement:
         waiting = [node.info for node in retiring_nodes(state, plan) if node.info.id not in self.draining]
         successors = _joining_addresses(state, plan, failing) if waiting else set()
         awaits_dns = bool(waiting and state.unanswered_hostnames)
+        timeout_ms += LOOKUP_WAIT_MS if state.shared.written.hostnames else 0
         started = []
         for info in waiting:
             overdue = now_ms - self._delisted_ms[info.id] > timeout_ms

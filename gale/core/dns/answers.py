@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 
 from gale.core.commands import Resolve
-from gale.core.dns.expansion import expanded, in_use
+from gale.core.dns.expansion import NAME_PREFIX_MAX, expanded, in_use
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.edits import join_some
-from gale.core.state import Answer, Reference
+from gale.core.state import Answer, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.versions import HOSTNAMES_SINCE
 
@@ -56,7 +56,22 @@ def apply_resolve(draft: StateBuilder, command: Resolve) -> Outcome:
         _record(draft, name, state.answers.get(name), new[name])
     draft.answers = {**state.answers, **new}
     draft.put_reference(Reference(expanded(state.shared.written, draft.answers, state.shared), state.enforced))
+    _forget_former_servers(draft)
     return Applied(draft.new_events())
+
+
+def _forget_former_servers(draft: StateBuilder) -> None:
+    """Forget the nodes of earlier answers that have left, because some names get new addresses all the time.
+
+    They are recognised by their names. A node with an operator's drain or weight stays.
+    """
+    prefixes = {name[:NAME_PREFIX_MAX] for name in draft.shared.written.by_hostname}
+    for name, node in sorted(item for item in draft.nodes.items() if item[1].phase is Phase.LEFT):
+        address = node.info.address
+        is_named_by_dns = name == address or name.removesuffix(f"-{address}") in prefixes
+        is_in_use = name in draft.shared.listed or node.drained or node.ordered_weight or not node.info.agentless
+        if is_named_by_dns and not is_in_use:
+            draft.forget(node, "it has left, and no host name has its address")
 
 
 def _record(draft: StateBuilder, name: str, old: Answer | None, new: Answer) -> None:

@@ -65,6 +65,8 @@ def explanation_message(
         nodes = (node.info for node in state.nodes.values() if answer.node in node.numbers)
         if info := next(nodes, None):
             message.node, message.node_address = info.id, info.address
+            if hostnames := state.shared.hostnames_by_address.get(info.address):
+                message.meaning += f"; {info.address} is an address of {hostnames[0]}"
         else:
             message.node = f"#{answer.node}"
     service = state.shared.by_name.get(answer.service)

@@ -66,6 +66,9 @@ def test_changes_follow_the_ttl_and_a_removed_address_drains(rig: Rig, file: str
     rig.flows_ended = True
     rig.wait(2)
     assert rig.lb.state.node_at(A).phase == "left"
+    dns.set(B)
+    rig.wait(25)
+    assert rig.lb.state.node_at(A) is None
 
 
 @both_forms
@@ -73,10 +76,10 @@ def test_replacing_an_address_by_its_name_interrupts_nothing(rig: Rig, file: str
     rig.flows_ended = True
     dns = Dns(rig, WEB + named(pool=A))
     rig.load(file, wait_s=0)
-    for step in range(20):
-        if step == 5:  # The first lookups fail.
+    for step in range(24):
+        if step == 12:  # The first lookups fail.
             dns.set(A)
-        rig.wait(0.3)
+        rig.wait(0.5)
         assert rig.serving() == {A}
     assert not rig.cut
     assert rig.lb.state.answers == {HOST: Answer((Server(A),))}
