@@ -32,7 +32,8 @@ OPTIONS = (
     "--no-first-run",
     "--hide-scrollbars",
 )
-FAST_TIMERS_SCRIPT = "const wait = window.setTimeout; window.setTimeout = (what, ms) => wait(what, ms / 4);"
+# The page polls four times as often, but keeps its longer time limit for a response.
+FAST_TIMERS_SCRIPT = "const wait = setTimeout; window.setTimeout = (what, ms) => wait(what, ms > 2000 ? ms : ms / 4);"
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 

@@ -146,14 +146,16 @@ def test_the_metrics_count_open_connections(lab: Lab) -> None:
         lines = lab.run("lb-0", ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout.splitlines()
         series = (line.split() for line in lines if "_open_connections{" in line)
         measured = {labels: float(value) for labels, value in series if float(value)}
+        counted = {labels: value for labels, value in measured.items() if f'service="{service}"' in labels}
+        total = max(counted.values(), default=0)
+        if not at_least <= total <= at_most:
+            return f"{at_least} to {at_most} connections: {measured}"
         expected = Counter[str]()
         for row in ask_lb(lab, "flows", "count", "--service", service)["counts"]:
             if row["state"] != "ended":
                 expected[f'gale_service_open_connections{{service="{service}"}}'] += row["flows"]
                 expected[f'gale_member_open_connections{{member="{row["node"]}",service="{service}"}}'] += row["flows"]
-        counted = {labels: value for labels, value in measured.items() if f'service="{service}"' in labels}
-        total = max(counted.values(), default=0)
-        return None if counted == expected and at_least <= total <= at_most else f"{measured} is not {expected}"
+        return None if counted == expected else f"{measured} is not {expected}"
 
     with clients.flows(lab, endpoint_of(lab, "l4", 4), 100, client="client"):
         until(lambda: difference(100, math.inf), within_s=10, pause_s=0.5)

@@ -164,6 +164,7 @@ def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[st
     return {
         "name": name,
         "addresses": node.info.addresses,
+        "hostnames": snapshot.state.shared.hostnames_by_address.get(node.info.address, ()),
         "phase": node.phase.value,
         "since_ms": node.since_ms,
         "weight": node.weight,

@@ -95,9 +95,11 @@ class ServiceRows:
         elif state == Phase.ROUTING:
             state = "standby" if _stands_by(member, self._state.slot_owners(service.name)) else "healthy"
         opened = self._opened.members.get(service.name)
+        address = member.node.info.address if member.node else ""
         return {
             "name": member.name,
-            "address": f"{member.node.info.address}:{member.port}" if member.node else "",
+            "address": f"{address}:{member.port}" if address else "",
+            "hostnames": self._state.shared.hostnames_by_address.get(address, ()),
             "state": state,
             "reason": reason,
             "weight": member.weight,

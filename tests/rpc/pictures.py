@@ -33,7 +33,7 @@ async def draw(into: Path) -> None:
                 connect(box, "web", node, count)
             connect(box, "postgres", "web-1", 64)
             connect(box, "smtp", "web-2", 9)
-            await page.open(url, 1100, 660)
+            await page.open(url, 1100, 610)
             await asyncio.sleep(WATCHED_S)
             await page.until(f"{text('#service-rows')}.includes('Mbit/s')")
             (into / "page.png").write_bytes(await page.picture(whole=False))

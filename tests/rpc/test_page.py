@@ -257,9 +257,10 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         await page.until(f"{text('#totals')}.includes('1,234') && {text('#service-rows')}.includes('bit/s')")
         assert await page.value(text("#matching")) == "1,000 services, 25 shown"
         assert (await page.value(names))[:4] == ["only-on-web-4", "x" * 64, "with-backup", "shop-3"]
-        problems = await page.value("[...document.querySelectorAll('#wrong li')].map((item) => item.textContent)")
-        assert problems[0].startswith(f"Services {'x' * 64}, only-on-web-4 have no healthy member")
-        assert f"Member web-4 has failed in only-on-web-4, with-backup: GET / says 503 {HOSTILE}" in problems
+        down = f"Services {'x' * 64}, only-on-web-4 have no healthy member"
+        await page.until(f"{text('#wrong li')}.startsWith('{down}')")
+        failure = f"Member web-4 has failed in only-on-web-4, with-backup: GET / says 503 {HOSTILE}"
+        await page.until(f"{text('#wrong')}.includes('{failure}')")
         await page.value("$('more-services').click()")
         assert len(await page.value(names)) == 50
         assert (await enter("sort", "open", "change"))[0] == "shop-500"

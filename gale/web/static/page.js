@@ -214,7 +214,7 @@ function showServices(shown) {
   const matching = all.filter((service) => !words.length || matches(service, words)).sort((a, b) => ORDERS[order](a, b) || inOrder(a.name, b.name));
   const listed = matching.slice(0, servicesShown);
   setContent($("matching"), `${words.length ? `${formatCount(matching.length)} of ` : ""}${counted(all.length, "service")}${matching.length > listed.length ? `, ${listed.length} shown` : ""}`);
-  setContent($("chart-head"), chartSpan());
+  $("chart-head").textContent = chartSpan();
   $("more-services").hidden = matching.length === listed.length;
   setContent($("more-services"), `Show ${formatCount(Math.min(matching.length - listed.length, servicesShown))} more`);
   for (const head of document.querySelectorAll("[data-sort]")) head.ariaSort = head.dataset.sort !== order ? null : ["name", "address"].includes(order) ? "ascending" : "descending";
@@ -294,7 +294,7 @@ function showDetails(shown) {
   setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
   rows($("member-rows"), details.members, (member) => member.name, [
     (member) => member.name,
-    (member) => member.address,
+    (member) => [[member.address], [member.hostnames.join(", "), "faint"]],
     (member) => [member.state, TONE[member.state] ?? "warn"],
     (member) => formatCount(member.open),
     (member) => String(member.weight),
@@ -355,7 +355,7 @@ function showNodes(shown) {
   $("found").textContent = counted(shown.found, "node") + (shown.found > shown.nodes.length ? `, ${shown.nodes.length} shown` : "");
   document.body.classList.toggle("watching", !shown.may_order);
   rows($("node-rows"), shown.nodes, (node) => node.name, [
-    (node) => [[node.name], [node.addresses.filter((address) => address !== node.name).join(" "), "faint"]],
+    (node) => [[node.name], [[...node.addresses, ...node.hostnames].filter((address) => address !== node.name).join(" "), "faint"]],
     (node) => {
       const partly = node.phase === "routing" && node.failed_in.length > 0;
       const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", removed on this load balancer only" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");

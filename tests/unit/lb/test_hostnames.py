@@ -12,6 +12,8 @@ from gale.core.dns.tracking import GONE_MS, NameTracker, Reply
 from gale.core.outcome import Outcome
 from gale.core.state import Answer, Server
 from gale.lb.hostnames import HostnameLookups
+from gale.types import Counters
+from gale.web.page_data import NodeFilter, PageData, Snapshot
 from tests.unit.check_rig import WEB, A, B, Rig, named, rig_fixture  # noqa: F401
 from tests.unit.core.dns.test_expansion import HOST, NODE, cluster, resolve
 
@@ -95,6 +97,17 @@ def test_a_failure_keeps_the_addresses_and_is_shown_without_using_the_log(rig: R
     dns.set(A)
     rig.wait(11)
     assert (dns.problem, dns.writes) == ("", 1)
+
+
+@both_forms
+def test_the_status_page_names_the_host_of_each_member(rig: Rig, file: str) -> None:
+    Dns(rig, file, A, B)
+    moment = Snapshot(0, rig.lb.state, rig.lb.local_status(), Counters())
+    drawn = rig.loop.run_until_complete(PageData().draw(moment, NodeFilter(), service="web"))
+    assert [(row["address"], row["hostnames"], row["state"]) for row in drawn["details"]["members"]] == [
+        (f"{address}:80", [HOST], "healthy") for address in (A, B)
+    ]
+    assert [row["hostnames"] for row in drawn["nodes"]] == [[HOST], [HOST]]
 
 
 def test_a_name_that_never_resolves_is_a_problem_until_it_is_removed(rig: Rig) -> None:
