@@ -224,7 +224,7 @@ long count_flow(struct return_path *path) {
     bool stuck = path->protocol == IPPROTO_TCP && !(word & ESTABLISHED) && word_age(word, now) >= EVICT_OPENING_AFTER;
     struct flow_match match;
 
-    if (connections && !stuck && !is_expired(word, path->protocol, now) &&
+    if (connections && !stuck && !is_expired(word, path->protocol, path->listener, now) &&
         find_flow(&path->client, path->client_port, path->listener, &match) && match.node == path->number &&
         match.source_port == path->source_port && node_of(&match))
         connections->counted++;

@@ -84,9 +84,9 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     __u64 flow_word = read_word(&flow->word), word = read_word(&path->word);
     __u32 now = new_flow->now;
 
-    if (!is_vacant(flow_word, now) ||
-        (word & USED && (!may_leave_stale_entry(word, path->protocol, now) ||
-                         rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
+    if (!is_vacant(flow, flow_word, now) ||
+        (word & USED &&
+         (!may_leave_stale_entry(path, word, now) || rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
         return false;
     if (!lock_entry(&path->word, word))
         return false;

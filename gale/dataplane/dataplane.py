@@ -77,7 +77,8 @@ class BpfDataplane:
         """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
         pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.generation)
         self.sharing = flow_sharing(self._program, self._maps, pinned, settings)
-        tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
+        share_kill = self.sharing.share_kill if self.sharing else None
+        tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view, share_kill)
         self.flows = FlowAdmin(tables, pinned)
         self.maintenance = Maintenance(tables, self.nodes, pinned, self.floating, lambda: self.is_replaced)
 

@@ -178,6 +178,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             target_port=target_port,
             mode=service.mode,
             access=service.access,
+            idle_timeout_s=service.idle_timeout_ms // 1_000,
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
             options=_options(service, port),

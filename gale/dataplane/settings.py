@@ -62,6 +62,8 @@ class Listener:
     """With affinity, the client's address alone picks the node."""
     options: ListenerOption = ListenerOption.NONE
     access: AccessList | None = None
+    idle_timeout_s: int = 0
+    """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
 
     @property
     def key(self) -> tuple[str, int, str]:

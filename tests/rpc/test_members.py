@@ -22,9 +22,10 @@ from gale.core.services.listed_node import ListedNode
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.rpc.client import ask
+from gale.rpc.management.dataplane import explanation_message
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.v1 import api_pb2 as pb
-from gale.types import Flow
+from gale.types import Explanation, Flow, Header, PacketQuery
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.test_top import OWN_TERMINAL, Terminal
 from tests.timeouts import WAIT_S, eventually
@@ -77,6 +78,29 @@ def undo_in(output):
     *_, last = output.splitlines()
     assert last.startswith("to undo: gale-ctl ")
     return last.removeprefix("to undo: gale-ctl ")
+
+
+async def test_priorities_and_timeouts_change_at_run_time_and_are_shown(box):
+    await ctl(box, f"member add api {A} --priority 3")
+    await ctl(box, f"member add api {B} --priority 2")
+    await ctl(box, "service change api idle_timeout=3d on_recovery=reset")
+    assert serving(box, "api") == {B}
+    shown = json.loads(await ctl(box, "service show api --output json"))
+    assert (shown["idle_timeout_ms"], shown["on_recovery"]) == (3 * 86_400_000, "reset")
+    assert [(share["priority"], share["backup"]) for share in shown["shares"]] == [(3, True), (2, True)]
+    text = await ctl(box, "service show api")
+    assert all(word in text for word in ("idle_timeout", "3d", "on_recovery", "priority"))
+
+    state = box.consensus.state
+    opened = Explanation(
+        "opened", "redirect", "", service="api", node=state.nodes[B].number, headers=(Header("tcp", {}),)
+    )
+    meaning = explanation_message(ADDRESS, PacketQuery(C, 1, A, 8000, "tcp"), opened, state).meaning
+    assert f"{B} is a backup with priority 2; on_recovery ends" in meaning
+    assert "idle_timeout resets the connection after 3d" in meaning
+
+    await ctl(box, f"member add api {A} --no-backup")
+    assert serving(box, "api") == {A}
 
 
 async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(box):

@@ -120,7 +120,12 @@ class FlowClassifier:
         if has_changes:
             self._explain_departures(rules)
         self._decisions.clear()
-        if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
+        if (
+            has_changes
+            or rules.newly_failed(before)
+            or rules.may_end_backups(before)
+            or rules.may_move_udp(before, self._staying)
+        ):
             self._staying.clear()  # The scan finds them again.
             return True
         return False

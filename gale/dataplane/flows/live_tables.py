@@ -4,11 +4,13 @@ With floating addresses the tables also hold copies of other load balancers' flo
 which flows are this load balancer's own.
 """
 
+import math
 import struct
 import time
 from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
@@ -53,6 +55,8 @@ class FlowTables:
     maps: Maps
     settings: DataplaneSettings
     view: Callable[[], View] = View
+    share_kill: Callable[[Any, str], None] | None = None
+    """With floating addresses, this is FlowTransfer.share_kill."""
 
     @property
     def has_l4(self) -> bool:
@@ -98,6 +102,15 @@ class FlowTables:
         return self._forwards(entry.floating) and (
             not source or self._forwards(self.program.maps["sources"][source].floating)
         )
+
+    def held_s(self, listener: int, source: int) -> float:
+        """Return for how long a flow's replies have been coming to this load balancer, or 0 if they go to another."""
+        floating = self.program.maps["sources"][source].floating if source else 0
+        floating = floating or self.maps.directory.entries[listener].floating
+        if floating in (0, ROUTED):
+            return math.inf
+        lease, now_ns = self.program.maps["leases"][floating], time.monotonic_ns()
+        return float((now_ns - lease.since) / 1e9 if now_ns < lease.until else 0)
 
     def source(self, listener: ListenerEntry, number: int) -> str:
         """Return the address that the node of a flow sees as its client's, or an empty text if it is unknown.

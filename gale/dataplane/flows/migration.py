@@ -116,8 +116,19 @@ class EntryConverter:
 class TableMigration:
     """A TableMigration copies one table, `flows` or `returns`, in one or more runs."""
 
-    def __init__(self, old: BpfMap, new: BpfMap, program: Program, changes: FingerprintChanges | None = None) -> None:
-        """`program` is the new packet path. `changes` is None if it has the same secrets as the old one."""
+    def __init__(
+        self,
+        old: BpfMap,
+        new: BpfMap,
+        program: Program,
+        changes: FingerprintChanges | None = None,
+        idle_timeouts_s: Mapping[int, int] | None = None,
+    ) -> None:
+        """`program` is the new packet path. `changes` is None if it has the same secrets as the old one.
+
+        `idle_timeouts_s` has the `idle_timeout` of each listener that has one.
+        """
+        self._idle_timeouts_s = idle_timeouts_s or {}
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
         self._converter = EntryConverter(old.Leaf, new.Leaf)
@@ -222,7 +233,8 @@ class TableMigration:
         gone, must not take that entry from a live flow.
         """
         has_node = not is_ipv6(bytes(path.client)) or (path.number, generation_of(path.word)) in (self._changes or {})
-        return has_node and not is_port_reusable(path.word, path.protocol, now)
+        idle_timeout_s = self._idle_timeouts_s.get(path.listener, 0)
+        return has_node and not is_port_reusable(path.word, path.protocol, now, idle_timeout_s)
 
     def _first_indexes(self, entries: Sequence[tuple[int, Any]]) -> list[int]:
         """Return the first index that each entry may have in the new table."""

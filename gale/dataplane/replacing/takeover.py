@@ -313,7 +313,9 @@ class HotRestart:
             }
             changes = fingerprint_changes(nodes, old.secrets, self.program)
         return {
-            name: TableMigration(old.maps[name], self.program.maps[name], self.program, changes)
+            name: TableMigration(
+                old.maps[name], self.program.maps[name], self.program, changes, self.maps.directory.idle_timeouts_s
+            )
             for name in TABLES
             if name in old.maps and name not in self.adopted
         }

@@ -1,10 +1,12 @@
 """Converts the data plane's counters and packet explanations to and from the messages of the API."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
 
 from gale.config.reading import ip_address
+from gale.core.services.keys import duration_text
+from gale.core.services.service import RESET, Service
 from gale.core.state import ClusterState
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -79,12 +81,29 @@ def explanation_message(
         names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
         why = "has more connections, or takes none now" if balance != "hash" else "takes no connections now"
         message.meaning += f"; the slot's owner {next(names, f'#{answer.passed_over}')} {why}"
+    if service is not None and answer.headers:
+        message.meaning = "; ".join(
+            (message.meaning, *_lifetime_remarks(state, service, answer.node, question.protocol))
+        )
     if service and service.check and (service.check.dialogue or service.check.body):
         message.meaning += f"; the service's check is {service.check}"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)
     return message
+
+
+def _lifetime_remarks(state: ClusterState, service: Service, number: int | None, protocol: str) -> Iterator[str]:
+    """Say whether a flow's member is a backup, and what will end the flow."""
+    node = next((node for node in state.nodes.values() if number in node.numbers), None)
+    for member in state.members_of(service, node) if node else ():
+        if member.number == number and member.priority:
+            yield f"{member.name} is a backup with priority {member.priority}"
+            if service.on_recovery == RESET:
+                yield "on_recovery ends its flows when a better member returns"
+    if service.idle_timeout_ms:
+        end = "resets the connection" if protocol == "tcp" else "ends the flow"
+        yield f"idle_timeout {end} after {duration_text(service.idle_timeout_ms)} without a packet"
 
 
 def explanations_to_dicts(messages: Iterable[pb.Explanation]) -> list[dict[str, Any]]:
