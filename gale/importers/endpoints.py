@@ -41,6 +41,7 @@ class EndpointPlanner:
         machine: Machine,
         public: str,
         floating: Sequence[str],
+        vips: Sequence[VrrpAddress],
         services: Sequence[ForeignService],
         notes: PlanNotes,
     ) -> None:
@@ -48,7 +49,9 @@ class EndpointPlanner:
         self._public = public
         self._notes = notes
         self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
+        self._interfaces = {**machine.interface_with, **{vip.address: vip.interface for vip in vips if vip.interface}}
         self._others = [address for address in machine.interface_with if address not in self._own]
+        self._others += [vip.address for vip in vips if vip.address not in (*self._own, *self._others)]
         self._served = _Ports()
         self._named = _Ports()  # Some service binds these ports on a specific address.
         self._count = 0
@@ -105,7 +108,7 @@ class EndpointPlanner:
 
     def _difference(self, endpoint: BoundAddress) -> str:
         """Return advice if some of the endpoint's clients would arrive where gale does not serve them."""
-        interface = endpoint.interface or self._machine.interface_with.get(endpoint.address)
+        interface = endpoint.interface or self._interfaces.get(endpoint.address)
         if interface and interface != self._public:
             return (
                 f"gale serves it to clients that arrive on {self._public}: add {interface} to net_interface_public,"

@@ -24,8 +24,8 @@ _HTTP = (Effect.LOST, f"{_CONTENT}, so it cannot answer, redirect, refuse or rou
 _LIMITS = (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight")
 _LOGS = (
     Effect.DIFFERS,
-    "gale logs connections in a format and a file of its own: read them with gale-ctl flows history, or set"
-    " connection_log.journal",
+    "with log = true, gale logs connections in a format and a file of its own: read them with gale-ctl flows history,"
+    " or set connection_log.journal",
 )
 _SEES_CLIENT = "servers see the client's address with proxy_protocol, or in mode l3 or l2"
 _SELECTS = (Effect.LOST, "gale can only accept and reject connections, by the client's address")
@@ -65,7 +65,8 @@ PROXY = by_keyword(
             "set-tos", "set-mark", "set-nice", "set-priority-class", "set-priority-offset"
         ),
         _STATS: "stats",
-        _UNLIMITED: "maxconn, backlog, fullconn",
+        _UNLIMITED: "backlog, fullconn",
+        (Effect.DIFFERS, "gale does not limit a service's connections, so the servers get all of them"): "maxconn",
         (Effect.NOTHING, "gale has no queue, and tries another node if one does not answer"): "timeout, contimeout",
         (Effect.DIFFERS, "gale has one idle_timeout for all phases of a connection"): """timeout client-fin,
             timeout server-fin, timeout http-request, timeout http-keep-alive""",
@@ -183,11 +184,13 @@ def has_counterpart(words: tuple[str, ...]) -> bool:
     match words:
         case ("bind" | "server" | "default-server" | "default_backend" | "server-template" | "dispatch", *_):
             return True
-        case ("mode", "tcp") | ("disabled",) | ("balance",) | ("balance", "source") | ("balance", "hash", "src"):
+        case (
+            ("mode", "tcp" | "http") | ("disabled",) | ("balance",) | ("balance", "source") | ("balance", "hash", "src")
+        ):
             return True
         case ("balance", algorithm, *_):
             return _BALANCED.get(algorithm.partition("(")[0]) == ""
-        case ("option", "allbackups") | ("no", "option", "allbackups") | ("stick", _, "src"):
+        case ("option", "allbackups") | ("no", "option", "allbackups") | ("stick", "on" | "match", "src"):
             return True
         case ("timeout", "check" | "client" | "server" | "tunnel", _) | ("clitimeout" | "srvtimeout", _):
             return True
@@ -203,6 +206,8 @@ def difference(words: tuple[str, ...]) -> Advice | None:
             return Effect.DIFFERS, _BALANCED.get(algorithm.partition("(")[0], _HASHED)
         case ("cookie" | "appsession", *_):
             return Effect.DIFFERS, "gale reads no cookies: it keeps a client on one node by its address instead"
+        case ("stick", "store-request" | "store-response", *_):
+            return Effect.NOTHING, "it only fills a table, and chooses no server"
         case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
             return (
                 Effect.DIFFERS,

@@ -28,7 +28,8 @@ class Line:
 
     @property
     def text(self) -> str:
-        return " ".join(self.words)
+        """Return the line for a note, without the password of a statistics page."""
+        return " ".join(self.words[:2] if self.words[:2] == ("stats", "auth") else self.words)
 
 
 @dataclass(slots=True)

@@ -38,6 +38,13 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
             ledger.note(line.number, line.text, advice, Effect.LOST)
         else:
             entries += ((server, options) for server in servers(ledger, line, settings, options))
+    if len(entries) > 1 and (cause := _lost_test(settings, entries)):
+        advice = (
+            "gale cannot run this test, which may be what finds the one server that takes writes: replace it by a check"
+            " that gale has, and import again"
+        )
+        ledger.note(backend.head.number, f"{cause} of {backend.title}", advice, Effect.LOST)
+        entries = []
     is_limited = any("maxconn" in options for _, options in entries)
     one_server = settings.one_server or (settings.balance == "first" and not is_limited)
     active = tuple(server for server, _ in entries if not server.priority)
@@ -71,6 +78,16 @@ def _server_lines(
         elif line.words[0] in SERVER_KEYWORDS:
             first_option = 4 if line.words[0] == "server-template" else 3
             yield line, server_options(ledger, line, line.words[first_option:], inherited)
+
+
+def _lost_test(settings: Settings, entries: Sequence[_Entry]) -> str:
+    """Name the test that decides which servers get clients and that gale cannot run, if there is one."""
+    options = {option for _, given in entries for option in given}
+    if "check" in options and settings.rules.incomplete:
+        return "an expect rule"
+    if "check" in options and settings.rules.kind == "external-check":
+        return "external-check"
+    return next((option for option in ("agent-check", "track") if option in options), "")
 
 
 def _header_version(options: Mapping[str, str]) -> int:

@@ -88,6 +88,8 @@ class Settings:
             case ("balance", *algorithm):
                 self.balance = " ".join(algorithm)
                 self.balance_line = line.number
+            case ("stick", "store-request" | "store-response", *_):
+                pass  # Only `stick on` and `stick match` read the table.
             case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
                 self.one_server = True
             case ("cookie" | "appsession", *_):

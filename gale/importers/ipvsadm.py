@@ -16,6 +16,7 @@ from gale.importers.scheduling import (
     NO_SCTP,
     ONE_MODE,
     ONE_PACKET,
+    PERSISTENCE,
     UNCHECKED,
     scheduled,
     scheduler,
@@ -140,6 +141,8 @@ def _add_service(
     if different:
         ledger.note(number, f"-s {name}", different, Effect.DIFFERS)
     ledger.keep(number)
+    if "--persistent" in options:
+        ledger.note(number, "-p", PERSISTENCE, Effect.DIFFERS)
     affinity = by_client or "--persistent" in options
     virtual[key] = _Virtual(number, BoundAddress(number, host, *span, protocol), affinity, name)
 

@@ -18,6 +18,7 @@ from gale.importers.scheduling import (
     IP_IN_IP,
     NO_SCTP,
     ONE_MODE,
+    PERSISTENCE,
     SCHEDULERS,
     UNCHECKED,
     scheduled,
@@ -168,9 +169,10 @@ def _service(
     affinity, different = scheduler(algorithm, [child.keyword for child in block.all(*FLAGS)])
     for child in block.all("lb_algo", "lvs_sched") if different else ():
         child.ledger.note(child.line, child.text, different, Effect.DIFFERS)
-    affinity |= (
-        bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
-    )
+    if block.all("persistence_timeout", "persistence_granularity") and block.word("persistence_timeout") != "0":
+        affinity = True
+        for child in block.all("persistence_timeout"):
+            child.ledger.note(child.line, child.text, PERSISTENCE, Effect.DIFFERS)
     keys = Service("", mode=mode, affinity="client" if affinity else "none")
     protocol = endpoints[0].protocol
     block.take("sorry_server_inhibit")

@@ -64,7 +64,7 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     services = [service for service, _ in usable]
     vips = [vip for file in files for vip in file.vips]
     floating = tuple(floating_addresses(vips, services, sources, notes))
-    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], services, notes)
+    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], vips, services, notes)
     planner = _Planner(endpoints, members, notes)
     for service, servers in usable:
         planner.add(service, servers)

@@ -16,6 +16,7 @@ UNCHECKED = (
     "nothing checks this server today, but gale does, with a TCP connection to the server's own address: if it does not"
     " listen there, give it another check"
 )
+PERSISTENCE = "gale picks a client's server by a hash of its address, without a time limit, and remembers no choice"
 DEFAULT_SCHEDULER = "wlc"
 SCHEDULERS = ("rr", "wrr", "lc", "wlc", "lblc", "lblcr", "sh", "mh", "dh", FAILOVER, "ovf", "sed", "nq", "twos")
 _UNWEIGHTED = ("rr", "lc")  # These only tell a weight of 0 from all others.
@@ -50,6 +51,11 @@ def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0)
     if service.keys.mode == "l4":
         advice = "servers see the load balancer's address in mode l4, and no longer the client's"
         ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
+        if not service.keys.idle_timeout_ms:
+            advice = (
+                "IPVS forgets idle TCP after 15 minutes and UDP after 5, and gale has other defaults: set idle_timeout"
+            )
+            ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
     if name in _UNWEIGHTED:
         servers = tuple(replace(server, weight=min(server.weight, 1)) for server in service.servers)
         service = replace(service, servers=servers)

@@ -25,6 +25,7 @@ from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
+from gale.importers.remarks import remarks
 from gale.linux.netlink.interfaces import local_addresses
 
 STDIN = "-"
@@ -33,10 +34,6 @@ _HEADINGS = {
     Effect.DIFFERS: "different with gale",
     Effect.NOTHING: "not needed",
 }
-_FOR_ALL = (
-    "this machine's firewall does not protect them: copy its rules into allow and deny",
-    "a client that is denied, or finds no healthy server, gets no refusal and waits for its own timeout",
-)
 
 
 @click.command("import")
@@ -94,7 +91,7 @@ def import_(
         sys.exit(1)
     text = lb_toml(planned)
     _require_valid(text)
-    for advice in _FOR_ALL:
+    for advice in remarks(planned):
         click.echo(f"for all services: {advice}", err=True)
     if planned.opens_control_plane:
         click.echo(

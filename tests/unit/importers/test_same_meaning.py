@@ -14,6 +14,7 @@ from gale.core.services.service import Service
 from gale.importers import ImportContext, InputFile, read
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan
+from gale.importers.remarks import remarks
 from gale.lb.addresses import api_listen_addresses, node_listen_addresses
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
 
@@ -297,3 +298,52 @@ def test_the_file_has_no_service_beyond_the_imported_ones(first: str) -> None:
     result = listen("server a 10.0.0.1\nlisten default\nbind :5432\nserver b db-2.example.com", first)
     wanted = [replace(service, nodes=()).validated() for service in result.services]
     assert [replace(service, nodes=()) for service in loaded(result).shared.services] == wanted
+
+
+@pytest.mark.parametrize(
+    ("lines", "options"),
+    [
+        ("option tcp-check\ntcp-check expect string-lf %[srv_name]", ""),
+        ("option external-check", ""),
+        ("", "agent-check agent-port 9"),
+        ("", "track other/a"),
+    ],
+)
+def test_no_pool_is_imported_without_the_test_that_may_find_its_primary(lines: str, options: str) -> None:
+    result = listen(f"{lines}\n{SERVER} {options}\nserver b 10.0.0.2:80 check {options}")
+    assert (result.services, any("takes writes" in note.advice for note in result.notes)) == ((), True)
+    assert listen(f"{lines}\n{SERVER} {options}").services
+
+
+def test_a_table_that_is_only_filled_makes_no_client_stick() -> None:
+    lines = f"balance leastconn\nstick store-request src\n{SERVER}"
+    assert (only(listen(lines)).affinity, only(listen(lines)).balance) == ("none", "least_connections")
+    assert only(listen(f"{lines}\nstick match src")).affinity == "client"
+
+
+def test_a_vrrp_address_on_another_interface_is_reported_where_it_is_served() -> None:
+    vrrp = "".join(f"vrrp_instance {n} {{\ninterface em{n}\nvirtual_ipaddress {{ 192.0.2.{n} }}\n}}\n" for n in (1, 2))
+    for second, advice in (
+        ("192.0.2.2:81", "add em2 to net_interface_public"),
+        (":81", "none at 192.0.2.1, 192.0.2.2"),
+    ):
+        haproxy = imported("haproxy", f"listen a\nbind 192.0.2.1:80\nbind {second}\n{SERVER}")
+        result = plan([haproxy, imported("keepalived", vrrp)], ELSEWHERE)
+        assert [note.lines for note in result.notes if advice in note.advice] == [(3,)]
+
+
+def test_limits_and_times_that_gale_lacks_are_reported_as_different() -> None:
+    assert different(listen(f"maxconn 50\n{SERVER}")) == {3}
+    assert 2 in different(virtual("persistence_timeout 50\nlb_algo sh\nlb_kind DR"))
+    assert any("set idle_timeout" in note.advice for note in virtual("").notes)
+
+
+def test_remarks_depend_on_the_services() -> None:
+    plain, other = (" ".join(remarks(result)) for result in (virtual(""), listen(f"{SERVER} send-proxy")))
+    assert [word in plain for word in ("HTTP/1.1", "PROXY", "keepalives")] == [False] * 3
+    assert [word in other for word in ("HTTP/1.1", "PROXY", "keepalives")] == [False, True, True]
+    assert "HTTP/1.1" in " ".join(remarks(listen(f"option httpchk\n{SERVER}")))
+
+
+def test_the_password_of_a_statistics_page_is_in_no_note() -> None:
+    assert "secret" not in str(listen(f"stats auth admin:secret\n{SERVER}").notes)
