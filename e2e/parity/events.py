@@ -11,7 +11,7 @@ from functools import partial
 
 from e2e.parity.connections import Greeted, Request, probe_server
 from e2e.parity.outcomes import FIRST, SPARE
-from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, HAProxy
+from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import POLL_S, PRODUCTS, Trial
 from e2e.waiting import STARTS_WITHIN_S, until
@@ -89,6 +89,11 @@ def command_haproxy(trial: Trial, command: str) -> None:
         assert not trial.peer.run_admin_command(
             command.format(f"{trial.allocation.name}-{service}/{trial.allocation.name}")
         )
+
+
+def point_name_at_spare(trial: Trial) -> None:
+    trial.stage.dns.serve({trial.allocation.hostname: [SPARE_ADDRESS]})
+    trial.wait_for(SPARE)
 
 
 def drain(trial: Trial) -> None:

@@ -38,6 +38,7 @@ class Settings:
     spare_port: bool = False  # The spare server is addressed at ports where the first one does not listen.
     other_port: bool = False  # The first server is addressed at its other ports.
     swapped: bool = False  # The service without a PROXY header gets one, and the other way round.
+    by_name: bool = False  # The first server is addressed by its host name, which HAProxy follows in DNS.
     moved: bool = False  # Clients connect to other ports.
     header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
     shared: bool = False  # The spare server is no backup, and shares the connections with the first one.
@@ -52,6 +53,10 @@ class Allocation:
     first_port: int
     services: tuple[int, ...]
 
+    @property
+    def hostname(self) -> str:
+        return f"{self.name}.test"
+
     def port(self, service: int, settings: Settings) -> int:
         return self.first_port + service + 5 * settings.moved
 
@@ -60,7 +65,7 @@ class Allocation:
         port = HEADER_PORT if sends_header(service, settings) else PLAIN_PORT
         ports = (port + OTHER_PORTS * settings.other_port, port + SPARE_PORTS * settings.spare_port)
         ports = (DATABASE_PORT, DATABASE_PORT) if service == DATABASE else ports
-        first = [(self.name, self.address, ports[0], False)] * settings.first
+        first = [(self.name, self.hostname if settings.by_name else self.address, ports[0], False)] * settings.first
         return first + [("spare", SPARE_ADDRESS, ports[1], settings.first and not settings.shared)] * settings.spare
 
 
@@ -77,6 +82,7 @@ class Peer:
     def __init__(self, lab: Lab, folder: Path, allocation: Allocation, settings: Settings) -> None:
         self.folder, self.allocation = folder, allocation
         self.address = str(lab.topology.instance(PEER_MACHINE).public)
+        self.dns_address = str(lab.topology.instance(PEER_MACHINE).private)
         self.to_import = folder / f"{allocation.name}.cfg"
         self.write(settings)
         self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
@@ -112,11 +118,13 @@ class HAProxy(Peer):
         lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
         lines += ["defaults", "mode tcp", "timeout connect 30s", "timeout client 30m", "timeout server 30m"]
         lines += ["frontend statistics", "mode http", f"bind {self.folder}/statistics", "stats enable"]  # It needs one.
+        lines += ["resolvers lab", f"nameserver lab {self.dns_address}:53"] * settings.by_name
         for service in self.allocation.services if settings.served else ():
             lines += [f"listen {self.allocation.name}-{service}", f"bind :{self.allocation.port(service, settings)}"]
             lines += ["option httpchk GET /ready"] * settings.page + settings.lines.splitlines()
             for name, address, port, is_backup in self.allocation.servers(service, settings):
                 words = [f"server {name} {address}:{port} check", settings.options]
+                words += ["resolvers lab init-addr none"] * (address == self.allocation.hostname)
                 words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
                 lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
         self._publish("\n".join(lines) + "\n")

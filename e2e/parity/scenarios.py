@@ -77,6 +77,7 @@ SCENARIOS = [
     planned("reload", change(), WORKS, FIRST),
     planned("server removed", change(first=False), WORKS, SPARE),
     planned("server removed with shutdown-sessions", change(first=False), WORKS, SPARE, RESETTING),
+    planned("address changed in DNS", events.point_name_at_spare, WORKS, SPARE, Settings(spare=False, by_name=True)),
     planned("server's port changed", change(other_port=True), WORKS, OTHER_PORT, Settings(spare=False)),
     planned("PROXY header switched", change(swapped=True), WORKS, FIRST),
     Scenario("PROXY header changed to version 1", events.send_text_header, WORKS, FIRST),

@@ -23,9 +23,9 @@ service_argument = click.argument("service", shell_complete=complete_service)
 def member() -> None:
     """Add, remove and drain the members (backends) of a service.
 
-    Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name or a
-    server's IPv4 address. The rest of the service is not changed. If two operators change a service at the same time,
-    both changes take effect. `config undo` reverts a change.
+    Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name, a
+    server's IPv4 address, or dns+HOST for all addresses of a host name. The rest of the service is not changed. If two
+    operators change a service at the same time, both changes take effect. `config undo` reverts a change.
 
     These commands work whoever owns the service. If it comes from lb.toml, the change survives restarts and reloads,
     but the file is not modified; with enforce_single_configuration the command is refused. If it has another owner, the
@@ -78,8 +78,9 @@ async def add(
 ) -> CommandResult:
     """Add members to a service.
 
-    NODE is a node's name or a server's IPv4 address. New members get traffic once they have passed their health checks.
-    If the service already has the member, only the keys that you give are changed.
+    NODE is a node's name, a server's IPv4 address, or dns+HOST for all addresses of a host name. New members get
+    traffic once they have passed their health checks. If the service already has the member, only the keys that you
+    give are changed.
 
     \b
     Example:

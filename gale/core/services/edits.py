@@ -116,6 +116,8 @@ def find_members(state: ClusterState, service: str, name: str) -> list[MemberSta
     """Return the members of a service that "NODE" or "NODE:PORT" stands for."""
     node, _, port = name.partition(":")
     names, configured = names_of(state, node), state.shared.by_name.get(service)
+    if answer := state.answers.get(state.shared.hostname_of(node)):
+        names = names.union(*(names_of(state, server.address) for server in answer.servers))
     members = state.members_of(configured) if configured else []
     on_node = (
         candidate

@@ -9,7 +9,7 @@ from gale.config.services import shared_config
 from gale.core.commands import Announce, Resolve
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change
-from gale.core.services.edits import Edit, edited, node_removal
+from gale.core.services.edits import Edit, edited, find_members, node_removal
 from gale.core.services.failed_members import UNRESOLVED, absent_members
 from gale.core.services.keys import InvalidKeyError
 from gale.core.services.validation import Reserved
@@ -70,6 +70,8 @@ def test_every_address_is_a_member_and_the_configuration_keeps_the_name(form: st
     assert log.serving("web") == [ONE, TWO, THREE]
     edit(log, "drain", "pool" if nodes else f"dns+{HOST}")
     assert log.serving("web") == []
+    awaited = find_members(log.state, "web", "pool" if nodes else f"dns+{HOST}")
+    assert [member.state for member in awaited] == ["draining"] * 3
 
     assert not log.set(owner=owner, whole=True)
     assert log.state.answers == {}
