@@ -8,10 +8,14 @@ from e2e.parity.connections import TCP_KINDS, FileDownload, Flow
 from e2e.parity.events import change, for_udp, page_answers
 from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, OTHER_PORT, REFUSED, SPARE, UNANSWERED
 from e2e.parity.products import Settings
-from e2e.parity.server import ENDED, WORKS
+from e2e.parity.server import ENDED, PAGE_PORT, WORKS
 from e2e.parity.trial import Scenario
 
 SHUTDOWN = "on-marked-down shutdown-sessions"
+DIALOGUE = rf"""option tcp-check
+tcp-check connect port {PAGE_PORT}
+tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
+tcp-check expect rstring state=[0-9]00"""
 PORT_CHECK = Settings(page=False)
 RESETTING = Settings(options=SHUTDOWN)
 without_database = partial(Scenario, kinds=TCP_KINDS)
@@ -43,6 +47,11 @@ SCENARIOS = [
         REFUSED,
         Settings(spare=False, options=SHUTDOWN),
     ),
+    # The status 201 would pass, so only the rule can fail these two.
+    planned(
+        "failed match on the body", page_answers(201), WORKS, SPARE, Settings(lines="http-check expect string =200")
+    ),
+    planned("failed tcp-check", page_answers(201), WORKS, SPARE, Settings(page=False, lines=DIALOGUE)),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
     planned(

@@ -130,7 +130,9 @@ class Server:
                 status, delay_s = answer
                 self.record("check", checker)
         time.sleep(float(delay_s))
-        sock.sendall(f"HTTP/1.1 {status} Status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
+        body = f"state={status}"
+        head = f"HTTP/1.1 {status} Status\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        sock.sendall((head + body).encode())
 
     def serve(self, sock: socket.socket, reader: BinaryIO) -> None:
         port, number = sock.getsockname()[1], next(self.numbers)

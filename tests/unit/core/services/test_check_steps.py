@@ -1,8 +1,10 @@
 """Tests the keys of checks that send and expect: their rules, their secrets, and their way through the log."""
 
+import msgspec
 import pytest
 
 from gale.codec.fields import from_message, to_message
+from gale.config import node
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, first_version, from_table, to_table
 from gale.core.services.service import check_text
@@ -28,6 +30,11 @@ def test_a_check_survives_the_log_and_an_export_and_shows_no_secret(keys: dict[s
     shown = f"{check} {check.steps} {check_text(check)} {check_text(check, True)} {check.on(80).at('10.0.0.1')}"
     assert "Sesame" not in shown
     assert b"Sesame".hex() not in shown
+
+
+@pytest.mark.parametrize("keys", [{"tcp": 6379, "protocol": "redis", "password": "a"}, {"udp": 53}, CHECKS[2]])
+def test_gale_node_takes_the_same_keys(keys: dict[str, object]) -> None:
+    assert keys.items() <= to_table(node._check(msgspec.convert(keys, node.Health))).items()
 
 
 def test_another_password_is_another_check() -> None:
