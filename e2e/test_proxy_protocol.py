@@ -197,8 +197,11 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
             lab.kill(gone)
             faults.isolate(gone)
             until(partial(missing_new_holder, lab, gone), within_s=20)
-        for connection in (*with_header, *without_header, *half_open[:4]):
-            ask(connection)
+        # A half-open connection that the new holder has missed needs the node's next SYN/ACK after the client's data.
+        # The node sends its last one after 31 seconds, so no connection may wait for another.
+        survivors = *with_header, *without_header, *half_open[:4]
+        with ThreadPoolExecutor(len(survivors)) as threads:
+            list(threads.map(ask, survivors))
         visit_all(lab)
 
 
