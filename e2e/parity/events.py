@@ -20,6 +20,7 @@ from gale.lab import processes
 Event = Callable[[Trial], None]
 FOREVER_S = 3_600
 BURST = 6
+IDLE_S = 30
 
 
 def eventually(holds: Callable[[], object], what: str) -> None:
@@ -80,6 +81,10 @@ def still_up(trial: Trial) -> str | None:
     first = [row for row in rows if row["svname"] == trial.allocation.name]
     assert len(first) == len(trial.allocation.services)
     return next((row["pxname"] for row in first if not row["status"].startswith("DOWN")), None)
+
+
+def outlast_idle_timeout(trial: Trial) -> None:
+    time.sleep(IDLE_S)
 
 
 def command_haproxy(trial: Trial, command: str) -> None:

@@ -6,7 +6,7 @@ import signal
 import socket
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from e2e.labs import UP_WITHIN_S
@@ -38,6 +38,7 @@ class Settings:
     spare_port: bool = False  # The spare server is addressed at ports where the first one does not listen.
     other_port: bool = False  # The first server is addressed at its other ports.
     swapped: bool = False  # The service without a PROXY header gets one, and the other way round.
+    last_backup: bool = False  # The first server's remaining ports are an unchecked backup, after all other servers.
     by_name: bool = False  # The first server is addressed by its host name, which HAProxy follows in DNS.
     moved: bool = False  # Clients connect to other ports.
     header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
@@ -126,6 +127,10 @@ class HAProxy(Peer):
                 words = [f"server {name} {address}:{port} check", settings.options]
                 words += ["resolvers lab init-addr none"] * (address == self.allocation.hostname)
                 words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
+                lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
+            if settings.last_backup:
+                port = self.allocation.servers(service, replace(settings, other_port=not settings.other_port))[0][2]
+                words = [f"server last {self.allocation.address}:{port} backup"]
                 lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
         self._publish("\n".join(lines) + "\n")
 

@@ -1,10 +1,11 @@
 """Lists the scenarios of the parity suite. docs/contributing/TESTING.md explains how to add one."""
 
+from dataclasses import replace
 from functools import partial
 
 from e2e.parity import events
 from e2e.parity.backends import Nginx
-from e2e.parity.connections import TCP_KINDS, FileDownload, Flow
+from e2e.parity.connections import TCP_KINDS, Download, FileDownload, Flow, Greeted, Idle, Request, Transaction, Upload
 from e2e.parity.events import change, for_udp, page_answers
 from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, OTHER_PORT, REFUSED, SPARE, UNANSWERED
 from e2e.parity.products import Settings
@@ -18,6 +19,9 @@ tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
 tcp-check expect rstring state=[0-9]00"""
 PORT_CHECK = Settings(page=False)
 RESETTING = Settings(options=SHUTDOWN)
+ON_BACKUP = Settings(spare=False, other_port=True, last_backup=True, lines="http-check expect status 404")
+"""Connections begin on a backup, because the regular server fails its check until the health page changes."""
+IDLE_TIMEOUT = Settings(lines=f"timeout client {events.IDLE_S}s\ntimeout server {events.IDLE_S}s")
 without_database = partial(Scenario, kinds=TCP_KINDS)
 """The scenarios share one PostgreSQL, so events that stop a server's program leave it out."""
 planned = partial(Scenario, planned=True)
@@ -72,6 +76,21 @@ SCENARIOS = [
     ),
     planned(
         "disable-on-404", page_answers(404), WORKS, SPARE, Settings(lines="http-check disable-on-404", options=SHUTDOWN)
+    ),
+    without_database("failed check with two backups", page_answers(503), WORKS, SPARE, Settings(last_backup=True)),
+    without_database("better server returns", page_answers(404), WORKS, OTHER_PORT, ON_BACKUP),
+    without_database(
+        "better server returns with shutdown-backup-sessions",
+        page_answers(404),
+        ENDED,
+        OTHER_PORT,
+        replace(ON_BACKUP, options="on-marked-up shutdown-backup-sessions"),
+    ),
+    Scenario(
+        "idle timeout", events.outlast_idle_timeout, ENDED, FIRST, IDLE_TIMEOUT, (Idle, Request, Greeted, Transaction)
+    ),
+    Scenario(
+        "idle timeout of busy connections", events.outlast_idle_timeout, WORKS, FIRST, IDLE_TIMEOUT, (Download, Upload)
     ),
     planned("drain", events.drain, WORKS, SPARE, RESETTING),
     Scenario("server banned", events.ban_server, ENDED, SPARE),
