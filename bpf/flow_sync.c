@@ -307,7 +307,7 @@ static __always_inline void end_imported(const struct return_path *remote, bool 
         !is_for_client(path, &remote->client, remote->client_port, remote->listener))
         return;
     if (is_killed) {
-        struct kill_request request = {.word = word, .place = index};
+        struct kill_request request = {.word = word, .place = index, .ending = ADDRESS_MOVED};
 
         CALL(kill_flow, &request);
         return;

@@ -334,6 +334,8 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
     bool syn = packet->tcp_flags & TCP_SYN; /* A SYN reads no table here, because open_plain() reads both. */
     struct flow_match match;
 
+    if (unlikely(listener->options & LOGGED))
+        return UNDECIDED; /* connection_log.c has to see the packet. */
     if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &match))) {
         index = NO_INDEX;
         if (!syn) {

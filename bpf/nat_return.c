@@ -207,6 +207,8 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
         uses_proxy_protocol(listener))
         return UNDECIDED; /* proxy_protocol_return.c has to see the segment first. */
+    if (packet->on_fast_path && unlikely(listener->options & LOGGED))
+        return UNDECIDED; /* connection_log.c has to see the packet. */
     if (ttl_of(packet, version) <= 1)
         return TTL_EXPIRED;
     check_return_route(&reply, dry_run);

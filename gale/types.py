@@ -88,6 +88,8 @@ class LocalStatus:
     # This says why it announces no routes. It is empty if it does, and None if gale never announces routes.
     unannounced: str | None = None
     doubted: tuple[str, ...] = ()  # These nodes run gale-node, but this load balancer also probes them.
+    # These count the records of the connection log: "written", "dropped" and "not_in_journal".
+    connection_records: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def problems(self) -> dict[str, str]:

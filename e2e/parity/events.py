@@ -1,11 +1,13 @@
 """Implements the events of the scenarios. Each returns only after it has confirmed that the event happened."""
 
 import csv
+import json
 import re
 import signal
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -13,9 +15,10 @@ from e2e.parity.connections import Greeted, Request, probe_server
 from e2e.parity.outcomes import FIRST, SPARE
 from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
-from e2e.parity.trial import POLL_S, PRODUCTS, Trial
+from e2e.parity.trial import GALE, PEER, POLL_S, PRODUCTS, Trial
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
+from tests.timeouts import WAIT_S
 
 Event = Callable[[Trial], None]
 FOREVER_S = 3_600
@@ -160,6 +163,43 @@ def for_udp(*command: str, **changes: object) -> Event:
 def change(**changes: object) -> Event:
     """Edit these fields of Settings in the peer's file, and reload both products."""
     return lambda trial: trial.reconfigure(**changes)
+
+
+def compare_logs(trial: Trial) -> None:
+    """Check that both products log a connection once, with its server and the bytes that the client has received."""
+
+    def fetch(product: str) -> tuple[int, int]:
+        path = trial.path(product, HEADER)
+        with path.socket() as sock, sock.makefile("rb") as reader:
+            sock.settimeout(WAIT_S)
+            sock.connect((path.address, path.port))
+            sock.sendall(b"GET /name\r\n")
+            return sock.getsockname()[1], len(reader.read())
+
+    def logged_by_peer(port: int) -> list[tuple[str, int]]:
+        line = rf"{trial.client_address}:{port} \[\S+\] \S+ \S+/(\S+) \S+ (\d+) "
+        return [(server, int(size)) for server, size in re.findall(line, (trial.peer.folder / "peer").read_text())]
+
+    def logged_by_gale(port: int) -> list[tuple[str, int]]:
+        client = f"{trial.client_address}:{port}"
+        shown = trial.gale.ctl("flows", "history", "--client", client, "--output", "json", codes=(0, 1))
+        records = (
+            [record for part in json.loads(shown)["load_balancers"] for record in part["connections"]] if shown else []
+        )
+        return [(record["member"], record["bytes_out"]) for record in records if record["ended_by"] == "server_closed"]
+
+    def is_logged(product: str, read_log: Callable[[int], list[tuple[str, int]]]) -> bool:
+        """Try a new connection each time, because an address that moves on a busy machine splits gale's record."""
+        with suppress(OSError):
+            port, size = fetch(product)
+            for _ in range(5):
+                time.sleep(2 * POLL_S)
+                if records := read_log(port):
+                    return records == [(trial.allocation.name, size)]
+        return False
+
+    until(lambda: None if is_logged(PEER, logged_by_peer) else "HAProxy's record", STARTS_WITHIN_S, POLL_S)
+    until(lambda: None if is_logged(GALE, logged_by_gale) else "gale's record", STARTS_WITHIN_S, POLL_S)
 
 
 def overflow_accept_queue(trial: Trial) -> None:

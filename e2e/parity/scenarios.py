@@ -125,6 +125,7 @@ SCENARIOS = [
     ),
     Scenario("service's port changed", change(moved=True), WORKS, FIRST),
     Scenario("service removed", change(served=False), WORKS, REFUSED),
+    Scenario("connection log", events.compare_logs, WORKS, FIRST, Settings(lines="log stdout local0\noption tcplog")),
     Scenario("full accept queue", events.overflow_accept_queue, WORKS, FIRST, kinds=()),
     udp("UDP: crash", events.crash, SPARE, SPARE),
     udp("UDP: crash without a check", events.crash, SPARE, SPARE, PORT_CHECK),

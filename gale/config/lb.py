@@ -19,6 +19,7 @@ from gale.config.reading import (
     InterfaceName,
     IPv4Text,
     Port,
+    Size,
     Table,
     TlsFiles,
     WebAddress,
@@ -114,6 +115,13 @@ class State(Table, frozen=True):
     directory: str = "/var/lib/gale"
 
 
+class ConnectionLogKeys(Table, frozen=True):
+    """This is the table [connection_log], which says where the records of services with `log = true` go."""
+
+    max_size: Size = Size(256_000_000)
+    journal: bool = False
+
+
 class Web(Table, frozen=True):
     """This is the table [web], which says where metrics, health and the status page are served over HTTP."""
 
@@ -158,6 +166,7 @@ class LbFile(Table, frozen=True):
     floating_address: tuple[dict[str, Any], ...] = ()
     node: tuple[Any, ...] = ()
     state: State = State()
+    connection_log: ConnectionLogKeys = ConnectionLogKeys()
     web: Web = Web()
     api: Api = Api()
     tls: LbTls | None = None
@@ -216,6 +225,7 @@ class LbConfig:
     pinned: frozenset[str] = frozenset()
     # If this is true, the log holds the list of load balancers, and `quorum` has only this one and its first contacts.
     managed: bool = False
+    connection_log: ConnectionLogKeys = field(default_factory=ConnectionLogKeys)
 
     @property
     def version(self) -> FileVersion:
@@ -359,6 +369,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
         managed=managed,
+        connection_log=file.connection_log,
         wireguard=read_wireguard(
             path,
             private.wireguard,

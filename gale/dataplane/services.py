@@ -154,6 +154,8 @@ def _options(service: Service, port: int) -> ListenerOption:
         options |= ListenerOption.PROXY_PROTOCOL
     if service.header_version == 1:
         options |= ListenerOption.PROXY_TEXT
+    if service.log:
+        options |= ListenerOption.LOGGED
     if port in service.ports_in_ranges:
         options |= ListenerOption.IN_RANGE
     if service.balance == "least_connections":

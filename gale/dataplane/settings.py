@@ -27,6 +27,8 @@ ROUTED = 255
 PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 MODES = {"l2": 2, "l3": 3, "l4": 4}
 """These are the values of `enum mode` in bpf/abi.h."""
+LOG = "log"
+"""Programs have room for the connection log only if they are loaded with this feature."""
 
 
 class ListenerOption(IntFlag):
@@ -37,6 +39,7 @@ class ListenerOption(IntFlag):
     LEAST_CONNECTIONS = 2
     ROUND_ROBIN = 4
     PROXY_TEXT = 8  # Together with PROXY_PROTOCOL, this selects version 1 of the header.
+    LOGGED = 16
     IN_RANGE = 128
 
 
@@ -71,8 +74,9 @@ class Listener:
 
 
 def required_features(listeners: Collection[Listener]) -> set[str]:
-    """Return what the programs must be loaded with for these listeners: their modes, and "IPv6" if they use it."""
-    return {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
+    """Return what the programs must be loaded with for these listeners: their modes, "IPv6" and LOG."""
+    features = {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
+    return features | {LOG for listener in listeners if listener.options and ListenerOption.LOGGED in listener.options}
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,7 @@ from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from gale.dataplane.host.neighbour_retrans import fast_neighbour_retries, restore_neighbour_retries
 from gale.dataplane.host.setup import detach
@@ -60,6 +61,7 @@ from gale.lb.checks.outlier_detection import OutlierDetection
 from gale.lb.checks.path_mtu import PathMtuCheck
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
+from gale.lb.connection_log.recorder import ConnectionLog
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
@@ -288,6 +290,10 @@ class LoadBalancerDaemon:
                 lambda: self._programs().connection_counts, lambda: self._programs().balanced_tables(), self._clock
             )
         )
+        self._connection_log = ConnectionLog(
+            self._kernel_records, config.state_directory, lambda: self._config.connection_log
+        )
+        controller.features.append(self._connection_log)
         if self._wireguard:
             controller.features.append(self._wireguard)
         if self._join_port:
@@ -320,6 +326,7 @@ class LoadBalancerDaemon:
             describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
             unheld=lambda: self._unassigned_addresses.found,
             join_point=self._join_port.point if self._join_port else None,
+            history=self._connection_log,
             backups=StateBackups(
                 self._controller, self._config.state_directory, self._config.reserved, self._require_possible
             ),
@@ -345,6 +352,11 @@ class LoadBalancerDaemon:
     def _programs(self) -> BpfDataplane:
         """Return the data plane that forwards now. It is another one after the programs have been replaced."""
         return self._dataplane.inspection
+
+    def _kernel_records(self) -> KernelRecords | None:
+        """Return the connection log's records in the kernel, unless other programs may be forwarding."""
+        programs = self._programs()
+        return programs.flows.records if programs.attachment and not programs.is_replaced else None
 
     def _handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
         return self._programs().handshake_counts(service)

@@ -70,6 +70,9 @@ REPAIRED = Family(
 REFUSED = Family("gale_refused_total", "Connections and calls that were refused.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")
 ENDED = Family("gale_flows_ended_total", "Open flows that this load balancer has ended, by reason.", ("reason",))
+RECORDS = Family(
+    "gale_connection_log_records_total", "Records of the connection log, by what has become of them.", ("outcome",)
+)
 AWAITING_RESET = Family(
     "gale_flows_awaiting_reset", "Ended connections that are not reset yet because their server does not respond."
 )
@@ -203,6 +206,8 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield REFUSED, [((port,), count) for port, count in snapshot.refused.items()]
     yield KILLED, one(snapshot.killed)
     yield ENDED, [((str(reason),), snapshot.ended.get(reason, 0)) for reason in Reason]
+    outcomes = ("written", "dropped", "not_in_journal")
+    yield RECORDS, [((outcome,), local.connection_records.get(outcome, 0)) for outcome in outcomes]
     yield AWAITING_RESET, one(snapshot.awaiting_reset)
     if snapshot.certificate_ends_s is not None:
         yield CERTIFICATE, one(snapshot.certificate_ends_s)

@@ -17,6 +17,7 @@ from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
+from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
@@ -38,6 +39,7 @@ class FlowAdmin:
         self.tables = tables
         self._pinned = pinned
         self.ender = FlowEnder(tables)
+        self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False

@@ -105,6 +105,10 @@ class FlowEnder:
         for number, node in left_behind.items():
             self._classifier.node_changed(number, node)
 
+    @property
+    def classifier(self) -> FlowClassifier:
+        return self._classifier
+
     def close(self) -> None:
         self.scans.stop()
         self.idle_scans.stop()
@@ -257,7 +261,8 @@ class FlowEnder:
         indexes, now = list(endings), jiffies.now()
         is_own = cache(tables.is_own)
         for first in range(0, len(indexes), KILLED_AT_ONCE):
-            for index in tables.kill(part, indexes[first : first + KILLED_AT_ONCE]):
+            reasons = {index: endings[index].reason for index in indexes[first : first + KILLED_AT_ONCE]}
+            for index in tables.kill(part, reasons):
                 own = self._finish(part.entry(index), endings[index], is_own, now, scan)
                 if own and index in requests:
                     requests[index].count += 1

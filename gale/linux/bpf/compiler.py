@@ -57,6 +57,7 @@ PARTS = (
     "nat_fast.c",
     "kill.c",
     "flow_sync.c",
+    "connection_log.c",
     "dsr.c",
     "public.c",
     "private.c",

@@ -87,6 +87,8 @@ def explanation_message(
         )
     if service and service.check and (service.check.dialogue or service.check.body):
         message.meaning += f"; the service's check is {service.check}"
+    if service is not None and service.log and answer.verdict in ("opened", "forwarded", "returned"):
+        message.meaning += "; the connection is logged"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)
