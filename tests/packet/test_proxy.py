@@ -102,6 +102,15 @@ def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, da
     assert flow.established
 
 
+def test_a_header_in_a_bare_ack_is_kept_for_retransmission_until_it_is_acknowledged(flow: Flow) -> None:
+    flow.answered()
+    flow.client()
+    ((_, pending),) = flow.balancer.table("pending_headers").entries()
+    assert bytes(pending.header)[: pending.size] == flow.header
+    flow.node("A", FIRST)
+    assert not flow.balancer.table("pending_headers").items()
+
+
 def test_the_duplicate_ack_for_a_full_segment_fetches_the_header(flow: Flow) -> None:
     flow.answered()
     assert flow.node("A", flow.start).verdict == "proxy_awaited", (
