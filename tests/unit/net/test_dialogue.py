@@ -115,7 +115,7 @@ async def test_a_pattern_that_would_backtrack_for_ever_ends_and_runs_outside_the
         type(compiled), "search", lambda _, data: threads.append((len(data), threading.get_ident())) or search(data)
     )
     async with server(b"x" * 60_000) as port:
-        assert "xxx" in await problem(tcp=port, steps=[{**PING, "expect_regex": "^(x+x+)+y"}])
+        assert "x" * 10 in await problem(tcp=port, steps=[{**PING, "expect_regex": "^(x+x+)+y"}])
     assert max(threads)[1] != threading.get_ident()
 
 
