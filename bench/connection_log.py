@@ -44,6 +44,8 @@ from gale.lb.connection_log.segments import segment_paths
 
 RATE = 20_000
 STEP_S = 0.05
+BURST_S = 0.5
+"""Connections are sent in bursts this far apart, because each test run of an XDP program first waits for the kernel."""
 FIN = 0x01
 TCP, UDP = Family(4, "tcp"), Family(4, "udp")
 PACKETS = 20_000
@@ -123,16 +125,16 @@ async def settle(log: ConnectionLog, expected: int) -> None:
 
 async def steady_rate(rig: Rig, seconds: int) -> Figures:
     """Log RATE connections a second, and fail unless the files have exactly one record for each."""
-    total, per_step = RATE * seconds, round(RATE * STEP_S)
+    total, per_burst = RATE * seconds, round(RATE * BURST_S)
     list_connections(rig, total)
     with recorder(rig) as (log, directory):
         began_s, cpu_s = time.monotonic(), time.process_time()
-        for first in range(0, total, per_step):
+        for first in range(0, total, per_burst):
             before_s = time.thread_time()
-            send_connections(rig, first, per_step)
+            send_connections(rig, first, per_burst)
             cpu_s += time.thread_time() - before_s  # Forwarding is not the recorder's work.
             log.step(ClusterState())
-            await asyncio.sleep(max(0.0, began_s + (first + per_step) / RATE - time.monotonic()))
+            await asyncio.sleep(max(0.0, began_s + (first + per_burst) / RATE - time.monotonic()))
         sending_s = time.monotonic() - began_s
         await settle(log, total)
         delay_s, recorder_s = time.monotonic() - began_s - sending_s, time.process_time() - cpu_s

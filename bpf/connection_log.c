@@ -90,14 +90,18 @@ static __always_inline __u8 ending_of_vanished(const struct logged_flow *logged,
  * Complete the record of a flow that is over, and move it to `finished`. Return false if that map is full. The record's
  * start is its key there, so two CPUs that finish it at the same moment leave one copy.
  */
-long finish_record(struct logged_key *key) {
-    struct logged_flow *logged = key ? logged_flows.lookup(key) : NULL;
+long finish_record(struct logged_key *wanted) {
+    if (!wanted)
+        return true;
+
+    struct logged_key key = *wanted; /* Linux 6.1 does not accept a function's argument as the key of a map. */
+    struct logged_flow *logged = logged_flows.lookup(&key);
 
     if (!logged)
         return true;
 
     struct connection_record *record = &logged->record;
-    __u64 identity = record->start ^ flow_hash(&key->client, key->client_port, key->listener);
+    __u64 identity = record->start ^ flow_hash(&key.client, key.client_port, key.listener);
 
     if (!record->ending && is_closed(logged))
         record->ending = logged->first;
@@ -105,7 +109,7 @@ long finish_record(struct logged_key *key) {
         record->ending = ending_of_vanished(logged, bpf_ktime_get_ns());
     if (finished.update(&identity, record))
         return false;
-    logged_flows.delete(key);
+    logged_flows.delete(&key);
     return true;
 }
 
@@ -147,8 +151,9 @@ long start_record(struct log_step *step) {
         .isn = step->isn,
         .source = step->source,
     };
+    struct logged_key key = step->key;
 
-    return !logged_flows.update(&step->key, &logged);
+    return !logged_flows.update(&key, &logged);
 }
 
 /*
@@ -322,7 +327,11 @@ static __always_inline void log_killed(const struct return_path *path, __u64 wor
 
 /* Finish the record with this key if its flow is over. */
 long sweep_record(struct logged_key *key) {
-    struct logged_flow *logged = key ? logged_flows.lookup(key) : NULL;
+    if (!key)
+        return 0;
+
+    struct log_step step = {.key = *key};
+    struct logged_flow *logged = logged_flows.lookup(&step.key);
 
     if (!logged)
         return 0;
@@ -330,7 +339,6 @@ long sweep_record(struct logged_key *key) {
     struct connection_record *record = &logged->record;
     const struct listener *listener = listener_at(key->listener);
     const struct lease *lease = lease_of_flow(listener, logged->source);
-    struct log_step step = {.key = *key};
     bool present =
         CALL(describe_logged_flow, &step) && step.node == record->node && step.source_port == record->source_port;
     bool expired = present && is_expired(step.word, record->protocol, key->listener, (__u32)bpf_jiffies64());
