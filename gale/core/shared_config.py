@@ -220,7 +220,7 @@ class SharedConfig:
                 probed_ports = {
                     member.port or service.target_port
                     for service, member in self.members_on(name, address, services)
-                    if "tcp" in service.protocols
+                    if "tcp" in service.protocols or listed.check.udp
                 }
             machine = tuple(map(listed.check.on, sorted(probed_ports)))
         checks: dict[str, SharedCheck] = {}

@@ -1,7 +1,7 @@
 """Stores the addresses of host names in the state, and says which addresses a server may have."""
 
 from collections.abc import Mapping
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 
 from gale.core.commands import Resolve
 from gale.core.dns.expansion import NAME_PREFIX_MAX, expanded, in_use
@@ -19,6 +19,9 @@ EVENTS_MAX = 20  # One command records events for this many names.
 def why_unusable(text: str) -> str:
     """Return why no server can have this address, or an empty string. Raises ValueError if it is no address."""
     address = ip_address(text)
+    # Versions of Python classify these differently, and all load balancers must come to the same result.
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return "an IPv4-mapped address"
     if address.is_loopback:
         return "a loopback address"
     if address.is_link_local or "%" in text:

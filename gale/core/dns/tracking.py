@@ -147,6 +147,11 @@ class NameTracker:
             if 2 * count != len(addresses):
                 counts = f"{count} IPv4 and {len(addresses) - count} IPv6 addresses"
                 warnings.append(f"{self.name} has {counts}, and a server of an IPv6 service needs one of each")
+            if count > 1 or len(addresses) > 2:
+                warnings.append(
+                    f"{self.name}: gale guesses which IPv4 and IPv6 addresses belong together, so IPv6 clients may"
+                    " reach a server that has failed or is drained: give each server its own name"
+                )
         return Finding(answer, warning="; ".join(warnings))
 
 

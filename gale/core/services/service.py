@@ -293,7 +293,8 @@ class Service:
         connections.
         """
         check = member.check or self.check
-        if not check and ("tcp" in self.protocols or (default_check and not default_check.needs_port)):
+        suits_udp = default_check and (default_check.udp or not default_check.needs_port)
+        if not check and ("tcp" in self.protocols or suits_udp):
             check = default_check or (TCP if self.own_port(member) else None)
         return _check_on_port(check, member.port or self.target_port) if check else None
 

@@ -16,6 +16,7 @@ from gale.codec.changes import PART_BYTES
 from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
+from gale.core import connection_log
 from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
 from gale.core.membership import MEMBERS_MAX
@@ -307,6 +308,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     documented = {name: version for name, version, _ in rows(DOCS / "UPGRADING.md", "| file | version | since |")}
     magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
+    magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
 

@@ -199,9 +199,10 @@ def test_only_a_name_that_dns_denies_for_long_loses_its_addresses(failure: Reply
 
 def test_unusable_and_surplus_records_are_left_out_with_a_warning() -> None:
     leader = Leader(mode="l2", addresses=["203.0.113.1"])
-    special = ("127.0.0.1", "0.0.0.0", "224.0.0.1", "169.254.0.1", "255.255.255.255", "::1", "fe80::1", "::ffff:1:1")
+    special = ("127.0.0.1", "0.0.0.0", "224.0.0.1", "169.254.0.1", "255.255.255.255", "::1", "fe80::1", "::ffff:a01:1")
     assert leader.hear(Reply((A, *special), 1)) == [A]
     assert all(address in leader.finding.warning for address in special)
+    assert "::ffff:a01:1 (an IPv4-mapped address)" in leader.finding.warning
     own = next(iter(leader.log.state.load_balancers)).partition(":")[0]
     assert leader.hear(Reply((A, own), 1)) == [A]
     kept = leader.hear(Reply((A, *(f"10.0.9.{host}" for host in range(200))), 1))
@@ -217,6 +218,8 @@ def test_ipv6_addresses_stay_with_their_servers() -> None:
     assert leader.hear(Reply((B,), 1)) == [B]
     assert "no usable IPv6 address" in leader.finding.problem
     assert leader.hear(Reply((B, "fd00::1"), 1)) == [B, "fd00::1"]
+    assert leader.finding.warning == ""
     assert leader.hear(Reply((A, B, "fd00::1", "fd00::2"), 1)) == [A, "fd00::2", B, "fd00::1"]
+    assert "gale guesses which IPv4 and IPv6 addresses belong together" in leader.finding.warning
     for _ in range(5):
         assert leader.hear(Reply((A, B), 1, lacks_ipv6=True)) == [A, "fd00::2", B, "fd00::1"]

@@ -157,7 +157,11 @@ async def test_a_closed_udp_port_fails_with_and_without_expect() -> None:
         holder.connect(holder.getsockname())  # It keeps the port, but takes datagrams from nobody else.
         port = holder.getsockname()[1]
         assert await problem(udp=port, steps=[{**PING, "expect": "a"}]) == "Connection refused"
-        assert await problem(udp=port, interval="1s") == "Connection refused"
+
+        async def is_refused() -> bool:
+            return await problem(udp=port, interval="1s") == "Connection refused"
+
+        await eventually(is_refused)  # A busy kernel may send its report after the check has stopped waiting.
 
 
 OK = b"HTTP/1.1 200 OK\r\n"

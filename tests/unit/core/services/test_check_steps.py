@@ -9,6 +9,7 @@ from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, first_version, from_table, to_table
 from gale.core.services.service import check_text
 from gale.rpc.v1.state_pb2 import HealthCheck
+from tests.unit.core.services.test_services import file_of
 
 CHECKS = [
     {"protocol": "redis", "role": "master", "user": "me", "password": "Sesame"},
@@ -80,3 +81,10 @@ def test_what_cannot_work_is_refused_without_its_secret(keys: dict[str, object],
         from_table(Check, keys)
     assert message in str(refusal.value)
     assert "Sesame" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("address", [{"address": "10.1.0.1"}, {}], ids=["listed", "with gale-node"])
+def test_the_udp_check_of_a_node_runs_at_the_port_of_a_udp_service(address: dict[str, str]) -> None:
+    node = {"name": "ns", "check": {"protocol": "dns", "query": "example.com"}, **address}
+    shared = file_of({"name": "dns", "port": 53, "protocols": ["udp"]}, node=[node])
+    assert [check.udp for check in shared.requirements("ns", "10.1.0.1").machine] == [53]
