@@ -90,6 +90,12 @@ def outlast_idle_timeout(trial: Trial) -> None:
     time.sleep(IDLE_S)
 
 
+def reach_idle_timeout(trial: Trial) -> None:
+    """Wait for the resets. On a busy machine the address may lose its holder, and then gale's time starts again."""
+    outlast_idle_timeout(trial)
+    until(trial.unended_connection, STARTS_WITHIN_S, POLL_S)
+
+
 def command_haproxy(trial: Trial, command: str) -> None:
     """Send a command for the first server of each service. HAProxy answers only when it refuses."""
     assert isinstance(trial.peer, HAProxy)

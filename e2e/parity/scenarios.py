@@ -87,7 +87,7 @@ SCENARIOS = [
         replace(ON_BACKUP, options="on-marked-up shutdown-backup-sessions"),
     ),
     Scenario(
-        "idle timeout", events.outlast_idle_timeout, ENDED, FIRST, IDLE_TIMEOUT, (Idle, Request, Greeted, Transaction)
+        "idle timeout", events.reach_idle_timeout, ENDED, FIRST, IDLE_TIMEOUT, (Idle, Request, Greeted, Transaction)
     ),
     Scenario(
         "idle timeout of busy connections", events.outlast_idle_timeout, WORKS, FIRST, IDLE_TIMEOUT, (Download, Upload)

@@ -110,6 +110,13 @@ class Trial:
             started.append(connection)
         return started
 
+    def unended_connection(self) -> str | None:
+        """Name a connection whose client has not seen its end yet."""
+        for (product, cell), connections in self._connections.items():
+            if any(connection.state == HANGS for connection in connections):
+                return f"the end of the connection {cell} through {product}"
+        return None
+
     def begin(self) -> None:
         """Open the connections, cause the event, and watch. The thread must be in the client's network namespace."""
         self.wait_for(FIRST)

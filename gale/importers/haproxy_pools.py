@@ -38,7 +38,8 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
             ledger.note(line.number, line.text, advice, Effect.LOST)
         else:
             entries += ((server, options) for server in servers(ledger, line, settings, options))
-    if len(entries) > 1 and (cause := _lost_test(settings, entries)):
+    has_template = any(line.words[0] == "server-template" for line in backend.lines)
+    if (len(entries) > 1 or has_template) and (cause := _lost_test(settings, entries)):
         advice = (
             "gale cannot run this test, which may be what finds the one server that takes writes: replace it by a check"
             " that gale has, and import again"

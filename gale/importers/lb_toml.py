@@ -5,6 +5,7 @@ from typing import Any
 
 from gale.config.services import IN_PUBLIC
 from gale.config.writing import to_toml
+from gale.core.services.keys import duration_text
 from gale.core.services.service import Service
 from gale.core.shared_config import table_of
 from gale.importers.addresses import milliseconds
@@ -46,9 +47,7 @@ def _in_large_units(value: Any, key: str = "") -> Any:
         return list(map(_in_large_units, value))
     if key not in ("timeout", "interval", "slow_start", "idle_timeout"):
         return value
-    duration_ms = milliseconds(value)
-    units = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
-    return next((f"{duration_ms // size}{unit}" for unit, size in units if duration_ms % size == 0), value)
+    return duration_text(milliseconds(value))
 
 
 def _other_ports(services: Iterable[Service]) -> dict[str, int]:

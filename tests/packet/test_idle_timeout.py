@@ -1,6 +1,6 @@
 """Test how a service's `idle_timeout` changes the expiry of flows in the packet path.
 
-test_ending_flows.py has the resets, and test_flow_sync.py has what happens with a floating address.
+The parity suite has the resets, and test_flow_sync.py has what happens with a floating address.
 """
 
 from dataclasses import replace

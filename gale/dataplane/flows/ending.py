@@ -16,7 +16,8 @@ import asyncio
 import socket
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -86,6 +87,7 @@ class FlowEnder:
         self.idle_scans = Job(self._scan_idle, retry_s=RETRY_S)
         self._idle_directory: Directory | None = None  # The idle scans are planned for these listeners.
         self._idle_timeouts_s: Mapping[int, int] = {}
+        self._is_swapping = False
         self._late_scan_s: float | None = None  # when the extra scan for late copies is due
         self._clients_until_s: float | None = None  # Scans look up clients until one of them has begun after this time.
         self._log_limiter = LogRateLimiter("further ended flows were not logged: see gale-ctl flows resets")
@@ -155,6 +157,16 @@ class FlowEnder:
             if self._idle_timeouts_s != before:
                 self.idle_scans.request()
         self.idle_scans.start()
+
+    @contextmanager
+    def swapping(self) -> Iterator[None]:
+        """End no idle connections while new programs take over, because their packets may not update these tables."""
+        self._is_swapping = True
+        try:
+            yield
+        finally:
+            self._is_swapping = False
+            self.idle_scans.request()
 
     async def kill(self, choice: FlowChoice, cause: str) -> int:
         """End the flows that an operator has chosen, and return their number. Raises DataplaneError."""
@@ -227,6 +239,8 @@ class FlowEnder:
         try:
             for part in table_slices(tables.program.maps["returns"]):
                 self._plan_idle_scans()
+                if self._is_swapping:
+                    return
                 if tables is not self._tables or timeouts_s != self._idle_timeouts_s:
                     self.idle_scans.request()
                     return

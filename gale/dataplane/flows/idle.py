@@ -56,7 +56,8 @@ class IdleSearch:
             if flags_of(word) & (established | ended) != established:
                 continue
             left_s = limit_s(listener, sources[index] if sources else 0) - idle_seconds(word, now)
-            if left_s <= 0:
+            # The process may have stalled after it read the slice, which makes active connections look idle.
+            if left_s <= 0 and part.has_had_no_packet(index):
                 endings[index] = _cause(self._timeouts_s[listener])
             elif left_s < self._next_s:
                 self._next_s = left_s

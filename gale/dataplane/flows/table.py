@@ -111,6 +111,10 @@ class TableSlice:
         """Tell whether an entry of the live table is still the flow that it was when its word was read."""
         return same_version(self.words[index], self._live_words[index])
 
+    def has_had_no_packet(self, index: int) -> bool:
+        """Tell whether an entry of the live table still has the word that was read, including its timestamp."""
+        return self.words[index] == self._live_words[index]
+
     def empty(self, index: int) -> None:
         """Free an entry of the live table without its lock. This is only safe if no packet can find it any more."""
         self._live_words[index] = emptied(self._live_words[index])

@@ -313,6 +313,7 @@ def test_no_pool_is_imported_without_the_test_that_may_find_its_primary(lines: s
     result = listen(f"{lines}\n{SERVER} {options}\nserver b 10.0.0.2:80 check {options}")
     assert (result.services, any("takes writes" in note.advice for note in result.notes)) == ((), True)
     assert listen(f"{lines}\n{SERVER} {options}").services
+    assert not listen(f"{lines}\nserver-template db 3 db-1.example.com:80 check {options}").services
 
 
 def test_a_table_that_is_only_filled_makes_no_client_stick() -> None:
