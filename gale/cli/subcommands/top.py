@@ -63,8 +63,7 @@ async def top(session: Session, interval: float) -> None:
 
     The view has load balancers, services, nodes and verdicts. The busiest come first, and as many are shown as fit on
     the terminal. A wide one also shows packet rates and bars. Problems are listed below the first line. Open
-    connections
-    are counted in mode l4 only. Press q or Ctrl-C to quit.
+    connections are counted in mode l4 only. Press q or Ctrl-C to quit.
 
     This needs a terminal. For files and pipes, use `gale-ctl counters --watch`.
     """

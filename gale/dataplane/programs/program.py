@@ -51,6 +51,11 @@ PINNED_CONNECTIONS = 1 << 17
 another number forgets the connections that the previous programs have pinned.
 """
 
+LOGGED_FLOWS_MAX = 1 << 22
+"""The connection log has room for at most this many open connections.
+
+One system call walks all buckets of a nearly empty hash map, and gale-lb's event loop waits for that every second.
+"""
 FINISHED_RECORDS = 1 << 18
 """This many records of the connection log can wait for gale-lb after their flows have been replaced."""
 
@@ -279,7 +284,7 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "FLOW_ENTRIES": FLOW_ENTRIES_PER_FLOW * flows,
         "RETURN_ENTRIES": RETURN_ENTRIES_PER_FLOW * flows,
         "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
-        "LOGGED_FLOWS": RETURN_ENTRIES_PER_FLOW * settings.flows if LOG in modes else 1,
+        "LOGGED_FLOWS": min(RETURN_ENTRIES_PER_FLOW * settings.flows, LOGGED_FLOWS_MAX) if LOG in modes else 1,
         "FINISHED_RECORDS": FINISHED_RECORDS if LOG in modes else 1,
     }
 

@@ -3,12 +3,12 @@
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from gale.conditions import ConditionTracker
 from gale.config.lb import ConnectionLogKeys
@@ -35,6 +35,8 @@ SHOWN_S = 60.0
 UNWRITABLE = Condition("connection_log_disk")
 DROPPING = Condition("connection_log_drops", severity=Severity.WARNING, log_changes=False)
 JOURNAL_LIMITED = Condition("connection_log_journal", severity=Severity.WARNING)
+
+T = TypeVar("T")
 
 
 class _Outcome(NamedTuple):
@@ -110,8 +112,8 @@ class ConnectionLog(Feature):
         try:
             async with asyncio.timeout(SEARCH_S), self._searching:
                 if kernel := self._kernel():
-                    await run_steps(search.add_batches(kernel.peek()), PAUSE_S)
-                else:
+                    await run_steps(search.add_batches(self._while_current(kernel, kernel.peek())), PAUSE_S)
+                if kernel is None or self._kernel() is not kernel:
                     problem = "open and recent connections are missing, because new programs are being loaded"
                 if self._queued:
                     await asyncio.shield(asyncio.wrap_future(self._queued[-1]))
@@ -137,19 +139,28 @@ class ConnectionLog(Feature):
         self._conditions.report(DROPPING.because(dropped if "dropped" in recent else ""))
         self._conditions.report(JOURNAL_LIMITED.because(limited if "not_in_journal" in recent else ""))
 
+    def _while_current(self, kernel: KernelRecords, parts: Iterator[T]) -> Iterator[T]:
+        """Stop reading the kernel once its programs are being replaced.
+
+        They then no longer know which flows exist, and the descriptors of their maps are about to be closed and reused.
+        """
+        for part in parts:
+            yield part
+            if self._kernel() is not kernel:
+                return
+
     def _collect(self) -> WaitingSteps[None]:
         """Finish the records of the flows that are over, and queue all finished ones for the disk."""
         kernel = self._kernel()
         if kernel is None:
             return
-        for _ in kernel.sweep():
-            yield None
-            if self._kernel() is not kernel:  # These programs no longer know which flows exist.
-                return
+        yield from self._while_current(kernel, kernel.sweep())
+        if self._kernel() is not kernel:
+            return
         previous_ms, self._collected_ms = self._collected_ms, time.time_ns() // 1_000_000
         dropped = kernel.take_dropped()
         self._count("dropped", dropped)
-        for batch in kernel.take_finished():
+        for batch in self._while_current(kernel, kernel.take_finished()):
             if batch or dropped or self._unrecorded:
                 self._queued.append(self._thread.submit(self._store, batch, dropped, previous_ms, self._keys()))
                 dropped = 0

@@ -73,6 +73,7 @@ class Search:
         oldest = min(paths, default=1)
         for key in [key for key in indexes if key[0] < oldest]:
             del indexes[key]
+        began_ms = 0
         for number, path in reversed(paths.items()):
             if len(self._ended) > self._limit:
                 return
@@ -84,9 +85,10 @@ class Search:
             except (OSError, ValueError) as error:
                 self._result.problems.append(f"{path}: {getattr(error, 'strerror', error)}")
                 continue
-            if index and oldest > 1:
+            if index:
                 began_ms = index.span.written_ms
-                self._result.deleted_before_ms = began_ms if began_ms > self._query.since_ms else 0
+        if oldest > 1 and began_ms > self._query.since_ms:  # Only a search that has reached the end knows this time.
+            self._result.deleted_before_ms = began_ms
 
     async def _add_segment(self, number: int, path: Path, indexes: Indexes) -> SegmentIndex | None:
         """Search one segment, and return its index. A segment without batches has none."""

@@ -5,6 +5,7 @@ import socket
 from collections.abc import AsyncIterator, Iterator
 from ipaddress import ip_network
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -127,6 +128,26 @@ async def test_the_oldest_records_make_room_and_a_search_says_so(machine: Machin
     assert not result.connections
     assert result.deleted_before_ms > EPOCH_MS
     assert clients(await machine.log.search(Query(clients=ip_network("10.1.0.29")), 10)) == ["10.1.0.29"]
+    await machine.store(*(batch(record(f"10.2.0.{number}", 1, 2) * 1_000) for number in range(2)))
+    stopped_early = await machine.log.search(Query(), 1)
+    assert (stopped_early.more, stopped_early.deleted_before_ms) == (True, 0)
+
+
+async def test_the_maps_of_replaced_programs_are_not_read(tmp_path: Path, machine: Machine) -> None:
+    def read_until_replaced() -> Iterator[Batch]:
+        current.clear()
+        yield batch(record("10.1.0.1", 1, 2))
+        reads_after_replacement.append(1)
+
+    reads_after_replacement: list[int] = []
+    kernel = Mock(peek=read_until_replaced, take_finished=read_until_replaced, sweep=tuple, take_dropped=int)
+    current = [kernel]
+    log = ConnectionLog(lambda: current[0] if current else None, tmp_path, ConnectionLogKeys)
+    assert "new programs are being loaded" in (await log.search(Query(), 10)).problems[0]
+    current.append(kernel)
+    await eventually(lambda: log.step(ClusterState()) or log.counts["written"])
+    log.close()
+    assert not reads_after_replacement
 
 
 async def test_lost_records_are_reported_also_after_a_restart(
