@@ -18,6 +18,7 @@ tcp-check connect port {PAGE_PORT}
 tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
 tcp-check expect rstring state=[0-9]00"""
 PORT_CHECK = Settings(page=False)
+REDIS_CHECK = Settings(page=False, lines="option redis-check", options=f"port {PAGE_PORT}")
 RESETTING = Settings(options=SHUTDOWN)
 ON_BACKUP = Settings(spare=False, other_port=True, last_backup=True, lines="http-check expect status 404")
 """Connections begin on a backup, because the regular server fails its check until the health page changes."""
@@ -56,6 +57,7 @@ SCENARIOS = [
         "failed match on the body", page_answers(201), WORKS, SPARE, Settings(lines="http-check expect string =200")
     ),
     planned("failed tcp-check", page_answers(201), WORKS, SPARE, Settings(page=False, lines=DIALOGUE)),
+    planned("failed redis-check", page_answers(503), WORKS, SPARE, REDIS_CHECK),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
     planned(

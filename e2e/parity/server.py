@@ -10,7 +10,8 @@ header. It appends what it observes to FOLDER/observed. Files in FOLDER control 
     busy      it accepts nothing, and its accept queue is tiny
     text      it accepts only version 1 of the PROXY header
 
-The page /slow always takes a second. SIGQUIT closes the listening sockets and lets open connections finish.
+The page /slow always takes a second. The page's port also answers Redis's PING, with an error unless STATUS is 200.
+SIGQUIT closes the listening sockets and lets open connections finish.
 """
 
 import itertools
@@ -120,8 +121,10 @@ class Server:
 
     def answer_check(self, sock: socket.socket, reader: BinaryIO) -> None:
         checker, request = sock.getpeername()[0], reader.readline()
-        while (line := reader.readline()).strip():
-            pass
+        is_redis = request in (b"PING\r\n", b"*1\r\n")  # The command is one line, or an array of one word.
+        line = request
+        while line.strip() not in (b"", b"PING"):
+            line = reader.readline()
         require(line)
         status, delay_s = "200", "1" if b" /slow " in request else "0"
         with suppress(FileNotFoundError, ValueError):
@@ -130,6 +133,9 @@ class Server:
                 status, delay_s = answer
                 self.record("check", checker)
         time.sleep(float(delay_s))
+        if is_redis:
+            sock.sendall(b"+PONG\r\n" if status == "200" else b"-LOADING the data is not in memory yet\r\n")
+            return
         body = f"state={status}"
         head = f"HTTP/1.1 {status} Status\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
         sock.sendall((head + body).encode())

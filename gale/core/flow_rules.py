@@ -6,7 +6,7 @@ gale/dataplane/flows/ending.py carries the decisions out. The rules are:
 - All flows of a member end while the view lists it as failed.
 - A UDP flow also ends as soon as its member neither routes nor drains, and its next datagram opens a flow to another
   member. UDP has no end of its own, so a client that keeps sending would otherwise stay for ever.
-- With `on_recovery = "reset"`, all flows of a member end while a member with a better priority owns slots.
+- With `on_recovery = "reset"`, all flows of a member end while a healthy member with a better priority owns slots.
 - With `idle_timeout`, a TCP connection ends when it has been idle for that long.
 - Every other TCP connection goes on to its end, even if its member was removed from the service.
 """
@@ -129,7 +129,13 @@ class FlowRules:
         if configured is None or configured.on_recovery != RESET:
             return {}
         members = [member for member in self.state.members_of(configured) if member.number]
-        serving = [member for member in members if member.number in self.owners(service)]
+        owners = self.owners(service)
+        # A member also owns slots if there is no healthy one, as a last resort. That is no recovery.
+        serving = [
+            member
+            for member in members
+            if member.number in owners and member.state == "routing" and not member.last_resort
+        ]
         if not serving:
             return {}
         best = min(serving, key=lambda member: (member.priority, member.name))
@@ -194,14 +200,29 @@ class FlowRules:
 
     def may_end_backups(self, before: "FlowRules") -> bool:
         """Decide whether `on_recovery` may end flows now that it did not end before."""
-        if self.view.slots is before.view.slots and self.view.services is before.view.services:
+        if (
+            self.view.slots is before.view.slots
+            and self.view.services is before.view.services
+            and self.state.nodes is before.state.nodes
+        ):
             return False
+        resetting = [service for service in self.view.services if service.on_recovery == RESET]
+        if resetting and not self._has_first_result(before):  # A last resort can become healthy in the same slots.
+            resetting = [
+                service
+                for service in resetting
+                if (service, self.view.slots.get(service.name))
+                != (before.services.get(service.name), before.view.slots.get(service.name))
+            ]
+        return any(self._outranked(service.name) for service in resetting)
+
+    def _has_first_result(self, before: "FlowRules") -> bool:
+        """Tell whether a member's check has a result that had none before."""
         return any(
-            self._outranked(service.name)
-            for service in self.view.services
-            if service.on_recovery == RESET
-            and (service, self.view.slots.get(service.name))
-            != (before.services.get(service.name), before.view.slots.get(service.name))
+            check.result and not (key in previous.results and previous.results[key].result)
+            for name, node in self.state.nodes.items()
+            if (previous := before.state.nodes.get(name, node)) is not node
+            for key, check in node.results.items()
         )
 
     def may_move_udp(self, before: "FlowRules", staying: Iterable[tuple[str, int]]) -> bool:

@@ -16,6 +16,8 @@ from gale.core.slots import pack_weights, unpack_weights
 from gale.core.state import ClusterState
 from gale.core.view import NO_NODE, View
 
+_ROUND_LENGTH = 1 << 44  # Positions in a round are so fine that rounding them does not matter.
+
 
 def with_weights(state: ClusterState, view: View, written: View) -> View:
     """Return the view with the weights of each service that uses round robin. `written` is what the maps hold now."""
@@ -44,12 +46,15 @@ def round_of(owners: bytes, packed_weights: bytes) -> bytes:
     if sum(turns.values()) > len(owners) // 2:
         turns = _reduced(slots)
     # Each member's turns are evenly spaced, and begin at an offset of their own so that they do not come in bursts.
-    positions = (
-        ((turn + (index + 0.5) / len(turns)) / count, number)
-        for index, (number, count) in enumerate(sorted(turns.items()))
-        for turn in range(count)
-    )
-    return array("H", (number for _, number in sorted(positions))).tobytes()
+    # A turn is one integer, with its position in the round above the member's 16 bits. This runs on the event loop, and
+    # ranges of integers are built and sorted many times faster than tuples.
+    positions: list[int] = []
+    for index, (number, count) in enumerate(sorted(turns.items())):
+        spacing = _ROUND_LENGTH // count
+        offset = spacing * (2 * index + 1) // (2 * len(turns))
+        positions += range(offset << 16 | number, spacing * count << 16, spacing << 16)
+    positions.sort()
+    return array("H", [position & 0xFFFF for position in positions]).tobytes()
 
 
 def _reduced(weights: Mapping[int, int]) -> dict[int, int]:

@@ -22,10 +22,15 @@ TOO_LONG = f"it is longer than {ANSWER_MAX // 1024} KiB"
 QUOTED_MAX = 100  # A reason quotes this many bytes of an answer.
 ECHO_MIN = 4  # So many bytes in a row that an answer shares with a secret count as an echo of it.
 INLINE_WORK_MAX = 200_000  # This limits bytes times RE2's instructions, which keeps a search to a few milliseconds.
+SLOW_WORK_MIN = 100 * ANSWER_MAX  # Below this, a search takes some 60 ms at worst. Above it, it can take a second.
 QUICK_READS = 16  # After so many pieces of one answer, the check pauses between reads.
 READ_PAUSE_S = 0.01
 
-_searcher = ThreadPoolExecutor(1, "check-patterns")  # RE2 releases the interpreter's lock while it searches.
+# RE2 releases the interpreter's lock while it searches. A search cannot be interrupted, so those that may be slow have
+# their own thread, where they cannot use up the time of ordinary checks. More threads would compete with the event
+# loop.
+_searcher = ThreadPoolExecutor(1, "check-patterns")
+_slow_searcher = ThreadPoolExecutor(1, "slow-check-patterns")
 
 
 class Dialogue:
@@ -130,9 +135,11 @@ async def _passes(step: Step, answer: bytes) -> bool:
 
 async def _search(pattern: str, answer: bytes) -> "re2._Match | None":
     compiled = compile_pattern(pattern)
-    if len(answer) * compiled.programsize <= INLINE_WORK_MAX:
+    work = len(answer) * compiled.programsize
+    if work <= INLINE_WORK_MAX:
         return compiled.search(answer)
-    return await asyncio.get_running_loop().run_in_executor(_searcher, compiled.search, answer)
+    searcher = _searcher if work < SLOW_WORK_MIN else _slow_searcher
+    return await asyncio.get_running_loop().run_in_executor(searcher, compiled.search, answer)
 
 
 @lru_cache(maxsize=1_024)

@@ -161,6 +161,22 @@ def test_on_recovery_ends_the_flows_of_every_member_behind_the_one_that_serves()
     assert replaced(log) == ["two:54"], "a drained member keeps its flows when a worse one takes over"
 
 
+@pytest.mark.parametrize(("result", "expected"), [("up", ["two"]), ("down", [])])
+def test_a_last_resort_replaces_a_draining_backup_only_once_it_is_healthy(result: str, expected: list[str]) -> None:
+    log = serving()
+    backup = {"node": "two", "backup": True, "check": DNS["check"]}
+    service = {key: value for key, value in DNS.items() if key != "check"} | {"on_recovery": "reset"}
+    assert not log.set({**service, "nodes": [backup]})
+    assert not log.set({**service, "nodes": [{"node": "one", "port": 54}, backup]})
+    assert log.serving("dns") == [TWO]
+    log.put(Drain(0, "two", True))
+    assert (log.serving("dns"), replaced(log)) == ([f"{ONE}:54"], [])
+    before = rules(log)
+    log.report("one", "54", result)
+    assert replaced(log) == expected
+    assert rules(log).may_end_backups(before) == bool(expected)
+
+
 def test_turning_on_recovery_on_ends_flows_although_no_slot_moves() -> None:
     before, after = rules(ranked()), rules(ranked(on_recovery="reset"))
     assert before.view.slots == after.view.slots

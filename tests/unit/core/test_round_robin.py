@@ -31,6 +31,15 @@ def test_light_members_are_spread_between_the_turns_of_a_heavy_one() -> None:
     assert all(1 <= order[first : first + 4].count(1) <= 3 for first in range(5))
 
 
+def test_the_longest_round_gives_each_member_its_weight_and_spreads_its_turns() -> None:
+    weights = {65_535 - index: 1_000 - index for index in range(64)} | {1: 1}
+    owners = array("H", [*weights] * 1_009)[:65_536].tobytes()
+    order = array("H", round_of(owners, pack_weights(weights)))
+    assert Counter(order) == weights
+    first_quarter = Counter(order[: len(order) // 4])
+    assert all(abs(first_quarter[number] - weight / 4) < 2 for number, weight in weights.items())
+
+
 def test_only_members_with_slots_get_turns() -> None:
     """Without a quorum, a load balancer takes slots from dead members, and may give them to a backup."""
     assert turns({1: 2, 3: 1}, known={1: 2, 2: 1, 3: 1}) == [1, 1, 3]

@@ -14,7 +14,7 @@ import pytest
 
 from gale.core.checks.causes import cause_of
 from gale.core.services.check import Check
-from gale.core.services.check_steps import pattern
+from gale.core.services.check_steps import Step, pattern
 from gale.core.services.keys import from_table
 from gale.net import dialogue
 from gale.net.probe import probe
@@ -117,6 +117,27 @@ async def test_a_pattern_that_would_backtrack_for_ever_ends_and_runs_outside_the
     async with server(b"x" * 60_000) as port:
         assert "x" * 10 in await problem(tcp=port, steps=[{**PING, "expect_regex": "^(x+x+)+y"}])
     assert max(threads)[1] != threading.get_ident()
+
+
+async def test_a_slow_search_does_not_hold_up_the_search_of_an_ordinary_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow, ordinary = Step(expect_regex="a[ab]{990}c"), Step(expect_regex='"status": ?"UP"')
+    body = b" " * 65_000 + b'"status": "UP"'
+    slow_pattern, may_end = dialogue.compile_pattern(slow.expect_regex), threading.Event()
+    search = type(slow_pattern).search
+
+    def search_slowly(compiled: object, data: bytes) -> object:
+        if compiled is slow_pattern:
+            may_end.wait(2 * WAIT_S)
+        return search(compiled, data)
+
+    monkeypatch.setattr(type(slow_pattern), "search", search_slowly)
+    slow_check = asyncio.create_task(dialogue.body_problem((slow,), body))
+    try:
+        await asyncio.sleep(0)  # The slow search is submitted first.
+        assert await asyncio.wait_for(dialogue.body_problem((ordinary,), body), WAIT_S) == ""
+    finally:
+        may_end.set()
+    assert "the body fails" in await slow_check
 
 
 def test_re2_compiles_every_pattern_that_a_configuration_may_have() -> None:
