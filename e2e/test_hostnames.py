@@ -21,7 +21,7 @@ from gale.lab.clients.feed import StatusFeed
 from gale.lab.cluster import Lab
 from gale.net import resolver
 
-LAB = lenient_lab(agentless=True, nodes=2)
+LAB = lenient_lab(agentless=True, nodes=2, ipv6=True)
 Stage = tuple[Lab, DnsServer]
 pytestmark = [pytest.mark.thorough("starts a lab and a DNS server"), needs_dnsmasq]
 
@@ -74,10 +74,13 @@ def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage, monkeypatch: pyte
     netns.inside(lab.topology.instance("lb-0").namespace, lambda: asyncio.run(look_up()))
 
 
+@pytest.mark.timeout(900)
 def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, watch: StatusFeed) -> None:
     lab, dns = stage
     first, second = (str(node.private) for node in lab.topology.node_instances)
+    first6, second6 = (str(node.address("private", 6)) for node in lab.topology.node_instances)
     addresses = [lb.public for lb in lab.topology.lbs]
+    addresses6 = [f"[{lb.address('public', 6)}]" for lb in lab.topology.lbs]
 
     def ctl(line: str) -> str:
         """Repeat a command until it succeeds, because a busy cluster may be between two leaders."""
@@ -96,19 +99,28 @@ def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, w
     def status_shows(words: str) -> None:
         until(lambda: None if words in str(statuses()) else f"{words}: {statuses()}", 30, 0.1)
 
-    def served_by(*nodes: str, port: int = 8080) -> None:
+    def served_by(*nodes: str, port: int = 8080, ipv6: bool = False) -> None:
         def missing() -> str | None:
-            for address in addresses:
+            for address in addresses + addresses6 if ipv6 else addresses:
                 urls = ["--header", "Connection: close", "--max-time", "2", *[f"http://{address}:{port}/"] * 16]
-                if (seen := set(lab.run("client", ["curl", "-s", *urls], UP_WITHIN_S).stdout.split())) != set(nodes):
+                if (seen := set(lab.run("client", ["curl", "-sg", *urls], UP_WITHIN_S).stdout.split())) != set(nodes):
                     return f"answers of {nodes} at {address}: they come from {seen}"
             return None
 
         until(missing, 30, 0.2)
 
-    dns.serve({"web.test": [first, second]})
+    # The lab's service has addresses of both IP versions at first.
+    dns.serve({"web.test": [first, first6]})
     by_name = '\n[[node]]\nname = "web"\nhostname = "web.test"\n'
     edit(lab, lambda text: re.sub(r"(?s)\n\[\[node\]\]\n.*?(?=\n\[(?!\[node\]\]))", by_name, text, count=1))
+    served_by("node-0", ipv6=True)
+    dns.serve({"web.test": [second, second6]})
+    served_by("node-1", ipv6=True)
+    dns.serve({"web.test": [first, second, first6, second6]})
+    status_shows(f"no clients at all to {first}, for lack of an IPv6 address: the name has 2 A and 2 AAAA records")
+    served_by("node-1", ipv6=True)
+
+    edit(lab, lambda text: re.sub(r"(?m)^virtual_addresses = .*\n", "", text))
     status_shows(f"web-{second}")
     status_shows("an address of web.test")
     served_by("node-0", "node-1")

@@ -9,7 +9,7 @@ from gale.core.services.hostnames import DNS_PREFIX
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import NO_MEMBERS, Member, Service
 from gale.core.shared_config import SharedConfig, SharedEntry
-from gale.core.state import Answer, Server
+from gale.core.state import Answer
 
 NAME_PREFIX_MAX = 48  # With a hyphen and an IPv4 address, this makes a node's name of at most 64 characters.
 
@@ -62,11 +62,12 @@ class ExpandedConfig(SharedConfig):
                 names.setdefault(server.address, []).append(name)
         return names
 
+    @cached_property
+    def _addresses6(self) -> Mapping[str, str]:
+        return _needed_addresses6(self.source, self.answers)
+
     def _implied_node(self, address: str) -> ListedNode:
-        names = self.hostnames_by_address.get(address, ())
-        servers = (server for name in names for server in _servers(self.source, self.answers, name))
-        address6 = next((server.address6 for server in servers if server.address == address and server.address6), "")
-        return ListedNode(name=address, address=address, address6=address6, named_only=True)
+        return ListedNode(name=address, address=address, address6=self._addresses6.get(address, ""), named_only=True)
 
 
 def expanded(written: SharedConfig, answers: Mapping[str, Answer], before: SharedConfig) -> SharedConfig:
@@ -97,13 +98,17 @@ def needs_ipv6(services: list[Service]) -> bool:
     return any(service.needs_address6 or (service.mode, service.tunnel) == ("l3", "ipv6") for service in services)
 
 
-def _servers(written: SharedConfig, answers: Mapping[str, Answer], name: str) -> tuple[Server, ...]:
-    """Return a name's servers. They keep their IPv6 addresses only if a service needs those.
+def _needed_addresses6(written: SharedConfig, answers: Mapping[str, Answer]) -> dict[str, str]:
+    """Map the servers' IPv4 addresses to their IPv6 addresses, for the names whose services need those.
 
     A node that gets another IPv6 address loses its open connections, which must not happen for an unused record.
     """
-    servers = answers[name].servers if name in answers else ()
-    return servers if needs_ipv6(written.hostnames[name]) else tuple(Server(server.address) for server in servers)
+    return {
+        server.address: server.address6
+        for name, answer in sorted(answers.items())
+        for server in answer.servers
+        if server.address6 and needs_ipv6(written.hostnames[name])
+    }
 
 
 class _Expansion:
@@ -117,14 +122,16 @@ class _Expansion:
         self._guests: list[tuple[ListedNode, str]] = []
         self._by_address = {node.address: node for node in self.nodes}
         names = {node.name for node in written.nodes}
+        addresses6 = _needed_addresses6(written, answers)
         for entry in sorted(self._entries.values(), key=lambda entry: entry.name):
-            for server in _servers(written, answers, entry.hostname):
+            for server in answers.get(entry.hostname, Answer()).servers:
                 if server.address in self._by_address:
                     self._guests.append((entry, server.address))
                     continue
                 name = f"{entry.name[:NAME_PREFIX_MAX]}-{server.address}"
                 name = server.address if name in names else name
-                node = replace(entry, name=name, hostname="", address=server.address, address6=server.address6)
+                address6 = addresses6.get(server.address, "")
+                node = replace(entry, name=name, hostname="", address=server.address, address6=address6)
                 self._by_address[server.address] = node
                 self.nodes.append(node)
         self._guest_keys = {(entry.name, address) for entry, address in self._guests}

@@ -8,7 +8,7 @@ from itertools import cycle
 import pytest
 
 from gale.core.commands import Announce, Ban, Command, Resolve
-from gale.core.dns.tracking import GONE_MS, NameTracker, Reply
+from gale.core.dns.tracking import GONE_MS, RETRY_MAX_MS, NameTracker, Reply
 from gale.core.outcome import Outcome
 from gale.core.state import Answer, Server
 from gale.lb.hostnames import HostnameLookups
@@ -20,6 +20,8 @@ from tests.unit.core.dns.test_expansion import HOST, NODE, cluster, resolve
 C = "10.1.0.3"
 BY_NODE = f'{WEB}[[node]]\nname = "pool"\nhostname = "{HOST}"\n'
 BY_MEMBER = f'service = [{{ name = "web", port = 80, nodes = ["dns+{HOST}"] }}]\n'
+A6, B6 = "fd00::b", "fd00::a"  # Their order is the reverse of that of A and B.
+DUAL_STACK = 'port = 80, addresses = ["203.0.113.1", "2001:db8::1"]'
 NO_SUCH_NAME, NO_REPLY = Reply(error="no such name", is_negative=True), Reply(error="no reply")
 both_forms = pytest.mark.parametrize("file", [BY_NODE, BY_MEMBER], ids=["node", "member"])
 
@@ -211,15 +213,85 @@ def test_unusable_and_surplus_records_are_left_out_with_a_warning() -> None:
     assert resolve(cluster({"name": "web", "port": 80}, node=[NODE]), *kept).transitions
 
 
-def test_ipv6_addresses_stay_with_their_servers() -> None:
+@pytest.mark.parametrize(
+    ("reply", "words"),
+    [
+        (Reply((A6,), 1), "only IPv6 addresses"),
+        (Reply((A,), 1), "no usable AAAA record"),
+        (Reply((A, "fe80::1"), 1), "no usable AAAA record"),
+        (Reply((A,), 1, lacks_ipv6=True), "the query for AAAA records fails"),
+        (Reply((A, B, A6, B6), 1), "2 A and 2 AAAA records"),
+        (Reply((A, B, A6), 1), "2 A and 1 AAAA records"),
+        (Reply((A, A6, B6), 1), "1 A and 2 AAAA records"),
+        (Reply((A, "169.254.0.1", A6), 1), "2 A and 1 AAAA records"),
+    ],
+)
+def test_an_ipv6_address_is_never_guessed_and_its_lack_is_a_problem(reply: Reply, words: str) -> None:
     leader = Leader(addresses=["2001:db8::1"])
-    assert leader.hear(Reply(("fd00::9",), 1)) == []
-    assert "only IPv6 addresses" in leader.finding.problem
-    assert leader.hear(Reply((B,), 1)) == [B]
-    assert "no usable IPv6 address" in leader.finding.problem
-    assert leader.hear(Reply((B, "fd00::1"), 1)) == [B, "fd00::1"]
-    assert leader.finding.warning == ""
-    assert leader.hear(Reply((A, B, "fd00::1", "fd00::2"), 1)) == [A, "fd00::2", B, "fd00::1"]
-    assert "gale guesses which IPv4 and IPv6 addresses belong together" in leader.finding.warning
+    assert leader.hear(reply) == [address for address in reply.addresses if address in (A, B)]
+    assert words in leader.finding.problem
+
+
+def test_an_ipv6_tunnel_that_falls_back_to_ipv4_is_reported() -> None:
+    leader = Leader(mode="l3", tunnel="ipv6", addresses=["203.0.113.1"])
+    assert leader.hear(Reply((A, B, A6, B6), 1)) == [A, B]
+    assert "tunnels go over IPv4" in leader.finding.problem
+
+
+@pytest.mark.parametrize("reply", [Reply((A, B, A6, B6), 1), Reply((A, B), 1, lacks_ipv6=True)])
+def test_a_service_without_ipv6_is_not_troubled_by_aaaa_records(reply: Reply) -> None:
+    leader = Leader()
+    assert leader.hear(reply) == [A, B]
+    assert (leader.finding.problem, leader.finding.warning) == ("", "")
+
+
+@both_forms
+def test_a_dual_stack_service_follows_a_name_with_one_record_of_each_kind(rig: Rig, file: str) -> None:
+    def serving() -> set[tuple[str, str]]:
+        view = rig.dataplane.view
+        return {view.nodes[number][:2] for number in view.owners("web")}
+
+    dns = Dns(rig, file.replace("port = 80", DUAL_STACK), A, A6, ttl_s=1)
+    assert serving() == {(A, A6)}
+    dns.set(B, B6)
+    for _ in range(40):
+        rig.wait(0.25)
+        assert serving()
+        assert serving() <= {(A, A6), (B, B6)}
+        assert dns.problem == ""
+    assert serving() == {(B, B6)}
+    assert not rig.cut
+    dns.set(A, B, A6, B6)
+    rig.wait(10)
+    assert serving() == {(B, B6)}
+    assert f"no clients at all to {A}, " in dns.problem
+
+
+def test_a_node_entry_can_supply_the_ipv6_address(rig: Rig) -> None:
+    entries = f'node = [{{ address = "{A}", address6 = "{A6}" }}, {{ address = "{B}", address6 = "{B6}" }}]\n'
+    dns = Dns(rig, BY_MEMBER.replace("port = 80", DUAL_STACK) + entries, A, B, A6, B6)
+    assert (rig.serving(), dns.problem) == ({A, B}, "")
+
+
+def test_rotating_replies_with_one_record_of_each_kind_make_no_pair() -> None:
+    leader = Leader(addresses=["2001:db8::1"])
+    replies = cycle([Reply((A, B6), 1), Reply((B, A6), 1)])
+    assert [leader.hear(next(replies)) for _ in range(6)][-1] == [A, B]
+    assert "the replies vary" in leader.finding.problem
+    leader.elect()
+    assert leader.hear(next(replies)) == [A, B]
+
+
+def test_a_failing_aaaa_query_is_a_problem_and_gives_no_other_server_the_old_address() -> None:
+    leader = Leader(addresses=["2001:db8::1"])
+    assert leader.hear(Reply((A, A6), 1)) == [A, A6]
+    leader.elect()
     for _ in range(5):
-        assert leader.hear(Reply((A, B), 1, lacks_ipv6=True)) == [A, "fd00::2", B, "fd00::1"]
+        asked_ms = leader.tracker.due_ms
+        assert leader.hear(Reply((A,), 3_600, lacks_ipv6=True)) == [A, A6]
+        assert leader.finding.problem.startswith(f"{HOST} keeps its last IPv6 address ({A6}): ")
+        assert leader.tracker.due_ms == asked_ms + RETRY_MAX_MS
+    assert [leader.hear(Reply((B,), 1, lacks_ipv6=True)) for _ in range(3)][-1] == [B]
+    assert leader.hear(Reply((B,), 1)) == [B]
+    assert [leader.hear(Reply((B, B6), 1)) for _ in range(3)][-1] == [B, B6]
+    assert leader.finding.problem == ""

@@ -121,6 +121,15 @@ def test_ipv6_addresses_are_used_as_soon_as_a_service_needs_them(form: str) -> N
     assert [view.nodes[number].address6 for number in view.owners("web")] == ["fd00::1"]
 
 
+def test_a_machine_with_two_names_gets_its_ipv6_address_from_either() -> None:
+    mail = MAIL | {"addresses": ["2001:db8::1"], "nodes": ["dns+mx.example.com"]}
+    log = cluster(WEB, mail, node=[NODE])
+    resolve(log, ONE, TWO)
+    resolve(log, Server(ONE, "fd00::1"), name="mx.example.com")
+    assert log.state.shared.listed[f"pool-{ONE}"].address6 == "fd00::1"
+    assert (log.serving("web"), log.serving("mail")) == ([ONE, TWO], [ONE])
+
+
 def test_the_log_takes_only_valid_answers_for_names_in_use_that_all_versions_know() -> None:
     log = cluster(WEB, node=[NODE])
     for wrong in (["127.0.0.1"], ["fd00::1"], ["x"], [ONE, ONE], [f"10.2.0.{host}" for host in range(129)]):
