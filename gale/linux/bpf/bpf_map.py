@@ -211,14 +211,16 @@ class BpfMap:
         in_position = out_position if first else 0
         pointers = ctypes.addressof(keys), ctypes.addressof(values)
         while True:
-            request = _BATCH.pack(in_position, out_position, *pointers, min(most, left), self.fd, 0, 0)
+            # A hash map returns whole buckets, and refuses a request that is smaller than the next one.
+            wanted = min(most, left) if self.is_array else most
+            request = _BATCH.pack(in_position, out_position, *pointers, wanted, self.fd, 0, 0)
             _, code, answer = try_bpf(command, request)
             if code not in (0, errno.ENOENT):
                 raise self._refused("all", OSError(code, os.strerror(code)))
             count_read = _BATCH.unpack_from(answer)[4]
             yield keys.raw[: count_read * self.key_size], values.raw[: count_read * self.value_size]
             left -= count_read
-            if code or not left:  # ENOENT means that this batch held the last entry.
+            if code or left <= 0:  # ENOENT means that this batch held the last entry.
                 return
             in_position = out_position
 
