@@ -1,4 +1,4 @@
-"""Chooses the mutants that continuous integration tries. All of them together would take a third of its time."""
+"""Chooses the mutants and random batches that continuous integration runs. It has no time for all of them."""
 
 import zlib
 from collections.abc import Iterable
@@ -13,4 +13,12 @@ def sampled(names: Iterable[str]) -> list[object]:
     """
     return [
         pytest.param(name, marks=[pytest.mark.exhaustive] if zlib.crc32(name.encode()) % 4 else []) for name in names
+    ]
+
+
+def first_half(batches: int) -> list[object]:
+    """Return the numbers of this many batches as test parameters, and mark the second half `exhaustive`."""
+    return [
+        pytest.param(number, marks=[pytest.mark.exhaustive] if 2 * number >= batches else [])
+        for number in range(batches)
     ]

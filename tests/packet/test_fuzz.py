@@ -16,7 +16,7 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
-from tests.sampling import sampled
+from tests.sampling import first_half, sampled
 
 WITHIN_S = 1_200
 """The timeout is long because these tests run at idle priority, beside others."""
@@ -65,7 +65,7 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("part", first_half(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
     assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | REFUSED, "the frames do not reach these"

@@ -31,7 +31,7 @@ def test_a_mutant_is_caught(name: str) -> None:
     assert caught, f"{mutant.what}, and nothing was noticed in {mutant.runs} runs"
 
 
-@pytest.mark.parametrize("name", ONE_FOR_EACH_SETTING)
+@pytest.mark.parametrize("name", sampled(ONE_FOR_EACH_SETTING))
 def test_the_same_setting_passes_without_the_mutation(name: str) -> None:
     for result in run_many(range(1, 4), mutant=name, unmutated=True, jobs=1):
         assert not result.violation, f"{result.violation}\n{command(result, mutant=name)} --unmutated"
