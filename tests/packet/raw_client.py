@@ -2,6 +2,7 @@
 
 import socket
 import time
+from contextlib import suppress
 from ipaddress import ip_address
 
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, TCP, frame, segment
@@ -56,7 +57,15 @@ class RawClient:
             if (destination, source) == self._ports and got & flags == flags:
                 return Segment(got, seq, ack, packet[at + (words >> 4) * 4 :])
 
+    def _discard_received(self) -> None:
+        """Empty the tap. It sees the packets of all clients, and would drop the next reply if its buffer were full."""
+        self._tap.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                self._tap.recv(2_000)
+
     def begin(self, first: int) -> int:
         """Send a SYN for a connection whose first byte is `first`, and return the number to acknowledge."""
+        self._discard_received()
         self.send(SYN, first - 1)
         return self.receive(SYN | ACK).seq + 1
