@@ -74,6 +74,27 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
         until(lambda: None if flows.has_round_since(went_on_s) else "a round more", within_s=30)
 
 
+@contextmanager
+def under_replicated_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[FailoverLoad]:
+    """Work like `under_flows`, but first wait until every load balancer has the connections.
+
+    gale promises to keep only those. It rebuilds the others if it can, which can fail.
+    """
+    with under_flows(lab, count, answer_within_s) as load:
+        until(lambda: missing_replication(lab), within_s=30)
+        load.began_s = time.monotonic()
+        yield load
+
+
+def missing_replication(lab: Lab) -> str | None:
+    """Return None once the holder reports that all other load balancers are up to date with its flows."""
+    addresses = ctl(lab, helpers.others(lab)[-1], "address", "list")
+    behind = addresses[0]["behind"] if isinstance(addresses, list) else {}
+    if len(behind) == len(lab.servers) - 1 and not any(behind.values()):
+        return None
+    return f"the flows to be replicated; the others lack {behind}"
+
+
 def missing_new_holder(lab: Lab, name: str) -> str | None:
     """Return None once a load balancer other than `name` holds the address."""
     return None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder"

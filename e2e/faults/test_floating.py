@@ -10,7 +10,15 @@ from functools import partial
 import pytest
 
 from e2e.faults import helpers
-from e2e.faults.floating import FailoverLoad, ctl, holder, is_leader, missing_new_holder, under_flows, wait_for_holder
+from e2e.faults.floating import (
+    FailoverLoad,
+    ctl,
+    holder,
+    is_leader,
+    missing_new_holder,
+    under_replicated_flows,
+    wait_for_holder,
+)
 from e2e.faults.results import Results
 from e2e.labs import SITE
 from e2e.tools.faults import HostFaults
@@ -52,7 +60,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
     for _ in range(20 if long else 2):
         victim = wait_for_holder(lab)
         role_group = leading if is_leader(lab, victim) else following
-        with under_flows(lab, count) as load:
+        with under_replicated_flows(lab, count) as load:
             faults.isolate(victim)
             lab.kill(victim)
             until(partial(missing_new_holder, lab, victim), within_s=20)
@@ -94,14 +102,14 @@ def test_downloads_continue_when_the_machine_of_the_holder_dies(
 
 def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         lab.kill(name)
         time.sleep(SETTLES_S)
         lab.start(name)
         time.sleep(SETTLES_S)
     check(results, [load], "gale-lb of the holder is killed", f"{count} connections", 0.3)
     name = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         faults.pause(name)
         time.sleep(SETTLES_S)
         faults.resume(name)
@@ -112,7 +120,7 @@ def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, r
 def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, count: int) -> None:
     """This is what happens in an upgrade."""
     wait_for_holder(lab)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         for lb in lab.topology.lbs:
             lab.stop(lb.name)
             lab.start(lb.name)
@@ -126,7 +134,7 @@ def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, resu
     lab.stop("lb-0")
     until(partial(missing_new_holder, lab, "lb-0"), within_s=20)
     lab.start("lb-0")
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100)
         time.sleep(SETTLES_S)
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
@@ -136,12 +144,12 @@ def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: 
     name = wait_for_holder(lab)
     (address,) = lab.topology.endpoints
     to = str(lab.topology.instance(helpers.others(lab, name)[0]).private)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         ctl(lab, name, "address", "move", address.partition(":")[0], to)
         time.sleep(SETTLES_S)
     check(results, [load], "the address is moved", f"{count} connections", 0.3)
     drained = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         ctl(lab, drained, "cluster", "drain", str(lab.topology.instance(drained).private))
         assert holder(lab) != drained
         time.sleep(SETTLES_S)
@@ -156,7 +164,7 @@ def test_a_link_of_the_holder_is_unplugged(
     """Unplugging the private link also cuts off a leader, so the others must elect a new one first."""
     name = wait_for_holder(lab)
     elects = interface == "private" and is_leader(lab, name)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         faults.unplug(name, interface)
         until(
             lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
@@ -168,7 +176,7 @@ def test_a_link_of_the_holder_is_unplugged(
 
 def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         faults.partition([name], helpers.others(lab, name))
         until(
             lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
@@ -183,7 +191,7 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
     other = helpers.others(lab, name)[0]
     link = json.loads(lab.run(other, ["ip", "-json", "link", "show", "public"]).stdout)[0]
     neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
-    with under_flows(lab, count) as load:
+    with under_replicated_flows(lab, count) as load:
         lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
         time.sleep(SETTLES_S)
         lab.run("router-0", [*neighbour, "nud", "stale"])
@@ -194,7 +202,7 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
     """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
     name = wait_for_holder(lab)
     victims = [name, helpers.others(lab, name)[0]]
-    with under_flows(lab, count, answer_within_s=30) as load:
+    with under_replicated_flows(lab, count, answer_within_s=30) as load:
         for victim_name in victims:
             faults.isolate(victim_name)
             lab.kill(victim_name)
