@@ -22,7 +22,6 @@ LONG_TIMEOUT_S = 1_800
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("gale")
     group.addoption("--faults", choices=["short", "long"], default="short", help="which form of the fault tests to run")
-    group.addoption("--lab-name", default="gale-e2e", help="a name for the shared lab, if two runs work side by side")
     group.addoption("--containers", action="store_true", help="also run e2e/containers, which boots containers")
     group.addoption("--monitoring", action="store_true", help="also run e2e/test_monitoring.py with Prometheus")
     group.addoption("--inventory", metavar="FILE", help="also run e2e/hosts on the machines of this Ansible inventory")
@@ -42,8 +41,8 @@ def _machine() -> None:
 
 
 @pytest.fixture(scope="session")
-def labs(pytestconfig: pytest.Config) -> Iterator[Labs]:
-    labs = Labs(checkout_prefix(pytestconfig.getoption("--lab-name")))
+def labs() -> Iterator[Labs]:
+    labs = Labs(checkout_prefix("gale-e2e"))
     yield labs
     labs.discard()
 
