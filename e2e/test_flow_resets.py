@@ -81,6 +81,8 @@ def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
     made: dict[tuple[str, str], Connection] = {}
 
     def try_once(address: str) -> str | None:
+        if lab.options.routed:  # The client is the router here, and no routing daemon tells it who serves now.
+            route_through(lab, helpers.holder(lab))
         with ExitStack() as ends, suppress(ConnectionRefusedError):
             client = ends.enter_context(open_socket(lab, "client", address))
             client.connect((address, PORT))
@@ -138,9 +140,8 @@ def established(lab: Lab) -> set[int]:
 def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) -> None:
     header = "--set proxy_protocol=true"
     with servers(lab, nodes) as listening, ExitStack() as stack:
-        if lab.options.routed:  # The client is the router here, and no routing daemon tells it who serves.
+        if lab.options.routed:
             stack.callback(route_through, lab, "lb-0")
-            route_through(lab, helpers.holder(lab))
         set_service(lab, nodes, header)
         connections = connect_to_each(lab, listening, stack)
         ctl(lab, f"flows kill --service {SERVICE}")
