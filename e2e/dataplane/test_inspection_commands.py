@@ -141,6 +141,7 @@ def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) ->
 def test_the_metrics_count_open_connections(lab: Lab) -> None:
     """Flows that earlier tests have left may end at any time, so the metrics are compared with `flows count`."""
     service = name(lab, "l4")
+    totals: list[float] = []
 
     def difference(at_least: int, at_most: float) -> str | None:
         lines = lab.run("lb-0", ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout.splitlines()
@@ -148,6 +149,7 @@ def test_the_metrics_count_open_connections(lab: Lab) -> None:
         measured = {labels: float(value) for labels, value in series if float(value)}
         counted = {labels: value for labels, value in measured.items() if f'service="{service}"' in labels}
         total = max(counted.values(), default=0)
+        totals.append(total)
         if not at_least <= total <= at_most:
             return f"{at_least} to {at_most} connections: {measured}"
         expected = Counter[str]()
@@ -159,7 +161,8 @@ def test_the_metrics_count_open_connections(lab: Lab) -> None:
 
     with clients.flows(lab, endpoint_of(lab, "l4", 4), 100, client="client"):
         until(lambda: difference(100, math.inf), within_s=10, pause_s=0.5)
-    until(lambda: difference(0, 99), within_s=10, pause_s=0.5)
+    others = totals[-1] - 100
+    until(lambda: difference(0, others), within_s=10, pause_s=0.5)
 
 
 def local_port(lab: Lab, target: str) -> int:
