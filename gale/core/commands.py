@@ -8,14 +8,13 @@ The codec matches each class and its fields with a message of proto/gale/v1/stat
 of the stored format.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gale.core.access.ban_table import BanGroup
 from gale.core.roster import Roster
 from gale.core.services.change import Change
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer, NodeInfo
+from gale.core.state import NodeInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,14 +394,6 @@ class ReportMembers:
     refusing: tuple[RefusingPorts, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Resolve:
-    """Resolve carries the new answers for some host names, as the leader has looked them up (dns/answers.py)."""
-
-    time_ms: int
-    answers: Mapping[str, Answer]
-
-
 NodeCommand = Drain | Ban | Unban | SetWeight
 AddressCommand = MoveAddress | DrainLoadBalancer
 WireGuardCommand = Admit | Rekey | Expel
@@ -432,7 +423,6 @@ Command = (
     | Configure
     | Restore
     | ReportMembers
-    | Resolve
 )
 
 

@@ -65,9 +65,7 @@ def explain(
     listeners = _listeners_for(settings, question)
     remarks = [*conflicts(listeners)]
     if leaves and any(listener.options & ListenerOption.PROXY_PROTOCOL for listener in listeners):
-        is_text = any(listener.options & ListenerOption.PROXY_TEXT for listener in listeners)
-        header = "a PROXY header of version 1" if is_text else "a PROXY header"
-        remarks.append(f"new connections send the client's address to the node in {header}")
+        remarks.append("new connections send the client's address to the node in a PROXY header")
     return Explanation(
         verdict=verdict.name,
         action=verdict.action.value,

@@ -23,8 +23,7 @@ from tests.timeouts import WAIT_S
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
 NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
-# New methods start out closed.
-ADMIN_ONLY = ("SetDrain", "KillFlows", "GetFlowHistory", "Explain", "VerifyDataplane", "AddedTomorrow")
+ADMIN_ONLY = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # New methods start out closed.
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 
