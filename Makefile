@@ -32,8 +32,9 @@ e2e-monitoring: ## Test the alerts, dashboard and status page on a lab, with Pro
 deb: ## Build a Debian package in build/deb.
 	scripts/deb
 
-e2e-package: ## Test the packages for Debian 12 and 13, their units and GETTING-STARTED.md in containers.
-	.venv/bin/python -m pytest e2e/containers/test_package.py e2e/containers/test_getting_started.py --containers
+e2e-package: ## Test the packages for Debian 12 and 13, their units, pipx and GETTING-STARTED.md in containers.
+	.venv/bin/python -m pytest e2e/containers/test_package.py e2e/containers/test_getting_started.py \
+		e2e/containers/test_pipx.py --containers
 
 e2e-containers: ## Run the playbooks, also with WireGuard, and then e2e/hosts on six containers.
 	.venv/bin/python -m pytest e2e/containers/test_fleet.py e2e/containers/test_wireguard_fleet.py --containers

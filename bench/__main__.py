@@ -25,6 +25,7 @@ PARTS = {
     "change": 200,
     "failures": 100,
     "proxy_protocol": 40,
+    "connection_log": 50,
     "access": 60,
     "anywhere": 40,
     "kubernetes": 120,

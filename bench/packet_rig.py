@@ -17,7 +17,7 @@ from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.links import PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import load
-from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import verdicts
@@ -91,8 +91,13 @@ class Rig:
         path: bytes | None = None,
         floating: bool = False,
         secret: bytes = b"",
+        log: bool = False,
     ) -> None:
         chosen = replace(settings(mode, flows, floating=floating), secret=secret)
+        if log:
+            logged = (replace(listener, options=ListenerOption.LOGGED) for listener in chosen.listeners)
+            chosen = replace(chosen, listeners=tuple(logged))
+        self.settings = chosen
         self.sources = FLOATING_SOURCES if floating else SOURCES
         extra = {"bench_public4": "xdp", "bench_public6": "xdp", "bench_empty": "xdp", "bench_parse": "xdp"}
         extra |= {"bench_send": "xdp", "bench_redirect": "xdp", "bench_sink": "xdp"}
@@ -188,14 +193,17 @@ class Rig:
         private = f"bench_private{family.ip}"
         node = node_addresses(1)[family.ip == 6], PORT
         self.run(public, "gale_public", frame(family, clients[0], service, SYN), TO_NODE, flows, flows)
-        answers = self._reply_sources(family, clients)
+        answers = self.reply_sources(family, clients)
         self.store_flows(TO_CLIENT, fast_frames(family, answers, (self.sources[family.ip], 0)))
         answer = frame(family, node, (self.sources[family.ip], 1), SYN | ACK)
         self.run(private, "gale_private", answer, TO_CLIENT, flows, flows)
         self.run(public, "gale_public", frame(family, clients[0], service, ACK), TO_NODE, flows, flows)
 
-    def _reply_sources(self, family: Family, clients: Sequence[Endpoint]) -> list[Endpoint]:
-        """Return, for each client's flow, the address of its node and the SNAT port that the node replies to."""
+    def reply_sources(self, family: Family, clients: Sequence[Endpoint], in_order: bool = False) -> list[Endpoint]:
+        """Return, for each client's flow, the address of its node and the SNAT port that the node replies to.
+
+        With `in_order`, a client without a flow gets an empty endpoint. Otherwise other flows stand in for it.
+        """
         returns = self.map["returns"]
         source_ports = _column(returns, "source_port")
         ports = _column(returns, "client_port")
@@ -212,7 +220,7 @@ class Rig:
         opened = [end for end in by_client if end[0]]
         if len(opened) < 0.98 * len(clients):
             raise SystemExit(f"{len(clients)} flows, of which only {len(opened)} are open: the tables are too full")
-        return opened + opened[: len(clients) - len(opened)]
+        return by_client if in_order else opened + opened[: len(clients) - len(opened)]
 
 
 def _column(table: BpfMap, name: str, offset: int = 0, size: int = 2) -> list[int]:

@@ -12,7 +12,7 @@
  *   this load balancer was disconnected.
  * - gale_cookie adds another load balancer's SYN cookies from the frame to the filter of syn_cookies.c.
  */
-#if WITH_FLOATING
+#if WITH_FLOATING && !defined(WITH_EXPLAIN)
 
 /*
  * An entry of `flows` records which of its states have been exported. It borrows two flags that otherwise only return
@@ -22,6 +22,8 @@
 #define EXPORTED_ENDED NODE_FIRST
 #define ENTRIES_PER_RUN 128 /* One run scans this many entries. */
 
+#define KILLED_BY_HOLDER 2 /* gale-lb sets this in shared_flow.ended for a flow that only the holder could end. */
+
 /* This is a flow as load balancers exchange it. */
 struct shared_flow {
     union address client;
@@ -30,9 +32,9 @@ struct shared_flow {
     __u16 node;
     __be16 source_port;
     __be32 node_address; /* This guards against a node number that has been reused. */
-    __u8 ended;
-    __u8 source;   /* In transit, this number of the SNAT address is the sender's too. */
-    __u16 variant; /* gale-lb records here which listener settings the flow began with, or 0 if unknown. */
+    __u8 ended;          /* This is 0 for an open flow, 1 for one that its ends have closed, or KILLED_BY_HOLDER. */
+    __u8 source;         /* In transit, this number of the SNAT address is the sender's too. */
+    __u16 variant;       /* gale-lb records here which listener settings the flow began with, or 0 if unknown. */
 
     /* This is the return route (client_routes.c), or all zeroes if it is unknown. Messages carry it separately. */
     __u8 mac[6];
@@ -77,12 +79,12 @@ static __always_inline bool is_held(const struct listener *listener, __u32 sourc
  * Return 0 if a flow does not need to be exported. Otherwise return the state word that it should have afterwards. With
  * `all`, every open flow is exported, and its word does not change.
  */
-static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u32 now, bool all) {
+static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u16 listener, __u32 now, bool all) {
     __u64 state = (word & ESTABLISHED ? EXPORTED_ESTABLISHED : 0) | (word & ENDED ? EXPORTED_ENDED : 0);
     __u64 updated = (word & ~(EXPORTED_ESTABLISHED | EXPORTED_ENDED)) | state;
 
     if (all)
-        return word & ENDED || is_expired(word & ~ANSWERED, protocol, now) ? 0 : word;
+        return word & ENDED || is_expired(word & ~ANSWERED, protocol, listener, now) ? 0 : word;
     return updated == word ? 0 : updated;
 }
 
@@ -133,7 +135,7 @@ long export_flow(struct export_step *export) {
     if (!listener || !node || node->birth != word_generation(word) || !is_held(listener, FLOW_SOURCE(flow)))
         return false;
 
-    __u64 updated = word_after_export(word, listener->protocol, export->now, export->all);
+    __u64 updated = word_after_export(word, listener->protocol, flow->listener, export->now, export->all);
 
     if (!updated)
         return false;
@@ -287,8 +289,11 @@ static __always_inline bool insert_imported(const struct return_path *remote, __
     return entered;
 }
 
-/* Mark a flow as ended, because its holder has reported its end. */
-static __always_inline void end_imported(const struct return_path *remote, __u32 now) {
+/*
+ * Mark a flow as ended, because its holder has reported its end. A killed flow is killed here too, so that its client
+ * gets a reset if its packets arrive here.
+ */
+static __always_inline void end_imported(const struct return_path *remote, bool is_killed, __u32 now) {
     __u32 index = return_index(return_base(remote->node, remote->node_port, remote->protocol), remote->source_port);
     struct return_path *path = returns.lookup(&index);
 
@@ -301,6 +306,12 @@ static __always_inline void end_imported(const struct return_path *remote, __u32
         !is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol) ||
         !is_for_client(path, &remote->client, remote->client_port, remote->listener))
         return;
+    if (is_killed) {
+        struct kill_request request = {.word = word, .place = index, .ending = ADDRESS_MOVED};
+
+        CALL(kill_flow, &request);
+        return;
+    }
     update_word(&path->word, word, ENDED, now, 0);
     update_flow(remote, ENDED | EXPORTED_ENDED, 0, false);
 }
@@ -349,7 +360,7 @@ static __always_inline bool import_flow(const struct shared_flow *flow, __u32 no
 
     load_address(&remote.client, &flow->client);
     if (flow->ended) {
-        end_imported(&remote, now);
+        end_imported(&remote, flow->ended == KILLED_BY_HOLDER, now);
         return true;
     }
     import_return_route(&remote, flow);

@@ -10,6 +10,10 @@
  * that far, so a flood of half-open flows evicts other half-open flows, but never an active established one. If all
  * entries that a new flow could use hold active established flows, the new flow has to wait.
  *
+ * A service's `idle_timeout` replaces both timeouts of UDP. For TCP, gale-lb enforces it, because both ends need a
+ * reset (gale/dataplane/flows/idle.py). Here it is added to the timeout of established flows, so that their entries
+ * are still there when gale-lb comes to them. It does not protect a flow from eviction.
+ *
  * Times are passed as arguments. They are the low 32 bits of jiffies, and their differences stay correct when the
  * counter wraps.
  */
@@ -50,15 +54,29 @@ static __always_inline __u32 refresh_interval(__u64 word) {
     return word & ENDED ? 1 : JIFFIES_PER_S;
 }
 
-/* Return true if a flow has been idle for longer than the timeout of its state. */
-static __always_inline bool is_expired(__u64 word, __u8 protocol, __u32 now) {
+static __always_inline const struct listener *listener_at(__u32 number); /* common.c defines this. */
+
+/* Return `own`, or `otherwise` if that is 0. This has no branch, because each one costs the verifier thousands of
+ * steps. */
+static __always_inline __u64 own_or_default(__u64 own, __u64 otherwise) {
+    __s64 is_unset = own - 1;
+
+    asm("" : "+r"(is_unset));
+    is_unset >>= 63;
+    asm("" : "+r"(is_unset)); /* LLVM would turn the mask into a branch. */
+    return own | (otherwise & is_unset);
+}
+
+/* Return true if a flow has been idle for longer than the timeout of its state. `listener` is its listener's number. */
+static __always_inline bool is_expired(__u64 word, __u8 protocol, __u16 listener, __u32 now) {
     __u32 idle = word_age(word, now);
 
     if (word & ENDED)
         return idle >= TIMEOUT_ENDED;
     if (protocol == IPPROTO_UDP)
-        return idle >= (word & (ANSWERED | ESTABLISHED) ? TIMEOUT_ANSWERED : TIMEOUT_UNANSWERED);
-    return idle >= (word & ESTABLISHED ? TIMEOUT_ESTABLISHED : TIMEOUT_OPENING);
+        return idle >= own_or_default(listener_at(listener)->idle_timeout,
+                                      word & (ANSWERED | ESTABLISHED) ? TIMEOUT_ANSWERED : TIMEOUT_UNANSWERED);
+    return idle >= (word & ESTABLISHED ? TIMEOUT_ESTABLISHED + listener_at(listener)->idle_timeout : TIMEOUT_OPENING);
 }
 
 /*

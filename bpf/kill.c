@@ -68,7 +68,8 @@ long is_killed_node_packet(struct packet_meta *meta) {
 struct kill_request {
     __u64 word;   /* This is the entry's state word from when gale-lb selected it. */
     __u32 place;  /* This is the index in `returns`. */
-    __u32 killed; /* The program sets this to 1 if it has removed the flow. */
+    __u16 ending; /* This is the reason for the connection log. */
+    __u16 killed; /* The program sets this to 1 if it has removed the flow. */
 };
 
 /* Free the entry in `flows` that leads to this return path, and give it the state `killed`. */
@@ -87,6 +88,9 @@ static __always_inline void kill_entry(const struct return_path *path, __u64 kil
         match.word = current;
     }
 }
+
+/* connection_log.c defines this. */
+static __always_inline void log_killed(const struct return_path *path, __u64 word, __u8 ending);
 
 /* Remove both entries of a flow, and return true if it was still there. */
 long kill_flow(struct kill_request *request) {
@@ -109,6 +113,7 @@ long kill_flow(struct kill_request *request) {
 
             killed_flows.update(&flow, &now);
 #endif
+            log_killed(path, word, request->ending);
             kill_entry(path, killed);
             unlock_entry(&path->word, killed);
             return true;

@@ -46,6 +46,8 @@
 #define FLOW_ENTRIES LOAD_CONST32(13)
 #define RETURN_ENTRIES LOAD_CONST32(14)
 #define PINNED_CONNECTIONS LOAD_CONST32(15)
+#define LOGGED_FLOWS LOAD_CONST32(24)
+#define FINISHED_RECORDS LOAD_CONST32(25)
 
 #define TICK_NS LOAD_CONST32(16) /* This is the length of a jiffy on the running kernel, in nanoseconds. */
 

@@ -1,17 +1,24 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file selects the member for a new l4 flow when that may be another one than the slot's owner: after a failed
- * attempt, when the owner is ejected or has no next hop, and with least_connections.
+ * attempt, when the owner is ejected or has no next hop, and with least_connections or round_robin.
  *
  * Candidates are found by drawing further slots pseudo-randomly, seeded with the flow's hash. Members therefore come up
  * in proportion to their weights, backups and draining nodes never do, and with client affinity all flows of a client
  * draw the same sequence. The first member that can take the flow gets it. With least_connections, the least loaded
  * member of a whole round of draws gets it.
+ *
+ * With round_robin, the first candidates come from the service's round instead. All CPUs share one counter of turns, so
+ * no two flows get the same turn. A member that cannot take the flow loses its turn, and the others keep their ratios.
  */
 
-#define DRAWS 16       /* A round draws this many slots. */
-#define ROUNDS 64      /* All rounds miss a last member with 1 % of the slots for one flow in 30,000. */
-#define SEEN_MEMBERS 8 /* This many recent candidates are remembered, so that they are not considered again. */
+#define SKIPPED_TURNS 16 /* After this many members have lost their turns to one flow, candidates are drawn. */
+#define DRAWS 16         /* A round draws this many slots. */
+#define ROUNDS 64        /* All rounds miss a last member with 1 % of the slots for one flow in 30,000. */
+#define SEEN_MEMBERS 8   /* This many recent candidates are remembered, so that they are not considered again. */
+
+/* With these options, a new flow need not go to its slot's owner even if all members are healthy. */
+#define BALANCING_OPTIONS (LEAST_CONNECTIONS | ROUND_ROBIN)
 
 /* This is the state of one selection. */
 struct selection {
@@ -21,6 +28,7 @@ struct selection {
     __u32 open, slots; /* These are the connection count and the weight of `best`. */
     __u16 listener, version;
     __u16 drawn, best;        /* These are the current candidate and the best one so far. */
+    __u32 turns_taken;        /* A dry run counts its turns here, because it must not advance the service's. */
     __u16 seen[SEEN_MEMBERS]; /* The low bits of a number are its index. Few members come up repeatedly. */
 };
 
@@ -95,6 +103,43 @@ long draw_members(struct selection *selection) {
     return 0;
 }
 
+/* Make the member whose turn it is the candidate, and advance the turn. Return false if the service has no round. */
+long take_turn(struct selection *selection) {
+    if (!selection)
+        return false;
+
+    __u32 service = listener_at(selection->listener)->service, *table = active.lookup(&service);
+    __u64 *taken = turns.lookup(&service);
+
+    if (!table || !taken)
+        return false;
+
+    __u32 page = *(volatile __u32 *)table >> 16;
+    const struct round_page *round = rounds.lookup(&page);
+
+    if (!round)
+        return false;
+
+    __u32 turn = (DRY_RUN ? *taken + selection->turns_taken++ : __sync_fetch_and_add(taken, 1)) % round->length;
+
+    page += turn / PAGE_SLOTS;
+    round = rounds.lookup(&page);
+    if (!round)
+        return false;
+    selection->drawn = ((const __u16 *)round->members)[turn % PAGE_SLOTS];
+    return true;
+}
+
+/* Take turns until a member can take the flow. */
+static __always_inline void follow_round(struct selection *selection) {
+#pragma unroll
+    for (int skipped = 0; skipped < SKIPPED_TURNS; skipped++) {
+        if (selection->best || !CALL(take_turn, selection))
+            break;
+        CALL(consider_member, selection);
+    }
+}
+
 /* Return the selected node after start_selection(), or NO_OWNER if no member can take the flow. */
 static __always_inline __u16 best_member(struct selection *selection) {
     if (selection->drawn == NO_OWNER)
@@ -138,7 +183,7 @@ long select_member(struct packet_meta *meta) {
     const struct listener *listener = listener_at(meta->listener);
     struct selection selection = {.listener = meta->listener, .version = meta->version};
 
-    if (listener->protocol != IPPROTO_TCP && !(listener->options & LEAST_CONNECTIONS))
+    if (listener->protocol != IPPROTO_TCP && !(listener->options & BALANCING_OPTIONS))
         return NO_OWNER;
     start_selection(&selection, &meta->source, meta->source_port);
 
@@ -147,10 +192,12 @@ long select_member(struct packet_meta *meta) {
 
     if (!DRY_RUN && *suspect && selection.now + JIFFIES_PER_S - *suspect > JIFFIES_PER_S + RETRY_MEMORY)
         *suspect = 0;
-    if (*suspect || listener->options & LEAST_CONNECTIONS)
+    if (*suspect || listener->options & BALANCING_OPTIONS)
         load_attempts(&selection);
     else if (owner && hop_to(owner, meta->version)->link != NO_LINK)
         return NO_OWNER;
+    if (listener->options & ROUND_ROBIN)
+        follow_round(&selection);
 
     __u16 best = best_member(&selection);
     struct connection_count *connections = DRY_RUN ? NULL : connection_count_of(listener, best);
@@ -177,7 +224,7 @@ long count_flow(struct return_path *path) {
     bool stuck = path->protocol == IPPROTO_TCP && !(word & ESTABLISHED) && word_age(word, now) >= EVICT_OPENING_AFTER;
     struct flow_match match;
 
-    if (connections && !stuck && !is_expired(word, path->protocol, now) &&
+    if (connections && !stuck && !is_expired(word, path->protocol, path->listener, now) &&
         find_flow(&path->client, path->client_port, path->listener, &match) && match.node == path->number &&
         match.source_port == path->source_port && node_of(&match))
         connections->counted++;

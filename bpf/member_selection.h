@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file defines the state that makes a new l4 flow go to another member than its slot's owner: outlier detection,
- * retries and least connections. member_selection.c reads this state, and retry.c records the failures.
+ * retries, least connections and round robin. member_selection.c reads this state, and retry.c records the failures.
  */
 #pragma once
 #include "abi.h"
@@ -51,3 +51,9 @@ struct connection_count {
     __u32 counted; /* These are the flows that the count in progress has found so far. */
 };
 #define CONNECTION_COUNT_KEY(service, node) ((__u32)(service) << 16 | (node))
+
+/* This is one page of the order in which the members of a service with round_robin get flows (core/round_robin.py). */
+struct round_page {
+    __u32 length;                 /* This is the number of turns in the whole round. */
+    __u8 members[2 * PAGE_SLOTS]; /* Each turn has a 16-bit node number. */
+};

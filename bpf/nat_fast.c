@@ -84,9 +84,9 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     __u64 flow_word = read_word(&flow->word), word = read_word(&path->word);
     __u32 now = new_flow->now;
 
-    if (!is_vacant(flow_word, now) ||
-        (word & USED && (!may_leave_stale_entry(word, path->protocol, now) ||
-                         rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
+    if (!is_vacant(flow, flow_word, now) ||
+        (word & USED &&
+         (!may_leave_stale_entry(path, word, now) || rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
         return false;
     if (!lock_entry(&path->word, word))
         return false;
@@ -274,7 +274,7 @@ static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct pac
     struct plain_args args = {.index = index, .listener = packet->listener, .tags = packet->tags, .version = version};
     enum verdict verdict;
 
-    if (listener->options & FULL_PATH_OPTIONS || listener->earlier)
+    if (listener->options & (FULL_PATH_OPTIONS | (known ? 0 : BALANCING_OPTIONS)) || listener->earlier)
         return UNDECIDED;
     if (known)
         verdict = version == 4 ? CALL_ON(track_plain4, ctx, &args) : CALL_ON(track_plain6, ctx, &args);
@@ -334,6 +334,8 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
     bool syn = packet->tcp_flags & TCP_SYN; /* A SYN reads no table here, because open_plain() reads both. */
     struct flow_match match;
 
+    if (unlikely(listener->options & LOGGED))
+        return UNDECIDED; /* connection_log.c has to see the packet. */
     if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &match))) {
         index = NO_INDEX;
         if (!syn) {

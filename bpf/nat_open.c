@@ -242,8 +242,8 @@ static __always_inline enum verdict find_port(struct new_flow *new_flow) {
  * expired and is not open, because track_flow() then checks the return path before any packet is forwarded. Finding the
  * entry in order to remove it would take as long as the rest of opening a flow.
  */
-static __always_inline bool may_leave_stale_entry(__u64 word, __u8 protocol, __u32 now) {
-    return (word & ENDED || !(word & ESTABLISHED)) && is_expired(word, protocol, now);
+static __always_inline bool may_leave_stale_entry(const struct return_path *path, __u64 word, __u32 now) {
+    return (word & ENDED || !(word & ESTABLISHED)) && is_expired(word, path->protocol, path->listener, now);
 }
 
 /* This is insert_flow() as a global function, for a new flow. */
@@ -263,7 +263,7 @@ long insert_both(struct new_flow *new_flow) {
     if (!path)
         return NO_PORT;
     if (!DRY_RUN) {
-        if (new_flow->word & USED && !may_leave_stale_entry(new_flow->word, path->protocol, new_flow->now))
+        if (new_flow->word & USED && !may_leave_stale_entry(path, new_flow->word, new_flow->now))
             CALL(delete_flow, path);
         __builtin_memcpy(path, &new_flow->path, __builtin_offsetof(struct return_path, word));
     }

@@ -202,11 +202,13 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     const struct listener *listener = listener_at(reply.listener);
 
     if (packet->on_fast_path && unlikely(word_age(reply.word, now) >= refresh_interval(reply.word)) &&
-        is_expired(reply.word, packet->protocol, now))
+        is_expired(reply.word, packet->protocol, reply.listener, now))
         return UNDECIDED; /* The full path checks whether this machine uses the port by now. */
     if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
         uses_proxy_protocol(listener))
         return UNDECIDED; /* proxy_protocol_return.c has to see the segment first. */
+    if (packet->on_fast_path && unlikely(listener->options & LOGGED))
+        return UNDECIDED; /* connection_log.c has to see the packet. */
     if (ttl_of(packet, version) <= 1)
         return TTL_EXPIRED;
     check_return_route(&reply, dry_run);

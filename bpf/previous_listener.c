@@ -87,7 +87,7 @@ static __always_inline enum flow_entry entry_at_listener(const struct directory 
 
     if (directory->listeners[number & (LISTENERS - 1)].mode != L4 || !find_flow(client, client_port, number, &match))
         return NO_ENTRY;
-    return is_expired(match.word, protocol, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
+    return is_expired(match.word, protocol, number, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
 }
 
 /*

@@ -66,8 +66,10 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
     if (meta.fragment == FIRST_FRAGMENT)
         CALL_ON(remember_reply_fragment, skb, &meta);
     verdict = proxy_to_client(skb, &meta);
-    if (verdict == UNDECIDED)
+    if (verdict == UNDECIDED) {
+        log_from_node(skb, &meta);
         verdict = CALL_ON(nat_send_reply, skb, &meta);
+    }
 #if WITH_FLOATING
     if (verdict == FLOW_AWAITED && CALL(is_killed_node_packet, &meta))
         return NOT_A_REPLY; /* The kernel will reply with a reset. */

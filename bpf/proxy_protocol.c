@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file inserts the PROXY protocol header into l4 connections, in the direction from the client to the node.
- * proxy_protocol_return.c handles the other direction.
+ * proxy_protocol_return.c handles the other direction, and proxy_header.c builds the header.
  *
  * The header uses the sequence numbers just before the client's first byte. gale lowers the SYN's sequence number by
  * the size of the header, and inserts the header into the client's next segment. From then on both ends agree on every
@@ -78,7 +78,7 @@ static __always_inline long turn_into_probe(struct tcphdr *tcp) {
  * number to make space for the header.
  */
 static __always_inline long guard_syn(struct tcphdr *tcp, const struct packet_meta *meta, struct return_path *path,
-                                      __u64 word, const struct handshake *handshake) {
+                                      __u64 word, const struct handshake *handshake, __u32 header_size) {
     const __u64 state_flags = ESTABLISHED | ENDED | ANSWERED | BOTH_FINS | NODE_FIRST;
     __u32 sequence = bpf_ntohl(tcp->seq);
 
@@ -95,7 +95,7 @@ static __always_inline long guard_syn(struct tcphdr *tcp, const struct packet_me
         path->isn = 0;
         CALL(restart_flow, path);
     }
-    renumber(tcp, sequence - proxy_header_size(meta->version), tcp->ack_seq, meta->tcp_flags & ~TCP_URG);
+    renumber(tcp, sequence - header_size, tcp->ack_seq, meta->tcp_flags & ~TCP_URG);
     return UNDECIDED | STRIP_PAYLOAD;
 }
 
@@ -198,8 +198,8 @@ long update_cookie_flag(struct return_path *path) {
  * place of the data.
  */
 static __always_inline long guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta, __be32 isn,
-                                            struct handshake *handshake, bool fits) {
-    __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - proxy_header_size(meta->version);
+                                            struct handshake *handshake, __u32 header_size, bool fits) {
+    __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - header_size;
 
     if (tcp->ack_seq != isn || offset >= CLIENT_FLIGHT)
         return PROXY_REFUSED;
@@ -252,6 +252,7 @@ long proxy_guard(struct call call) {
     if (!(meta->tcp_flags & (TCP_SYN | TCP_RST)) && (word & (ESTABLISHED | ENDED)) == ESTABLISHED)
         return CALL(update_cookie_flag, path) ? UNDECIDED | AVOID_COOKIES : UNDECIDED;
 
+    __u32 header_size = prepare_header(&meta->source, meta->source_port, meta->listener, meta->version);
     struct handshake_key key = handshake_key(path, path->isn);
     struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL;
     struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
@@ -260,7 +261,7 @@ long proxy_guard(struct call call) {
         segment_offset(meta) + 4 * tcp->doff > HEADERS_MAX)
         return PROXY_REFUSED;
     if (meta->tcp_flags & TCP_SYN)
-        return guard_syn(tcp, meta, path, word, handshake);
+        return guard_syn(tcp, meta, path, word, handshake, header_size);
     if (meta->tcp_flags & TCP_RST)
         return UNDECIDED | STRIP_PAYLOAD;
     if (may_revive(word)) /* The node has probably lost the connection, so a client could try cookies at leisure. */
@@ -270,8 +271,8 @@ long proxy_guard(struct call call) {
     if (!key.isn || word & ENDED || (meta->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
         return PROXY_REFUSED;
     if (handshake && !handshake->missed)
-        return guard_handshake(tcp, meta, key.isn, handshake,
-                               meta->length + proxy_header_size(meta->version) <= hop_to(node, meta->version)->mtu);
+        return guard_handshake(tcp, meta, key.isn, handshake, header_size,
+                               meta->length + header_size <= hop_to(node, meta->version)->mtu);
     if (!handshake || bpf_ntohl(tcp->seq) != handshake->first)
         return turn_into_probe(tcp);
     return begins_like_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)) ? PROXY_REFUSED : UNDECIDED | AVOID_COOKIES;
@@ -300,6 +301,18 @@ static __always_inline bool set_length(void *frame, const void *end, struct pack
 static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void *)189;
 static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190;
 
+/* Return the sum of a segment's TCP header, or a negative number on failure. */
+static __always_inline long tcp_header_sum(struct xdp_md *ctx, const struct packet_meta *meta, __u64 size) {
+    __be32 header[16] = {};
+
+    size--;
+    asm volatile("" : "+r"(size));
+    /* The modulo bounds the size, because Linux 6.1 forgets what a comparison says about a spilled register. */
+    if (frame_load(ctx, segment_offset(meta), header, size % sizeof(header) + 1))
+        return -1;
+    return (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0);
+}
+
 /* Remove a segment's data, which the client will retransmit. Return false on failure. */
 long strip_payload(struct call call) {
     struct xdp_md *ctx = call.ctx;
@@ -315,16 +328,15 @@ long strip_payload(struct call call) {
     if (!payload_size(meta, tcp))
         return true;
 
-    __be32 header[16] = {};
-    __u64 size = 4 * tcp->doff - 1;
+    __u64 size = 4 * tcp->doff;
 
     tcp->check = 0;
-    asm volatile("" : "+r"(size));
-    /* The modulo bounds the size, because Linux 6.1 forgets what a comparison says about a spilled register. */
-    size = size % sizeof(header) + 1;
-    if (frame_load(ctx, segment_offset(meta), header, size))
+
+    long sum = tcp_header_sum(ctx, meta, size);
+
+    if (sum < 0)
         return false;
-    tcp->check = ~csum_fold(pseudo_sum(meta, size) + (__u32)bpf_csum_diff(NULL, 0, header, sizeof(header), 0));
+    tcp->check = ~csum_fold(pseudo_sum(meta, size) + sum);
 
     __u64 whole = FRAME_END(ctx) - FRAME(ctx);
 
@@ -334,11 +346,45 @@ long strip_payload(struct call call) {
 }
 
 /*
+ * Prepare a segment's checksum for a header of odd size. That moves each byte of the data to the other half of its
+ * 16-bit word, which swaps the bytes of the data's sum. The sum follows from the checksum, so the data is not read.
+ * Return false on failure.
+ */
+long realign_payload(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    const struct proxy_header *header = current_header();
+
+    if (!meta || !header)
+        return false;
+    if (!(header->pending.size & 1))
+        return true;
+
+    struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
+
+    if ((void *)(tcp + 1) > FRAME_END(ctx))
+        return false;
+
+    long sum = tcp_header_sum(ctx, meta, 4 * tcp->doff);
+    __u16 payload_sum = ~csum_fold(pseudo_sum(meta, meta->length - meta->transport_offset) + sum);
+
+    tcp->check = csum_apply(tcp->check, csum_change16(payload_sum, __builtin_bswap16(payload_sum)));
+    return sum >= 0;
+}
+
+/*
  * Insert the PROXY header in front of the segment's data. The frame's headers move into the headroom, which every
  * driver leaves, so the data and any padding stay where they are.
  */
-static __always_inline long insert_header(struct xdp_md *ctx, struct packet_meta *meta, const int version) {
-    const __u32 size = proxy_header_size(version);
+long add_header(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct proxy_header *header = current_header();
+
+    if (!meta || !header)
+        return MALFORMED;
+
+    const __u32 size = header->pending.size;
     struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
     __be32 bytes[HEADERS_MAX / 4] = {};
 
@@ -351,18 +397,12 @@ static __always_inline long insert_header(struct xdp_md *ctx, struct packet_meta
     if (headers > sizeof(bytes) || frame_load(ctx, 0, bytes, headers) || bpf_xdp_adjust_head(ctx, -(int)size) ||
         frame_store(ctx, 0, bytes, headers))
         return MALFORMED;
-    write_proxy_header(bytes, &meta->source, meta->source_port, listener_at(meta->listener), version);
     tcp = FRAME(ctx) + segment_offset(meta);
-    if (frame_store(ctx, headers, bytes, size) || (void *)(tcp + 1) > FRAME_END(ctx))
+    if (frame_store(ctx, headers, header->pending.header, size_of_header(header)) || (void *)(tcp + 1) > FRAME_END(ctx))
         return MALFORMED;
-    tcp->check = csum_apply(tcp->check, (__u32)bpf_csum_diff(NULL, 0, bytes, size, bpf_htons(size)));
+    tcp->check = csum_apply(tcp->check, header_sum(header, bpf_htons(size)));
     meta->verdict = PROXY_SENT;
     return set_length(FRAME(ctx), FRAME_END(ctx), meta, meta->length + size) ? UNDECIDED : MALFORMED;
-}
-
-/* This is insert_header() as a global function. */
-long add_header(struct call call) {
-    return BY_VERSION(insert_header, call);
 }
 
 /* Record the segment in `pending_headers` before it gets its header, so that gale-lb can retransmit it. */
@@ -370,8 +410,9 @@ long save_pending_header(struct call call) {
     struct xdp_md *ctx = call.ctx;
     struct packet_meta *meta = call.values;
     const struct node *node = meta ? node_at(meta->node) : NULL;
+    struct proxy_header *header = current_header();
 
-    if (DRY_RUN || !node)
+    if (DRY_RUN || !node || !header)
         return 0;
 
     const struct listener *listener = listener_at(meta->listener);
@@ -381,27 +422,24 @@ long save_pending_header(struct call call) {
     if (WITH_ROUTED && !routed)
         return 0;
 
-    struct pending_header pending = {.since = bpf_jiffies64()};
+    struct pending_header *pending = &header->pending;
     __u64 size = meta->length - meta->transport_offset - 1;
 
-    pending.source = snat_address(listener, routed, meta->version);
-    pending.node = node_address(node, meta->version);
-    pending.place = return_index(return_base(path_fingerprint(&pending.node, &pending.source, meta->version),
-                                             target_port_of(node, listener), IPPROTO_TCP),
-                                 meta->nat_port);
+    pending->since = bpf_jiffies64();
+    pending->source = snat_address(listener, routed, meta->version);
+    pending->node = node_address(node, meta->version);
+    pending->place = return_index(return_base(path_fingerprint(&pending->node, &pending->source, meta->version),
+                                              target_port_of(node, listener), IPPROTO_TCP),
+                                  meta->nat_port);
     asm volatile("" : "+r"(size));
     size &= 63;
-    asm volatile("" : "+r"(size)); /* At most 60 bytes are loaded, and the header behind them is written afterwards. */
-    if (frame_load(ctx, segment_offset(meta), pending.tcp, size + 1))
+    asm volatile("" : "+r"(size)); /* The segment has no data, so at most 60 bytes are loaded. */
+    if (frame_load(ctx, segment_offset(meta), pending->tcp, size + 1))
         return 0;
-    if (meta->version == 4)
-        write_proxy_header((__be32 *)pending.header, &meta->source, meta->source_port, listener, 4);
-    else
-        write_proxy_header((__be32 *)pending.header, &meta->source, meta->source_port, listener, 6);
 
-    struct handshake_key key = {((struct tcphdr *)pending.tcp)->ack_seq, meta->source_port, meta->nat_port};
+    struct handshake_key key = {((struct tcphdr *)pending->tcp)->ack_seq, meta->source_port, meta->nat_port};
 
-    return pending_headers.update(&key, &pending);
+    return pending_headers.update(&key, pending);
 }
 
 /* Run the PROXY protocol's steps before nat_send(). Return UNDECIDED if the segment may now go to its node. */
@@ -414,5 +452,7 @@ static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct pac
         CALL_ON(save_pending_header, ctx, meta);
     if (steps & AVOID_COOKIES)
         return CALL_ON(avoid_cookies, ctx, meta);
-    return steps & ADD_HEADER ? CALL_ON(add_header, ctx, meta) : steps & (STRIP_PAYLOAD - 1);
+    if (steps & ADD_HEADER)
+        return CALL_ON(realign_payload, ctx, meta) ? CALL_ON(add_header, ctx, meta) : MALFORMED;
+    return steps & (STRIP_PAYLOAD - 1);
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file builds the header of the PROXY protocol, version 2, and defines the state that gale keeps about a handshake
- * that carries it. proxy_protocol.c explains the mechanism. A new gale-lb compares the layouts of maps with those of
- * the running one by name, so the struct and field names must not change (abi.h).
+ * This file defines the state that gale keeps about a handshake that carries a PROXY protocol header. proxy_protocol.c
+ * explains the mechanism. A new gale-lb compares the layouts of maps with those of the running one by name, so the
+ * struct and field names must not change (abi.h).
  */
 #pragma once
 #include "abi.h"
@@ -40,7 +40,8 @@ struct handshake {
 };
 
 #define PENDING_HEADERS 16384
-#define PROXY_WORDS 13 /* This is the size of the header for IPv6, in 32-bit words. */
+#define HEADER_MAX 104 /* This is the size of the longest header in bytes, which is a text header for IPv6. */
+#define HEADER_INDEX_MASK 127
 
 /*
  * This is a header that was sent with a client's bare ACK, and that the node has not acknowledged yet. A client does
@@ -53,7 +54,21 @@ struct pending_header {
     __u32 place;  /* This is the flow's index in `returns`. */
     __u32 since;  /* This is when the header was sent, in jiffies. */
     __u8 tcp[60]; /* This is the segment's TCP header, still with the ports from before NAT. */
-    __u8 header[4 * PROXY_WORDS];
+    __u32 size;   /* This is the size of `header` in bytes. */
+    __u8 header[HEADER_MAX];
+};
+
+/* This is the scratch space in which proxy_header.c builds a header. */
+struct proxy_header {
+    union address address; /* This is the client's address at first, and then the one that is being written as text. */
+    __be16 client_port;
+    __u16 listener;
+    __u8 version; /* This is the IP version. */
+    __u8 omitted; /* This is the result of omitted_groups(). */
+    __u8 base, separator;
+    __u64 number; /* This and the two fields before it are the arguments of append_number(). */
+    struct pending_header pending;
+    __u8 slack[HEADER_INDEX_MASK + 1 - HEADER_MAX]; /* This lets the verifier see that every access fits. */
 };
 
 /* Return the key of the handshake with this initial sequence number on a return path. */
@@ -68,27 +83,3 @@ static __always_inline bool uses_proxy_protocol(const struct listener *listener)
 
 #define SIGNATURE_1 0x50524f58 /* A header of version 1 starts with these bytes, "PROX". */
 #define SIGNATURE_2 0x0d0a0d0a /* A header of version 2 starts with these bytes. */
-
-/* Return the size of the header in bytes, for a connection over this IP version. */
-static __always_inline __u32 proxy_header_size(int version) {
-    return version == 4 ? 28 : 4 * PROXY_WORDS;
-}
-
-/* Write the header for a connection from a client to a listener. */
-static __always_inline void write_proxy_header(__be32 *words, const union address *client, __be16 client_port,
-                                               const struct listener *listener, const int version) {
-    const int address_words = version == 4 ? 1 : 4;
-    __be16 *ports = (__be16 *)(words + 4 + 2 * address_words);
-
-    words[0] = bpf_htonl(SIGNATURE_2);
-    words[1] = bpf_htonl(0x000d0a51);
-    words[2] = bpf_htonl(0x5549540a);
-    /* This word has the protocol version and the command, the address family, and the length. */
-    words[3] = bpf_htonl(version == 4 ? 0x2111000c : 0x21210024);
-    for (int word = 0; word < address_words; word++) {
-        words[4 + word] = client->words[4 - address_words + word];
-        words[4 + address_words + word] = listener->address.words[4 - address_words + word];
-    }
-    ports[0] = client_port;
-    ports[1] = listener->port;
-}

@@ -10,11 +10,10 @@
 #define TIMESTAMPS bpf_htonl(0x0101080a) /* This is two NOPs and the option's start, as RFC 7323 suggests. */
 #define NOPS 0x01010101
 
-/* This is the segment that carries a retransmitted header. */
+/* This is the TCP header of the segment that carries a retransmitted PROXY header. */
 struct header_segment {
     struct tcphdr tcp;
     __be32 options[3];
-    __be32 header[PROXY_WORDS];
 };
 
 /* Look up the flow of a node's packet, and return true if it is a TCP flow with the PROXY protocol. */
@@ -27,9 +26,9 @@ static __always_inline bool find_proxy_flow(const struct packet_meta *meta, stru
 
 /* Add the header's size to the acknowledgement number in a reply to a SYN, whose number proxy_protocol.c has lowered.
  */
-static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struct packet_meta *meta,
-                                              struct tcphdr *tcp) {
-    __be32 before = tcp->ack_seq, after = bpf_htonl(bpf_ntohl(before) + proxy_header_size(meta->version));
+static __always_inline enum verdict raise_ack(struct __sk_buff *skb, const struct packet_meta *meta, struct tcphdr *tcp,
+                                              __u32 header_size) {
+    __be32 before = tcp->ack_seq, after = bpf_htonl(bpf_ntohl(before) + header_size);
 
     tcp->ack_seq = after;
     bpf_l4_csum_replace(skb, segment_offset(meta) + TCP_CHECK, before, after, sizeof(after));
@@ -65,7 +64,8 @@ long proxy_track_reply(struct call call) {
     if ((void *)(tcp + 1) > FRAME_END(skb) || (reply.word & ESTABLISHED && !tcp->syn))
         return UNDECIDED;
 
-    __u32 awaited = bpf_ntohl(tcp->ack_seq), size = proxy_header_size(meta->version);
+    __u32 size = prepare_header(&reply.client, reply.client_port, reply.listener, meta->version);
+    __u32 awaited = bpf_ntohl(tcp->ack_seq);
     struct handshake_key key =
         handshake_key(reply.path, tcp->syn ? bpf_htonl(bpf_ntohl(tcp->seq) + 1) : reply.path->isn);
     struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL, entry = {};
@@ -81,10 +81,10 @@ long proxy_track_reply(struct call call) {
             publish_cookie(&cookie);
             handshakes.update(&key, &entry);
         }
-        return raise_ack(skb, meta, tcp);
+        return raise_ack(skb, meta, tcp, size);
     }
     if (tcp->rst && tcp->ack)
-        return raise_ack(skb, meta, tcp);
+        return raise_ack(skb, meta, tcp, size);
     if (tcp->rst && handshake && handshake->overtook) {
         if (!DRY_RUN)
             handshake->reset = true;
@@ -138,29 +138,31 @@ static __always_inline void write_reflected_ip(void *header, const struct packet
 }
 
 /*
- * Turn a node's segment into one that carries the header, and send it back to the node. The kernel's helper writes the
- * checksum, for the reason given in nat_return.c.
+ * Turn a node's segment into one that carries the header, which proxy_track_reply() has built, and send it back to the
+ * node. The kernel's helper writes the checksum, for the reason given in nat_return.c.
  */
 static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, struct packet_meta *meta,
                                                         const int version) {
-    const __u32 size = __builtin_offsetof(struct header_segment, header) + proxy_header_size(version);
+    struct proxy_header *header = current_header();
     __u32 at = ip_offset(meta) + ip_header_size(version);
     struct reply_flow reply;
 
-    if (!find_proxy_flow(meta, &reply))
+    if (!header || !find_proxy_flow(meta, &reply))
         return PROXY_AWAITED;
 
+    __u32 size = sizeof(struct header_segment) + header->pending.size;
     struct handshake_key key = handshake_key(reply.path, reply.path->isn);
     const struct handshake *handshake = handshakes.lookup(&key);
 
-    if (!handshake || bpf_skb_change_tail(skb, at + size, 0))
+    if (!handshake || bpf_skb_change_tail(skb, at + size, 0) ||
+        bpf_skb_store_bytes(skb, at + sizeof(struct header_segment), header->pending.header, size_of_header(header), 0))
         return PROXY_AWAITED;
 
     __u16 *macs = FRAME(skb);
     void *ip = (void *)macs + ip_offset(meta);
     struct header_segment *segment = ip + ip_header_size(version);
 
-    if ((void *)macs + ETH_HLEN > FRAME_END(skb) || (void *)segment + size > FRAME_END(skb))
+    if ((void *)macs + ETH_HLEN > FRAME_END(skb) || (void *)(segment + 1) > FRAME_END(skb))
         return PROXY_AWAITED;
     for (int half = 0; half < 3; half++) {
         __u16 own = macs[half];
@@ -179,16 +181,15 @@ static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, s
     segment->tcp = (struct tcphdr){
         .source = meta->destination_port,
         .dest = meta->source_port,
-        .seq = bpf_htonl(handshake->first - proxy_header_size(version)),
+        .seq = bpf_htonl(handshake->first - header->pending.size),
         .ack_seq = key.isn,
         .doff = 8,
         .psh = 1,
         .ack = 1,
         .window = handshake->window,
     };
-    write_proxy_header(segment->header, &reply.client, reply.client_port, listener_at(reply.listener), version);
 
-    __u32 sum = bpf_csum_diff(NULL, 0, (void *)segment, size, 0);
+    __u32 sum = header_sum(header, bpf_csum_diff(NULL, 0, (void *)segment, sizeof(*segment), 0));
 
     bpf_l4_csum_replace(skb, at + TCP_CHECK, 0, csum_fold(pseudo_sum(meta, size)), BPF_F_PSEUDO_HDR);
     bpf_l4_csum_replace(skb, at + TCP_CHECK, 0, sum, 0);
@@ -220,6 +221,7 @@ long proxy_raise_quoted(struct call call) {
     if (!find_proxy_flow(meta, &reply) || reply.word & ESTABLISHED)
         return 0;
 
+    __u32 header_size = prepare_header(&reply.client, reply.client_port, reply.listener, meta->version);
     struct handshake_key key = handshake_key(reply.path, reply.path->isn);
     const struct handshake *handshake = handshakes.lookup(&key);
     struct icmp_header *icmp = FRAME(skb) + segment_offset(meta);
@@ -228,7 +230,7 @@ long proxy_raise_quoted(struct call call) {
     if ((void *)(icmp + 1) > FRAME_END(skb) || (void *)quoted + QUOTED_BYTES > FRAME_END(skb))
         return 0;
 
-    __u32 raised = bpf_ntohl(quoted->seq) + proxy_header_size(meta->version);
+    __u32 raised = bpf_ntohl(quoted->seq) + header_size;
 
     if (key.isn && (!handshake || handshake->first - raised > 1))
         return 0;

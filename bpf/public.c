@@ -81,6 +81,8 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_m
 
     bool retried = meta->protocol == IPPROTO_TCP && can_open_flow(meta) && CALL(retry_silent, meta);
 
+    if (meta->protocol == IPPROTO_TCP)
+        log_from_client(ctx, meta);
     meta->verdict = verdict = retried ? NO_FLOW : CALL_ON(nat_track, ctx, meta);
     /* At a floating address, a node's segment that was mistaken for a client's would derive a flow. */
     if (verdict == NO_FLOW &&
@@ -92,6 +94,8 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_m
         verdict = nat_open(ctx, meta);
     if (verdict == UNDECIDED ? meta->verdict == OPENED : verdict == FORWARDED && meta->tcp_flags & TCP_SYN)
         CALL_ON(count_started, ctx, meta);
+    if ((verdict == FORWARDED || verdict == UNDECIDED) && meta->protocol == IPPROTO_UDP)
+        log_from_client(ctx, meta);
     if ((verdict == FORWARDED || verdict == UNDECIDED) && uses_proxy_protocol(listener_at(meta->listener)))
         verdict = proxy_to_node(ctx, meta);
     return verdict == FORWARDED || verdict == UNDECIDED ? CALL_ON(nat_send, ctx, meta) : verdict;

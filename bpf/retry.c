@@ -93,7 +93,7 @@ long retry_silent(struct packet_meta *meta) {
     __u32 now = bpf_jiffies64();
 
     if (!path || !is_unanswered(path, word) || word_age(word, now) < SYN_RETRANSMIT_MIN ||
-        is_expired(word, IPPROTO_TCP, now))
+        is_expired(word, IPPROTO_TCP, path->listener, now))
         return false;
 
     struct failed_attempt failed = {meta->source, meta->source_port, meta->listener, match.node, meta->version, SILENT};

@@ -34,8 +34,9 @@ pytestmark = [
     ),
 ]
 
-NGINX, NGINX_TLS, HAPROXY, POSTFIX = PORTS = 81, 443, 82, 25
-CHECKS = {NGINX: 'http = "/"', NGINX_TLS: 'http = "/", tls = true', HAPROXY: 'http = "/"', POSTFIX: "tcp = true"}
+NGINX, NGINX_TLS, HAPROXY, POSTFIX, NGINX_TEXT, HAPROXY_TEXT = PORTS = 81, 443, 82, 25, 83, 84
+TEXT_PORTS = NGINX_TEXT, HAPROXY_TEXT  # These services send version 1 of the header.
+CHECKS = dict.fromkeys(PORTS, 'http = "/"') | {NGINX_TLS: 'http = "/", tls = true', POSTFIX: "tcp = true"}
 UNCHECKED = """[[service]]
 name = "unchecked"
 port = 91
@@ -48,6 +49,7 @@ FILES = {
     "nginx.conf": """daemon off; master_process off; pid HERE/pid; error_log stderr; events {}
         http { access_log off; server {
             listen [::]:81 ipv6only=off proxy_protocol; listen [::]:443 ipv6only=off ssl proxy_protocol;
+            listen [::]:83 ipv6only=off proxy_protocol;
             ssl_certificate HERE/crt; ssl_certificate_key HERE/key; ssl_protocols TLSv1.3;
             return 200 "client=[$proxy_protocol_addr]:$proxy_protocol_port\\n"; } }
     """,
@@ -55,6 +57,7 @@ FILES = {
         mode http
         timeout client 2m
         bind :::82 v4v6 accept-proxy
+        bind :::84 v4v6 accept-proxy
         http-request return status 200 content-type text/plain lf-string "client=[%[src]]:%[src_port]\\n"
 """,
     "main.cf": """compatibility_level = 3.6
@@ -144,6 +147,7 @@ def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
         addresses = [address for _, address in lab.topology.lbs[0].serves]
         tables = "".join(
             f'[[service]]\nname = "at-{port}"\nport = {port}\naddresses = {addresses}\n'
+            f"proxy_version = {1 if port in TEXT_PORTS else 2}\n"
             f"proxy_protocol = true\ncheck = {{ {check}, timeout = '30s' }}\n"
             for port, check in CHECKS.items()
         )
@@ -174,25 +178,30 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
         under_loss(lab)
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=2"]).check_returncode()
         for padding in (0, 4000):
-            with dropping(lab, "node-0", "tcp dport 81 tcp sport > 1023 tcp flags psh"):
-                headless = stack.enter_context(connect(lab, 4, NGINX))
-            ask(headless, padding)
+            with dropping(lab, "node-0", "tcp dport { 81, 83 } tcp sport > 1023 tcp flags psh"):
+                headless = [stack.enter_context(connect(lab, 4, port)) for port in (NGINX, NGINX_TEXT)]
+            for connection in headless:
+                ask(connection, padding)
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=1"]).check_returncode()
 
         def opened() -> list[socket.socket]:
-            return [stack.enter_context(connect(lab, version, port)) for version in (4, 6) for port in (NGINX, POSTFIX)]
+            ends = product((NGINX, NGINX_TEXT, POSTFIX), (4, 6))
+            return [stack.enter_context(connect(lab, version, port)) for port, version in ends]
 
         with_header = opened()
         visit_all(lab)
         gone = wait_for_holder(lab)
-        with dropping(lab, "node-0", "tcp dport { 25, 81 } tcp sport > 1023 tcp flags psh"):
+        with dropping(lab, "node-0", "tcp dport { 25, 81, 83 } tcp sport > 1023 tcp flags psh"):
             half_open = opened()
             without_header = [stack.enter_context(connect(lab, version, HAPROXY)) for version in (4, 6)]
             lab.kill(gone)
             faults.isolate(gone)
             until(partial(missing_new_holder, lab, gone), within_s=20)
-        for connection in (*with_header, *without_header, *half_open[::2]):
-            ask(connection)
+        # A half-open connection that the new holder has missed needs the node's next SYN/ACK after the client's data.
+        # The node sends its last one after 31 seconds, so no connection may wait for another.
+        survivors = *with_header, *without_header, *half_open[:4]
+        with ThreadPoolExecutor(len(survivors)) as threads:
+            list(threads.map(ask, survivors))
         visit_all(lab)
 
 

@@ -56,6 +56,12 @@ nodes = ["{node}:8099"]
 check = {{ http = "/health?token={secret}-echoed", headers = {{ Authorization = "Bearer {secret}-header" }} }}
 
 [[service]]
+name = "steps"
+port = 8106
+nodes = ["{node}:8099"]
+check = {{ steps = [{{ send = "AUTH {secret}-sent", expect = "+OK" }}], timeout = "30s" }}
+
+[[service]]
 name = "members"
 port = 8103
 nodes = [
@@ -115,6 +121,9 @@ def plant(lab: Lab, folder: Path) -> Iterator[tuple[str, str]]:
     for version, check in enumerate((f'"/?key={MARKER}-api1"', f'"/?key={MARKER}-api2"', f'"?key={MARKER}-api3"')):
         (folder / "api.toml").write_text(f'[[service]]\nname = "api"\nport = 8105\ncheck = {{ http = {check} }}\n')
         yield f"apply {version}", ctl(lab, "apply", str(folder / "api.toml"), "--owner", "team")
+    for keys in (("check.protocol=redis", f"check.password={MARKER}-first"), (f"check.password={MARKER}-second",)):
+        yield f"change {len(keys)}", ctl(lab, "service", "change", "default", *keys)
+    yield "unset", ctl(lab, "service", "change", "default", "--unset", "check")
     yield "undo", ctl(lab, "config", "undo")
     yield "ban", ctl(lab, "client", "ban", BANNED)
 

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from gale.core.backup import Backup, Origin, Restored
 from gale.core.commands import AdminCommand, Assign, AuditInfo, Command
+from gale.core.connection_log import Query, SearchResult
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.outcome import Outcome, Rejected
 from gale.core.plan import Write
@@ -38,6 +39,7 @@ from gale.types import (
     FlowSyncMessage,
     LocalStatus,
     NodeStatus,
+    OpenConnections,
     PacketQuery,
     Reached,
     ReloadEffects,
@@ -234,6 +236,9 @@ class Operator(Protocol):
 
     async def counters(self) -> Counters: ...
 
+    async def open_connections(self) -> OpenConnections:
+        """Return a recent count of the open connections. It never waits long, and is empty while there is no count."""
+
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         """Return what would happen to a packet. Raises DataplaneError.
 
@@ -402,6 +407,13 @@ class ConfigChanges(Protocol):
         self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
     ) -> Changed | Rejected:
         """Validate a change and commit it, unless it is a dry run. Raises ConsensusError if the outcome is unknown."""
+
+
+class ConnectionHistory(Protocol):
+    """A ConnectionHistory is the connection log of this load balancer (gale/lb/connection_log/)."""
+
+    async def search(self, query: Query, limit: int) -> SearchResult:
+        """Return at most `limit` connections that match the query. Raises DataplaneError."""
 
 
 class Backups(Protocol):

@@ -97,6 +97,7 @@ def reload_lb(
     if running.trust_local_users != new.trust_local_users:
         before, after = (_toml_bool(config.trust_local_users) for config in (running, new))
         changed.append(f"api.trust_local_users: {before} -> {after}")
+    changed += _differing({"connection_log": "[connection_log]"}, running, new)
     return Reload(new, tuple(changed), lagging=effects.lagging if effects else ())
 
 

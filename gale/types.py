@@ -41,7 +41,8 @@ class NodeStatus:
     flows: int | None = None  # A node that is about to stop learns how many flows it has left (Operator.flows_left).
     accepted_key: str = ""  # This is the WireGuard key that the node has offered, once this load balancer accepts it.
     renew_key: bool = False  # An operator wants the node to offer a new key.
-    proxy_ports: tuple[str, ...] = ()  # At these port ranges, the node's probe must send a PROXY header.
+    # At these port ranges, the node's probe must send a PROXY header of this version.
+    proxy_ports: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,8 @@ class LocalStatus:
     # This says why it announces no routes. It is empty if it does, and None if gale never announces routes.
     unannounced: str | None = None
     doubted: tuple[str, ...] = ()  # These nodes run gale-node, but this load balancer also probes them.
+    # These count the records of the connection log: "written", "dropped" and "not_in_journal".
+    connection_records: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def problems(self) -> dict[str, str]:
@@ -128,6 +131,15 @@ class Counters:
     nodes: Mapping[int, Traffic] = field(default_factory=dict)  # The key is the node's number.
     # For each service of l2 or l3, this counts the slots that have moved recently.
     moved: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenConnections:
+    """OpenConnections counts one load balancer's flows of mode l4 by name. A service that is missing has no count."""
+
+    services: Mapping[str, int] = field(default_factory=dict)
+    members: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # The keys are a service and a member.
+    nodes: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,8 @@ OPTIONS = (
     "--no-first-run",
     "--hide-scrollbars",
 )
-FAST_TIMERS_SCRIPT = "const wait = window.setTimeout; window.setTimeout = (what, ms) => wait(what, ms / 4);"
+# The page polls four times as often, but keeps its longer time limit for a response.
+FAST_TIMERS_SCRIPT = "const wait = setTimeout; window.setTimeout = (what, ms) => wait(what, ms > 2000 ? ms : ms / 4);"
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
@@ -81,11 +82,15 @@ class Page:
         await self.call("Page.addScriptToEvaluateOnNewDocument", source=FAST_TIMERS_SCRIPT)
 
     async def open(self, url: str, width: int, height: int, phone: bool = False, dark: bool = False) -> None:
+        await self.show_on(width, height, phone, dark)
+        await self.call("Page.navigate", url=url)
+
+    async def show_on(self, width: int, height: int, phone: bool = False, dark: bool = False) -> None:
+        """Change the screen without loading the page again."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": phone}
         await self.call("Emulation.setDeviceMetricsOverride", **size)
         theme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.call("Emulation.setEmulatedMedia", features=[theme])
-        await self.call("Page.navigate", url=url)
 
     async def value(self, expression: str) -> Any:
         reply = await self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)

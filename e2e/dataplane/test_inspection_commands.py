@@ -2,8 +2,10 @@
 
 import itertools
 import json
+import math
 import subprocess
 import sys
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -133,6 +135,34 @@ def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) ->
         assert (back["verdict"], back["side"], back["service"]) == ("returned", "private", name(lab, "l4"))
         headers = {header["name"]: header["fields"] for header in back["headers"]}
         assert headers["tcp"]["destination_port"] == str(port)
+
+
+@pytest.mark.leaves_healthy
+def test_the_metrics_count_open_connections(lab: Lab) -> None:
+    """Flows that earlier tests have left may end at any time, so the metrics are compared with `flows count`."""
+    service = name(lab, "l4")
+    totals: list[float] = []
+
+    def difference(at_least: int, at_most: float) -> str | None:
+        lines = lab.run("lb-0", ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout.splitlines()
+        series = (line.split() for line in lines if "_open_connections{" in line)
+        measured = {labels: float(value) for labels, value in series if float(value)}
+        counted = {labels: value for labels, value in measured.items() if f'service="{service}"' in labels}
+        total = max(counted.values(), default=0)
+        totals.append(total)
+        if not at_least <= total <= at_most:
+            return f"{at_least} to {at_most} connections: {measured}"
+        expected = Counter[str]()
+        for row in ask_lb(lab, "flows", "count", "--service", service)["counts"]:
+            if row["state"] != "ended":
+                expected[f'gale_service_open_connections{{service="{service}"}}'] += row["flows"]
+                expected[f'gale_member_open_connections{{member="{row["node"]}",service="{service}"}}'] += row["flows"]
+        return None if counted == expected else f"{measured} is not {expected}"
+
+    with clients.flows(lab, endpoint_of(lab, "l4", 4), 100, client="client"):
+        until(lambda: difference(100, math.inf), within_s=10, pause_s=0.5)
+    others = totals[-1] - 100
+    until(lambda: difference(0, others), within_s=10, pause_s=0.5)
 
 
 def local_port(lab: Lab, target: str) -> int:

@@ -210,15 +210,6 @@ def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
     return [(int(match[3]), f"{match[1]} -> {match[2]}") for match in pattern.finditer(lab.log(name))]
 
 
-def count_disagreements(lab: Lab, node: str) -> int:
-    """Count the transitions of a node that two load balancers have logged differently."""
-    by_sequence: dict[int, set[str]] = {}
-    for name in others(lab):
-        for sequence, change in transitions(lab, name, node):
-            by_sequence.setdefault(sequence, set()).add(change)
-    return sum(len(changes) > 1 for changes in by_sequence.values())
-
-
 def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
     """Return the first Raft frame that `name` would send to `listener`.
 

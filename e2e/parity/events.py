@@ -1,24 +1,29 @@
 """Implements the events of the scenarios. Each returns only after it has confirmed that the event happened."""
 
 import csv
+import json
 import re
 import signal
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
-from e2e.parity.connections import Greeted, Request
-from e2e.parity.outcomes import SPARE
-from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, HAProxy
+from e2e.parity.connections import Greeted, Request, probe_server
+from e2e.parity.outcomes import FIRST, SPARE
+from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
-from e2e.parity.trial import POLL_S, PRODUCTS, Trial
+from e2e.parity.trial import GALE, PEER, POLL_S, PRODUCTS, Trial
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import processes
+from tests.timeouts import WAIT_S
 
 Event = Callable[[Trial], None]
 FOREVER_S = 3_600
 BURST = 6
+IDLE_S = 30
 
 
 def eventually(holds: Callable[[], object], what: str) -> None:
@@ -81,6 +86,16 @@ def still_up(trial: Trial) -> str | None:
     return next((row["pxname"] for row in first if not row["status"].startswith("DOWN")), None)
 
 
+def outlast_idle_timeout(trial: Trial) -> None:
+    time.sleep(IDLE_S)
+
+
+def reach_idle_timeout(trial: Trial) -> None:
+    """Wait for the resets. On a busy machine the address may lose its holder, and then gale's time starts again."""
+    outlast_idle_timeout(trial)
+    until(trial.unended_connection, STARTS_WITHIN_S, POLL_S)
+
+
 def command_haproxy(trial: Trial, command: str) -> None:
     """Send a command for the first server of each service. HAProxy answers only when it refuses."""
     assert isinstance(trial.peer, HAProxy)
@@ -88,6 +103,11 @@ def command_haproxy(trial: Trial, command: str) -> None:
         assert not trial.peer.run_admin_command(
             command.format(f"{trial.allocation.name}-{service}/{trial.allocation.name}")
         )
+
+
+def point_name_at_spare(trial: Trial) -> None:
+    trial.stage.dns.serve({trial.allocation.hostname: [SPARE_ADDRESS]})
+    trial.wait_for(SPARE)
 
 
 def drain(trial: Trial) -> None:
@@ -117,6 +137,24 @@ def deny_client(trial: Trial) -> None:
     trial.reconfigure(lines=f"tcp-request connection reject if {{ src {trial.client_address} }}")
 
 
+def send_text_header(trial: Trial) -> None:
+    """Switch to version 1 of the PROXY header, and let the server refuse version 2 from then on."""
+    trial.reconfigure(header="send-proxy")
+    (trial.server.folder / "text").touch()
+
+
+def share_in_turn(trial: Trial) -> None:
+    """Give both servers connections by round robin, and wait until each product strictly alternates between them."""
+    trial.reconfigure(lines="balance roundrobin", shared=True)
+
+    def out_of_turn(product: str) -> str | None:
+        names = [probe_server(trial.path(product, PLAIN)) for _ in range(24)]
+        return None if names in ([FIRST, SPARE] * 12, [SPARE, FIRST] * 12) else f"turns in {product}: {names}"
+
+    for product in PRODUCTS:
+        until(partial(out_of_turn, product), STARTS_WITHIN_S / 2, POLL_S)
+
+
 def for_udp(*command: str, **changes: object) -> Event:
     """Give gale a command about the {server} or the {client}. nginx has no commands, so it reloads these changes."""
 
@@ -131,6 +169,43 @@ def for_udp(*command: str, **changes: object) -> Event:
 def change(**changes: object) -> Event:
     """Edit these fields of Settings in the peer's file, and reload both products."""
     return lambda trial: trial.reconfigure(**changes)
+
+
+def compare_logs(trial: Trial) -> None:
+    """Check that both products log a connection once, with its server and the bytes that the client has received."""
+
+    def fetch(product: str) -> tuple[int, int]:
+        path = trial.path(product, HEADER)
+        with path.socket() as sock, sock.makefile("rb") as reader:
+            sock.settimeout(WAIT_S)
+            sock.connect((path.address, path.port))
+            sock.sendall(b"GET /name\r\n")
+            return sock.getsockname()[1], len(reader.read())
+
+    def logged_by_peer(port: int) -> list[tuple[str, int]]:
+        line = rf"{trial.client_address}:{port} \[\S+\] \S+ \S+/(\S+) \S+ (\d+) "
+        return [(server, int(size)) for server, size in re.findall(line, (trial.peer.folder / "peer").read_text())]
+
+    def logged_by_gale(port: int) -> list[tuple[str, int]]:
+        client = f"{trial.client_address}:{port}"
+        shown = trial.gale.ctl("flows", "history", "--client", client, "--output", "json", codes=(0, 1))
+        records = (
+            [record for part in json.loads(shown)["load_balancers"] for record in part["connections"]] if shown else []
+        )
+        return [(record["member"], record["bytes_out"]) for record in records if record["ended_by"] == "server_closed"]
+
+    def is_logged(product: str, read_log: Callable[[int], list[tuple[str, int]]]) -> bool:
+        """Try a new connection each time, because an address that moves on a busy machine splits gale's record."""
+        with suppress(OSError):
+            port, size = fetch(product)
+            for _ in range(5):
+                time.sleep(2 * POLL_S)
+                if records := read_log(port):
+                    return records == [(trial.allocation.name, size)]
+        return False
+
+    until(lambda: None if is_logged(PEER, logged_by_peer) else "HAProxy's record", STARTS_WITHIN_S, POLL_S)
+    until(lambda: None if is_logged(GALE, logged_by_gale) else "gale's record", STARTS_WITHIN_S, POLL_S)
 
 
 def overflow_accept_queue(trial: Trial) -> None:

@@ -6,7 +6,7 @@ import signal
 import socket
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from e2e.labs import UP_WITHIN_S
@@ -38,7 +38,11 @@ class Settings:
     spare_port: bool = False  # The spare server is addressed at ports where the first one does not listen.
     other_port: bool = False  # The first server is addressed at its other ports.
     swapped: bool = False  # The service without a PROXY header gets one, and the other way round.
+    last_backup: bool = False  # The first server's remaining ports are an unchecked backup, after all other servers.
+    by_name: bool = False  # The first server is addressed by its host name, which HAProxy follows in DNS.
     moved: bool = False  # Clients connect to other ports.
+    header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
+    shared: bool = False  # The spare server is no backup, and shares the connections with the first one.
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,10 @@ class Allocation:
     first_port: int
     services: tuple[int, ...]
 
+    @property
+    def hostname(self) -> str:
+        return f"{self.name}.test"
+
     def port(self, service: int, settings: Settings) -> int:
         return self.first_port + service + 5 * settings.moved
 
@@ -58,8 +66,8 @@ class Allocation:
         port = HEADER_PORT if sends_header(service, settings) else PLAIN_PORT
         ports = (port + OTHER_PORTS * settings.other_port, port + SPARE_PORTS * settings.spare_port)
         ports = (DATABASE_PORT, DATABASE_PORT) if service == DATABASE else ports
-        first = [(self.name, self.address, ports[0], False)] * settings.first
-        return first + [("spare", SPARE_ADDRESS, ports[1], settings.first)] * settings.spare
+        first = [(self.name, self.hostname if settings.by_name else self.address, ports[0], False)] * settings.first
+        return first + [("spare", SPARE_ADDRESS, ports[1], settings.first and not settings.shared)] * settings.spare
 
 
 def sends_header(service: int, settings: Settings) -> bool:
@@ -75,6 +83,7 @@ class Peer:
     def __init__(self, lab: Lab, folder: Path, allocation: Allocation, settings: Settings) -> None:
         self.folder, self.allocation = folder, allocation
         self.address = str(lab.topology.instance(PEER_MACHINE).public)
+        self.dns_address = str(lab.topology.instance(PEER_MACHINE).private)
         self.to_import = folder / f"{allocation.name}.cfg"
         self.write(settings)
         self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
@@ -110,13 +119,19 @@ class HAProxy(Peer):
         lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
         lines += ["defaults", "mode tcp", "timeout connect 30s", "timeout client 30m", "timeout server 30m"]
         lines += ["frontend statistics", "mode http", f"bind {self.folder}/statistics", "stats enable"]  # It needs one.
+        lines += ["resolvers lab", f"nameserver lab {self.dns_address}:53"] * settings.by_name
         for service in self.allocation.services if settings.served else ():
             lines += [f"listen {self.allocation.name}-{service}", f"bind :{self.allocation.port(service, settings)}"]
             lines += ["option httpchk GET /ready"] * settings.page + settings.lines.splitlines()
             for name, address, port, is_backup in self.allocation.servers(service, settings):
                 words = [f"server {name} {address}:{port} check", settings.options]
+                words += ["resolvers lab init-addr none"] * (address == self.allocation.hostname)
                 words += [f"port {PAGE_PORT}"] * settings.page + ["backup"] * is_backup
-                lines.append(" ".join(words + ["send-proxy-v2"] * sends_header(service, settings)))
+                lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
+            if settings.last_backup:
+                port = self.allocation.servers(service, replace(settings, other_port=not settings.other_port))[0][2]
+                words = [f"server last {self.allocation.address}:{port} backup"]
+                lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
         self._publish("\n".join(lines) + "\n")
 
     def reload(self) -> None:

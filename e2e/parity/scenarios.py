@@ -1,19 +1,28 @@
 """Lists the scenarios of the parity suite. docs/contributing/TESTING.md explains how to add one."""
 
+from dataclasses import replace
 from functools import partial
 
 from e2e.parity import events
 from e2e.parity.backends import Nginx
-from e2e.parity.connections import TCP_KINDS, FileDownload, Flow
+from e2e.parity.connections import TCP_KINDS, Download, FileDownload, Flow, Greeted, Idle, Request, Transaction, Upload
 from e2e.parity.events import change, for_udp, page_answers
 from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, OTHER_PORT, REFUSED, SPARE, UNANSWERED
 from e2e.parity.products import Settings
-from e2e.parity.server import ENDED, WORKS
+from e2e.parity.server import ENDED, PAGE_PORT, WORKS
 from e2e.parity.trial import Scenario
 
 SHUTDOWN = "on-marked-down shutdown-sessions"
+DIALOGUE = rf"""option tcp-check
+tcp-check connect port {PAGE_PORT}
+tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
+tcp-check expect rstring state=[0-9]00"""
 PORT_CHECK = Settings(page=False)
+REDIS_CHECK = Settings(page=False, lines="option redis-check", options=f"port {PAGE_PORT}")
 RESETTING = Settings(options=SHUTDOWN)
+ON_BACKUP = Settings(spare=False, other_port=True, last_backup=True, lines="http-check expect status 404")
+"""Connections begin on a backup, because the regular server fails its check until the health page changes."""
+IDLE_TIMEOUT = Settings(lines=f"timeout client {events.IDLE_S}s\ntimeout server {events.IDLE_S}s")
 without_database = partial(Scenario, kinds=TCP_KINDS)
 """The scenarios share one PostgreSQL, so events that stop a server's program leave it out."""
 planned = partial(Scenario, planned=True)
@@ -43,6 +52,12 @@ SCENARIOS = [
         REFUSED,
         Settings(spare=False, options=SHUTDOWN),
     ),
+    # The status 201 would pass, so only the rule can fail these two.
+    planned(
+        "failed match on the body", page_answers(201), WORKS, SPARE, Settings(lines="http-check expect string =200")
+    ),
+    planned("failed tcp-check", page_answers(201), WORKS, SPARE, Settings(page=False, lines=DIALOGUE)),
+    planned("failed redis-check", page_answers(503), WORKS, SPARE, REDIS_CHECK),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
     planned(
@@ -64,6 +79,21 @@ SCENARIOS = [
     planned(
         "disable-on-404", page_answers(404), WORKS, SPARE, Settings(lines="http-check disable-on-404", options=SHUTDOWN)
     ),
+    without_database("failed check with two backups", page_answers(503), WORKS, SPARE, Settings(last_backup=True)),
+    without_database("better server returns", page_answers(404), WORKS, OTHER_PORT, ON_BACKUP),
+    without_database(
+        "better server returns with shutdown-backup-sessions",
+        page_answers(404),
+        ENDED,
+        OTHER_PORT,
+        replace(ON_BACKUP, options="on-marked-up shutdown-backup-sessions"),
+    ),
+    Scenario(
+        "idle timeout", events.reach_idle_timeout, ENDED, FIRST, IDLE_TIMEOUT, (Idle, Request, Greeted, Transaction)
+    ),
+    Scenario(
+        "idle timeout of busy connections", events.outlast_idle_timeout, WORKS, FIRST, IDLE_TIMEOUT, (Download, Upload)
+    ),
     planned("drain", events.drain, WORKS, SPARE, RESETTING),
     Scenario("server banned", events.ban_server, ENDED, SPARE),
     Scenario(
@@ -77,8 +107,17 @@ SCENARIOS = [
     planned("reload", change(), WORKS, FIRST),
     planned("server removed", change(first=False), WORKS, SPARE),
     planned("server removed with shutdown-sessions", change(first=False), WORKS, SPARE, RESETTING),
+    planned("address changed in DNS", events.point_name_at_spare, WORKS, SPARE, Settings(spare=False, by_name=True)),
     planned("server's port changed", change(other_port=True), WORKS, OTHER_PORT, Settings(spare=False)),
     planned("PROXY header switched", change(swapped=True), WORKS, FIRST),
+    Scenario("PROXY header changed to version 1", events.send_text_header, WORKS, FIRST),
+    without_database(
+        "balance changed to roundrobin",
+        events.share_in_turn,
+        WORKS,
+        f"{FIRST} or {SPARE}",
+        Settings(lines="balance random"),
+    ),
     planned(
         "all servers replaced by others with other settings",
         change(first=False, spare=True, spare_port=True, swapped=True, lines="option httpchk GET /slow"),
@@ -88,6 +127,7 @@ SCENARIOS = [
     ),
     Scenario("service's port changed", change(moved=True), WORKS, FIRST),
     Scenario("service removed", change(served=False), WORKS, REFUSED),
+    Scenario("connection log", events.compare_logs, WORKS, FIRST, Settings(lines="log stdout local0\noption tcplog")),
     Scenario("full accept queue", events.overflow_accept_queue, WORKS, FIRST, kinds=()),
     udp("UDP: crash", events.crash, SPARE, SPARE),
     udp("UDP: crash without a check", events.crash, SPARE, SPARE, PORT_CHECK),

@@ -8,8 +8,10 @@ header. It appends what it observes to FOLDER/observed. Files in FOLDER control 
     page      "STATUS DELAY UNTIL": how the health page answers, until this time of the monotonic clock
     finish    downloads end, and waiting requests get their answers
     busy      it accepts nothing, and its accept queue is tiny
+    text      it accepts only version 1 of the PROXY header
 
-The page /slow always takes a second. SIGQUIT closes the listening sockets and lets open connections finish.
+The page /slow always takes a second. The page's port also answers Redis's PING, with an error unless STATUS is 200.
+SIGQUIT closes the listening sockets and lets open connections finish.
 """
 
 import itertools
@@ -53,10 +55,13 @@ def require(condition: object) -> None:
         raise ConnectionError("the connection ended, or carried something unexpected")
 
 
-def read_header(reader: BinaryIO) -> str:
-    """Return the client's address and port from a PROXY header of version 2. A check's header has none."""
+def read_header(reader: BinaryIO, text_only: bool) -> str:
+    """Return the client's address and port from a PROXY header. A check's header of version 2 has none."""
     head = reader.read(16)
-    require(len(head) == 16 and head.startswith(SIGNATURE))
+    if head.startswith(b"PROXY TCP4 "):
+        _, _, address, _, port, _ = (head + reader.readline()).decode().split()
+        return f"{address}:{port}"
+    require(len(head) == 16 and head.startswith(SIGNATURE) and not text_only)
     body = reader.read(int.from_bytes(head[14:]))
     require(len(body) >= 12)
     return f"{socket.inet_ntoa(body[:4])}:{struct.unpack_from('!H', body, 8)[0]}"
@@ -116,8 +121,10 @@ class Server:
 
     def answer_check(self, sock: socket.socket, reader: BinaryIO) -> None:
         checker, request = sock.getpeername()[0], reader.readline()
-        while (line := reader.readline()).strip():
-            pass
+        is_redis = request in (b"PING\r\n", b"*1\r\n")  # The command is one line, or an array of one word.
+        line = request
+        while line.strip() not in (b"", b"PING"):
+            line = reader.readline()
         require(line)
         status, delay_s = "200", "1" if b" /slow " in request else "0"
         with suppress(FileNotFoundError, ValueError):
@@ -126,11 +133,17 @@ class Server:
                 status, delay_s = answer
                 self.record("check", checker)
         time.sleep(float(delay_s))
-        sock.sendall(f"HTTP/1.1 {status} Status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
+        if is_redis:
+            sock.sendall(b"+PONG\r\n" if status == "200" else b"-LOADING the data is not in memory yet\r\n")
+            return
+        body = f"state={status}"
+        head = f"HTTP/1.1 {status} Status\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        sock.sendall((head + body).encode())
 
     def serve(self, sock: socket.socket, reader: BinaryIO) -> None:
         port, number = sock.getsockname()[1], next(self.numbers)
-        client = read_header(reader) if port % OTHER_PORTS == HEADER_PORT % OTHER_PORTS else ":"
+        has_header = port % OTHER_PORTS == HEADER_PORT % OTHER_PORTS
+        client = read_header(reader, (self.folder / "text").exists()) if has_header else ":"
         sock.sendall(f"{self.name_at(port)},{number},{client}\n".encode())
         try:
             kind = reader.readline().strip()

@@ -13,9 +13,10 @@ import pytest
 from e2e.labs import UP_WITHIN_S, checkout_prefix, lenient_lab
 from e2e.parity.backends import POSTGRESQL, Backend, Database
 from e2e.parity.outcomes import SPARE, documented_rows
-from e2e.parity.products import SPARE_ADDRESS, STREAM_MODULE, Gale
+from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, STREAM_MODULE, Gale
 from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
+from e2e.tools.dns_server import DnsServer, needs_dnsmasq
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
@@ -27,6 +28,7 @@ Trials = dict[str, tuple[Trial, Future[None]]]
 pytestmark = [
     pytest.mark.thorough("checks must fail and connections must hang, in real time"),
     pytest.mark.timeout(900),
+    needs_dnsmasq,
     pytest.mark.skipif(
         not (POSTGRESQL and STREAM_MODULE.exists() and all(map(shutil.which, ("haproxy", "nginx", "nft")))),
         reason="apt-get install haproxy nginx libnginx-mod-stream nftables postgresql",
@@ -42,7 +44,10 @@ def stage() -> Iterator[Stage]:
         folder.chmod(0o755)
         lab.down()
         stack.callback(lab.down)
-        lab.up(LAB)
+        dns = DnsServer(folder, LAB.topology(lab.prefix).instance(PEER_MACHINE))
+        stack.callback(dns.stop)
+        with dns.used_by_new_processes():
+            lab.up(LAB)
         stack.callback(keep_logs, lab)
         for machine in (MACHINE, *(lb.name for lb in lab.topology.lbs)):  # Each datagram gets its ICMP error.
             run_command(lab.command(machine, ["sysctl", "net.ipv4.icmp_ratemask=0"]))
@@ -52,7 +57,7 @@ def stage() -> Iterator[Stage]:
         for lb in lab.topology.lbs[: LAB.members]:
             prefer(lab.running(lb.name)["lb"].pid)
         database.connect()
-        yield Stage(lab, folder, Gale(lab, folder), database)
+        yield Stage(lab, folder, Gale(lab, folder), database, dns)
 
 
 @pytest.fixture(scope="module")

@@ -12,6 +12,7 @@ from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, FinishSignal
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
 from e2e.parity.products import DATABASE, HEADER, PLAIN, Allocation, Gale, HAProxy, NginxStream, Settings
 from e2e.parity.server import ENDED, WORKS
+from e2e.tools.dns_server import DnsServer
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.processes import run_command
@@ -46,6 +47,7 @@ class Stage:
     folder: FilePath
     gale: Gale
     database: Database
+    dns: DnsServer
 
 
 class Trial:
@@ -68,6 +70,8 @@ class Trial:
         lab, folder = stage.lab, stage.folder / self.allocation.name
         run_command(lab.command("client", ["ip", "address", "add", f"{self.client_address}/24", "dev", "public"]))
         self.server = scenario.server(lab, MACHINE, FIRST, self.allocation.address, folder)
+        if self.settings.by_name:
+            stage.dns.serve({self.allocation.hostname: [self.allocation.address]})
         self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.allocation, self.settings)
         self.gale.files.append(self.peer.to_import)
 
@@ -105,6 +109,13 @@ class Trial:
             connection.start()
             started.append(connection)
         return started
+
+    def unended_connection(self) -> str | None:
+        """Name a connection whose client has not seen its end yet."""
+        for (product, cell), connections in self._connections.items():
+            if any(connection.state == HANGS for connection in connections):
+                return f"the end of the connection {cell} through {product}"
+        return None
 
     def begin(self) -> None:
         """Open the connections, cause the event, and watch. The thread must be in the client's network namespace."""

@@ -119,6 +119,8 @@ def node_table(status: dict[str, Any]) -> Table:
 
 def weight_text(entry: Mapping[str, Any]) -> str:
     """Format the weight of a node or a member, and mark a backup."""
+    if entry.get("priority", 0) > 1:
+        return f"{entry['weight']}, backup with priority {entry['priority']}"
     return f"{entry['weight']}, backup" if entry.get("backup") else str(entry["weight"])
 
 

@@ -9,6 +9,7 @@ from gale.codec.changes import parts
 from gale.codec.fields import from_message, to_message
 from gale.core import state as s
 from gale.core.access.ban_table import Bans, BanTable, ClientBan, Shard, with_ban
+from gale.core.dns.expansion import expanded
 from gale.core.legacy import can_downgrade
 from gale.core.roster import Roster
 from gale.core.services.change import Change, Revision, joined
@@ -105,9 +106,11 @@ class StateAssembler:
             restoring=tuple(self._restoring),
             roster=from_message(Roster, head.roster),
             revoked=frozenset(head.revoked),
+            answers={name: from_message(s.Answer, head.answers[name]) for name in sorted(head.answers)},
         )
         if state.owners:
-            state = replace(state, reference=s.Reference(merged(state.owners, SharedConfig()), state.enforced))
+            shared = expanded(merged(state.owners, SharedConfig()), state.answers, SharedConfig())
+            state = replace(state, reference=s.Reference(shared, state.enforced))
         return state, _decode_entry(head.before_last), _decode_entry(head.last)
 
     def _take_configuration(self, part: pb.ConfigurationPart) -> None:
@@ -166,6 +169,7 @@ def encode_head(state: s.ClusterState, before_last: Entry, last: Entry) -> pb.Sn
         files=state.files,
         roster=to_message(state.roster, pb.Roster) if state.roster.version else None,
         revoked=sorted(state.revoked),
+        answers={name: to_message(answer, pb.Answer) for name, answer in state.answers.items()},
     )
 
 

@@ -19,6 +19,7 @@ from gale.config.reading import (
     InterfaceName,
     IPv4Text,
     Port,
+    Size,
     Table,
     TlsFiles,
     WebAddress,
@@ -28,7 +29,15 @@ from gale.config.reading import (
     read_text,
     refuse_unless,
 )
-from gale.config.services import PolicyKeys, ServiceKeys, as_config_error, own_tables, pinned_services, shared_config
+from gale.config.services import (
+    PolicyKeys,
+    ServiceKeys,
+    as_config_error,
+    default_service_warnings,
+    own_tables,
+    pinned_services,
+    shared_config,
+)
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
@@ -106,6 +115,13 @@ class State(Table, frozen=True):
     directory: str = "/var/lib/gale"
 
 
+class ConnectionLogKeys(Table, frozen=True):
+    """This is the table [connection_log], which says where the records of services with `log = true` go."""
+
+    max_size: Size = Size(256_000_000)
+    journal: bool = False
+
+
 class Web(Table, frozen=True):
     """This is the table [web], which says where metrics, health and the status page are served over HTTP."""
 
@@ -150,6 +166,7 @@ class LbFile(Table, frozen=True):
     floating_address: tuple[dict[str, Any], ...] = ()
     node: tuple[Any, ...] = ()
     state: State = State()
+    connection_log: ConnectionLogKeys = ConnectionLogKeys()
     web: Web = Web()
     api: Api = Api()
     tls: LbTls | None = None
@@ -208,6 +225,7 @@ class LbConfig:
     pinned: frozenset[str] = frozenset()
     # If this is true, the log holds the list of load balancers, and `quorum` has only this one and its first contacts.
     managed: bool = False
+    connection_log: ConnectionLogKeys = field(default_factory=ConnectionLogKeys)
 
     @property
     def version(self) -> FileVersion:
@@ -333,7 +351,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         arp_per_second=public.arp_per_second,
         takes_over_without_quorum=without_quorum == "take",
         state_directory=Path(file.state.directory),
-        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved)),
+        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved), *default_service_warnings(tables, shared)),
         own={
             **own_keys(file),
             "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),
@@ -351,6 +369,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
         managed=managed,
+        connection_log=file.connection_log,
         wireguard=read_wireguard(
             path,
             private.wireguard,
@@ -382,7 +401,7 @@ def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoin
 
 def _unserved_warnings(shared: SharedConfig, reserved: Reserved) -> Iterator[str]:
     """Yield a warning if some services have no listed node, although no gale-node can check in either."""
-    served = {name for node in shared.nodes if node.address for name in node.services or ("",)}
+    served = {name for node in shared.nodes if node.agentless for name in node.services or ("",)}
     names = [service.name for service in shared.implicit_member_services if not served & {service.name, ""}]
     if names and not reserved.agents:
         yield (

@@ -195,6 +195,8 @@ def _check(health: Health) -> Check | None:
     keys = {key: value for key, value in written(health, Check).items() if key not in times and value != []}
     if not keys:
         return None
+    if "udp" in keys:  # The rules for UDP depend on the interval.
+        keys["interval"] = health.interval
     check = from_table(Check, keys)
     require(not check.ping, "ping", True, "a machine always answers its own pings: use tcp, tls, http or command")
     require(not check.needs_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 with http = "/healthz"')

@@ -32,6 +32,16 @@ class Duration(int):
     """A Duration is a number of milliseconds, which files write as text such as "500ms", "5s", "5m" or "1h"."""
 
 
+class Size(int):
+    """A Size is a number of bytes, which files write as text such as "500MB" or "2GB"."""
+
+    def __str__(self) -> str:
+        return f"{self // _SIZE_UNITS['MB']}MB"
+
+
+_SIZE_UNITS = {"MB": 10**6, "GB": 10**9}
+
+
 class IPv4Text(str):
     """An IPv4Text is an IPv4 address in dotted form."""
 
@@ -145,6 +155,11 @@ def _decode(kind: type[Any], value: Any) -> Any:
     """Convert a value to one of the types that msgspec does not know. Raises ValueError."""
     if kind is Duration:
         return Duration(duration(value))
+    if kind is Size:
+        match = re.fullmatch(r"([1-9][0-9]{0,5})(MB|GB)", value) if isinstance(value, str) else None
+        if match is None:
+            raise ValueError('not a size; write e.g. "500MB" or "2GB"')
+        return Size(int(match[1]) * _SIZE_UNITS[match[2]])
     if kind is IPv4Text:
         return IPv4Text(ipv4_address(value))
     if kind is WebAddress:

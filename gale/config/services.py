@@ -103,6 +103,17 @@ def _default_service(tables: Mapping[str, Any], listed: SharedConfig) -> tuple[S
     return (read_key("forwarding", read_service, {"name": DEFAULT_SERVICE, "port": DEFAULT_PORT, **keys}),)
 
 
+def default_service_warnings(tables: Mapping[str, Any], shared: SharedConfig) -> Iterator[str]:
+    """Yield a warning if a valid file has [[service]] tables, and also serves a port that it does not mention."""
+    names = {table["name"] for table in tables.get("service", ())}
+    unlisted = DEFAULT_SERVICE in shared.by_name and DEFAULT_SERVICE not in names
+    if names and unlisted and IN_PUBLIC["port"] not in tables["public_interface"]:
+        yield (
+            f"besides each [[service]], the service {DEFAULT_SERVICE} forwards port {DEFAULT_PORT}: in"
+            f" [public_interface], write clients_port = false to remove it, or clients_port = {DEFAULT_PORT} to keep it"
+        )
+
+
 def pinned_services(tables: Mapping[str, Any]) -> frozenset[str]:
     """Return the names of the services whose addresses a valid file states explicitly."""
     default = [DEFAULT_SERVICE] if tables["public_interface"].get(IN_PUBLIC["addresses"]) else []

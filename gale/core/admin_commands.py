@@ -152,6 +152,8 @@ def _apply_node_command(draft: StateBuilder, command: NodeCommand) -> str:
     """Drain, ban, unban or reweight a node. Returns an error, or an empty string."""
     node = draft.nodes.get(command.node)
     if node is None:
+        if hostname := draft.shared.hostname_of(command.node):
+            return f"{command.node} stands for all addresses of {hostname}: name one of its nodes (gale-ctl node list)"
         return f"no node is called {command.node}"
     match command:
         case Drain():

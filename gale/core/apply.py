@@ -49,6 +49,7 @@ from gale.core.commands import (
     RemoveNode,
     Report,
     ReportMembers,
+    Resolve,
     Restore,
     RevokeJoinToken,
     SetAlive,
@@ -58,10 +59,11 @@ from gale.core.commands import (
     SlowStart,
     Unban,
 )
+from gale.core.dns.answers import apply_resolve
 from gale.core.floating.assignment import assign, release, share_secret
 from gale.core.health import HealthChange, health_change
 from gale.core.legacy import downgrade_if_needed
-from gale.core.listed_nodes import rename_listed_nodes, replaced_by
+from gale.core.listed_nodes import list_name, rename_listed_nodes, replaced_by
 from gale.core.membership import check_members
 from gale.core.outcome import Applied, Outcome, Refusal, Rejected
 from gale.core.services.member_health import (
@@ -152,6 +154,9 @@ def apply_in_steps(
                 _evaluate_all_nodes(draft)
         case ReportMembers():
             outcome = apply_member_report(draft, command)
+        case Resolve():
+            outcome = apply_resolve(draft, command)
+            rename_listed_nodes(draft)
         case Barrier():
             outcome = Applied()
     if not draft.changes_forwarding:
@@ -212,7 +217,9 @@ def _apply_observation(draft: StateBuilder, reporter: str, observation: Observat
             if node.phase.forwards:
                 _fail_node(draft, node, f"says at {reporter} that it is not serving", observation.reason)
         case Goodbye():
-            cause = f"is no longer in lb.toml at {reporter}" if node.info.agentless else f"said goodbye to {reporter}"
+            cause = f"said goodbye to {reporter}"
+            if node.info.agentless:
+                cause = f"is no longer in {list_name(draft.shared)} at {reporter}"
             draft.set_phase(node, Phase.LEFT, cause, checks={})
     return None
 
@@ -240,12 +247,14 @@ def _apply_passed(draft: StateBuilder, reporter: str, observation: Passed) -> st
     count = max(1, min(observation.count, needed))
     node = draft.put(replace(node, info=info, checks={**node.checks, reporter: count}))
     if node.phase is Phase.ROUTING and info.leaving:
-        cause = f"is no longer in lb.toml at {reporter}"
+        cause = f"is no longer in {list_name(draft.shared)} at {reporter}"
         if not info.agentless:
             cause = f"says at {reporter} that it is about to stop"
         node = draft.set_phase(node, Phase.DRAINING, cause)
     elif node.phase is Phase.DRAINING and not node.wants_drain:
-        cause = f"is in lb.toml at {reporter}" if info.agentless else f"says at {reporter} that it goes on"
+        cause = f"is in {list_name(draft.shared)} at {reporter}"
+        if not info.agentless:
+            cause = f"says at {reporter} that it goes on"
         node = draft.set_phase(node, Phase.ROUTING, cause)
     _evaluate_node(draft, node)
     return None

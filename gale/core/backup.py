@@ -10,6 +10,9 @@ from typing import Any
 
 from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Restore
+from gale.core.dns.answers import validate_answers
+from gale.core.dns.expansion import expanded
+from gale.core.dns.expansion import in_use as answers_in_use
 from gale.core.legacy import NO_CONFIG_YET
 from gale.core.listed_nodes import rename_listed_nodes
 from gale.core.outcome import Applied, Outcome, Rejected
@@ -153,6 +156,7 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     try:
         backup = yield from unpack(b"".join(parts))
         yield from validate_config(backup.state.shared, Reserved(), lambda entry: f"{label(entry)}: ")
+        validate_answers(backup.state.answers)
     except ValueError as error:
         return Rejected(f"the backup cannot be restored: {error}")
     why = command.audit.why[:WHY_MAX]
@@ -164,7 +168,10 @@ def restoring(draft: StateBuilder, command: Restore, unpack: Unpack) -> Steps[Ou
     # A restore neither brings back a removed load balancer, nor locks out a present one.
     draft.revoked = (draft.revoked | draft.state.revoked) - {entry.key for entry in draft.roster.entries}
     draft.drained &= set(draft.members or draft.load_balancers)
-    draft.put_reference(Reference(backup.state.shared, draft.state.enforced))
+    # The running cluster's answers are newer. Those of the backup let other names work even while DNS is down.
+    written = backup.state.shared.written
+    draft.answers = answers_in_use(written, {**backup.state.answers, **draft.state.answers})
+    draft.put_reference(Reference(expanded(written, draft.answers, draft.state.shared), draft.state.enforced))
     rename_listed_nodes(draft)
     yield from _restore_nodes(draft, backup.state.nodes, cause)
     draft.record(SUBJECT, f"revision {draft.state.revision}", "restored", cause)

@@ -8,13 +8,14 @@ The codec matches each class and its fields with a message of proto/gale/v1/stat
 of the stored format.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gale.core.access.ban_table import BanGroup
 from gale.core.roster import Roster
 from gale.core.services.change import Change
 from gale.core.shared_config import SharedConfig
-from gale.core.state import NodeInfo
+from gale.core.state import Answer, NodeInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,6 +395,14 @@ class ReportMembers:
     refusing: tuple[RefusingPorts, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Resolve:
+    """Resolve carries the new answers for some host names, as the leader has looked them up (dns/answers.py)."""
+
+    time_ms: int
+    answers: Mapping[str, Answer]
+
+
 NodeCommand = Drain | Ban | Unban | SetWeight
 AddressCommand = MoveAddress | DrainLoadBalancer
 WireGuardCommand = Admit | Rekey | Expel
@@ -423,6 +432,7 @@ Command = (
     | Configure
     | Restore
     | ReportMembers
+    | Resolve
 )
 
 

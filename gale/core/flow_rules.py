@@ -6,18 +6,25 @@ gale/dataplane/flows/ending.py carries the decisions out. The rules are:
 - All flows of a member end while the view lists it as failed.
 - A UDP flow also ends as soon as its member neither routes nor drains, and its next datagram opens a flow to another
   member. UDP has no end of its own, so a client that keeps sending would otherwise stay for ever.
+- With `on_recovery = "reset"`, all flows of a member end while a healthy member with a better priority owns slots.
+- With `idle_timeout`, a TCP connection ends when it has been idle for that long.
 - Every other TCP connection goes on to its end, even if its member was removed from the service.
 """
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache, cached_property
 from typing import NamedTuple
 
+from gale.core.services.service import RESET
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, Node, Phase
 from gale.core.view import View
+
+COPY_AGE_MAX_S = 900
+"""The copy of an active flow is never older than this, because the holder resends each flow within ten minutes."""
 
 
 class Reason(StrEnum):
@@ -35,6 +42,8 @@ class Reason(StrEnum):
     SERVICE_REMOVED = "service_removed"
     SERVICE_CHANGED = "service_changed"
     NO_QUORUM = "no_quorum"
+    BACKUP_REPLACED = "backup_replaced"
+    IDLE_TIMEOUT = "idle_timeout"
 
 
 class EndCause(NamedTuple):
@@ -68,6 +77,17 @@ _REASON_BY_PHASE = {
 }
 
 
+def idle_limit_s(idle_timeout_s: float, held_s: float) -> float:
+    """Return how old a connection's timestamp must be to prove that it has been idle for `idle_timeout_s`.
+
+    `held_s` is how long its packets have been passing this load balancer. Before that, the entry was a copy, whose
+    timestamp says only when it was received.
+    """
+    if held_s >= idle_timeout_s:
+        return idle_timeout_s
+    return idle_timeout_s + COPY_AGE_MAX_S if held_s >= COPY_AGE_MAX_S else math.inf
+
+
 @dataclass(frozen=True, eq=False)
 class FlowRules:
     """FlowRules applies the rules to one state and the view that was made from it.
@@ -99,6 +119,29 @@ class FlowRules:
         """Return a function from a service's name to the numbers that own its slots."""
         return cache(self.view.owners)
 
+    @cached_property
+    def _outranked(self) -> Callable[[str], Mapping[int, EndCause]]:
+        return cache(self._find_outranked)
+
+    def _find_outranked(self, service: str) -> Mapping[int, EndCause]:
+        """Return the members whose flows `on_recovery` ends, by number."""
+        configured = self.services.get(service)
+        if configured is None or configured.on_recovery != RESET:
+            return {}
+        members = [member for member in self.state.members_of(configured) if member.number]
+        owners = self.owners(service)
+        # A member also owns slots if there is no healthy one, as a last resort. That is no recovery.
+        serving = [
+            member
+            for member in members
+            if member.number in owners and member.state == "routing" and not member.last_resort
+        ]
+        if not serving:
+            return {}
+        best = min(serving, key=lambda member: (member.priority, member.name))
+        ending = EndCause(Reason.BACKUP_REPLACED, f"member {best.name} has a better priority")
+        return {member.number: ending for member in members if member.priority > best.priority}
+
     def for_member(self, service: str, number: int, protocol: str) -> EndCause | None:
         """Decide whether a service's flows to a member must end, given that its node is still in the view."""
         node = self.nodes.get(number)
@@ -106,6 +149,8 @@ class FlowRules:
             if node and node.info.id in self.removed_here:
                 return EndCause(Reason.NO_QUORUM, self.removed_here[node.info.id])
             return self._failure(node)
+        if ending := self._outranked(service).get(number):
+            return ending
         configured = self.services.get(service)
         if protocol != "udp" or configured is None or node is None:
             return None
@@ -152,6 +197,33 @@ class FlowRules:
             for number in numbers
             if number not in known.get(name, ())
         ]
+
+    def may_end_backups(self, before: "FlowRules") -> bool:
+        """Decide whether `on_recovery` may end flows now that it did not end before."""
+        if (
+            self.view.slots is before.view.slots
+            and self.view.services is before.view.services
+            and self.state.nodes is before.state.nodes
+        ):
+            return False
+        resetting = [service for service in self.view.services if service.on_recovery == RESET]
+        if resetting and not self._has_first_result(before):  # A last resort can become healthy in the same slots.
+            resetting = [
+                service
+                for service in resetting
+                if (service, self.view.slots.get(service.name))
+                != (before.services.get(service.name), before.view.slots.get(service.name))
+            ]
+        return any(self._outranked(service.name) for service in resetting)
+
+    def _has_first_result(self, before: "FlowRules") -> bool:
+        """Tell whether a member's check has a result that had none before."""
+        return any(
+            check.result and not (key in previous.results and previous.results[key].result)
+            for name, node in self.state.nodes.items()
+            if (previous := before.state.nodes.get(name, node)) is not node
+            for key, check in node.results.items()
+        )
 
     def may_move_udp(self, before: "FlowRules", staying: Iterable[tuple[str, int]]) -> bool:
         """Decide whether UDP flows may have to move now that did not have to before.

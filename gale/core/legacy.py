@@ -37,6 +37,7 @@ def can_downgrade(state: ClusterState) -> bool:
     return (
         state.owners.keys() <= {FILE}
         and not state.bans
+        and not state.shared.written.hostnames
         and all(len(table.owners) == 2 * SLOTS for table in state.tables.values())
         and state.shared.as_of(LEADERS_FILE_UNTIL).hash == state.shared.hash
     )

@@ -81,6 +81,11 @@ def rename_listed_nodes(draft: StateBuilder) -> None:
     draft.rename({old: new for new, old in names.items()}, "the list of nodes has changed")
 
 
+def list_name(shared: SharedConfig) -> str:
+    """Say where the listed nodes come from, for messages."""
+    return "lb.toml or DNS" if shared.written.hostnames else "lb.toml"
+
+
 def is_delisted(node: Node, entry: ListedNode | None) -> bool:
     """Return whether a node without gale-node is still in use, although it is no longer listed.
 
@@ -97,7 +102,8 @@ def replaced_by(known: ClusterState | StateBuilder, info: NodeInfo) -> str:
     """
     state = known if isinstance(known, ClusterState) else known.state
     for name in () if info.agentless else known.addresses.get(info.address, ()):
-        node, entry = known.nodes[name], state.shared.entries.get(f"node {name}")
-        if name != info.id and entry is None and is_delisted(node, None):
+        node, listed = known.nodes[name], state.shared.listed.get(name)
+        has_entry = f"node {name}" in state.shared.entries or (listed and not listed.named_only)
+        if name != info.id and not has_entry and is_delisted(node, None):
             return name if state.config_in_log and not state.why_unsupported(AGENT_CONTINUES_SINCE) else ""
     return ""

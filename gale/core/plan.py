@@ -36,6 +36,7 @@ class SetSlots:
 
     service: str
     owners: bytes
+    weights: bytes = b""  # Only a service with round robin has these (View.weights).
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,11 @@ def plan(old: View, new: View) -> list[Write]:
         for number, addresses in sorted(new.nodes.items())
         if old.nodes.get(number) != addresses
     ]
-    slots = [SetSlots(name, owners) for name, owners in sorted(new.slots.items()) if old.slots.get(name) != owners]
+    slots = [
+        SetSlots(name, owners, new.weights.get(name, b""))
+        for name, owners in sorted(new.slots.items())
+        if old.slots.get(name) != owners or old.weights.get(name, b"") != new.weights.get(name, b"")
+    ]
     nodes_to_clear = [ClearNode(number) for number in sorted(old.nodes.keys() - new.nodes.keys())]
     same = (old.services, old.floating) == (new.services, new.floating)
     services: list[Write] = []
@@ -136,21 +141,27 @@ class WrittenView:
 
     def __init__(self, view: View | None = None) -> None:
         view = view or View()
-        self._nodes, self._slots = dict(view.nodes), dict(view.slots)
-        self.view = replace(view, nodes=self._nodes, slots=self._slots)  # Later writes change this view in place.
+        self._nodes, self._slots, self._weights = dict(view.nodes), dict(view.slots), dict(view.weights)
+        # Later writes change this view in place.
+        self.view = replace(view, nodes=self._nodes, slots=self._slots, weights=self._weights)
 
     def take(self, write: Write) -> None:
         """Record that a write has been carried out."""
         match write:
             case SetNode(number, address, address6, port):
                 self._nodes[number] = Addresses(address, address6, port)
-            case SetSlots(service, owners):
+            case SetSlots(service, owners, weights):
                 self._slots[service] = owners
+                if weights:
+                    self._weights[service] = weights
+                else:
+                    self._weights.pop(service, None)
             case SetServices(services, floating):
                 self.view = replace(self.view, services=services, floating=floating)
             case SetBans(number, shard):
                 self.view = replace(self.view, bans=self.view.bans.with_shards({number: shard}))
             case ClearSlots(service):
                 self._slots.pop(service, None)
+                self._weights.pop(service, None)
             case ClearNode(number):
                 self._nodes.pop(number, None)

@@ -1,6 +1,7 @@
 """Hides the parts of a configuration that may be secrets, wherever gale shows it to people.
 
-Those parts are a URL's login and query, the values of headers, a command's arguments, and private keys.
+Those parts are a URL's login and query, the values of headers, a command's arguments, what a check sends, passwords,
+and private keys.
 """
 
 import re
@@ -11,7 +12,7 @@ REDACTED = "***"
 _LOGIN = re.compile(r"(?<=//)(?:[^/]*|[^/]*:\S*)@|^[^/\s]+:[^/\s]+@")
 _QUERY = re.compile(r"([?#]).+")
 _COMMAND_KEYS = ("command", "weight_command", "check", "health")
-_KEY_KEYS = ("key", "private_key")
+_SECRET_KEYS = ("key", "private_key", "password", "send", "send_hex")
 # Releases before 0.5.0 have written checks into events and into the history in these forms.
 _RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]++)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
 _RECORDED_QUERY = re.compile(r"((?:check|->) http [^\s?]*\?)\S*")
@@ -45,7 +46,12 @@ def redact_value(key: str, value: object) -> object:
     name = next((part for part in reversed(path) if not part.isdecimal()), "")
     if isinstance(value, dict) and "command" not in name and name != "http":
         return {inner: redact_value(f"{key}.{inner}", item) for inner, item in value.items()}
-    if isinstance(value, dict) or "headers" in path or name in _KEY_KEYS or ("command" in name and key.endswith("]")):
+    if (
+        isinstance(value, dict)
+        or "headers" in path
+        or name in _SECRET_KEYS
+        or ("command" in name and key.endswith("]"))
+    ):
         return REDACTED
     if isinstance(value, list | tuple):
         if name in _COMMAND_KEYS and value and isinstance(value[0], str):
@@ -53,6 +59,8 @@ def redact_value(key: str, value: object) -> object:
         return [redact_value(f"{key}[0]", item) for item in value]
     if not isinstance(value, str):
         return value
+    if name == "steps":  # It was probably meant to be sent.
+        return REDACTED
     if name == "http" or "://" in value:
         value = redact_url(value)
     return program_of([value]) if name in _COMMAND_KEYS else value

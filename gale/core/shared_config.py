@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from gale.core.services.check import Check
+from gale.core.services.hostnames import DNS_PREFIX
 from gale.core.services.keys import as_of, boolean, duration, key, number, require, texts, to_table
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN, Member, check_text, in_ranges, is_address
@@ -142,13 +143,15 @@ class SharedConfig:
                 for member in service.by_node[node]
             )
 
-    def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Return the port ranges of a node whose servers expect a PROXY header."""
-        ports = set[str]()
+    def proxy_ports(self, name: str, address: str, services: tuple[str, ...] = ()) -> Mapping[str, int]:
+        """Return the port ranges of a node whose servers expect a PROXY header, each with the header's version."""
+        ports = dict[str, int]()
         for service, member in self.members_on(name, address, services) if self._has_proxy_protocol else ():
             if service.proxy_protocol:
-                ports |= {str(member.port or service.target_port), *service.ports}
-        return tuple(sorted(ports))
+                ports |= dict.fromkeys(
+                    (str(member.port or service.target_port), *service.ports), service.header_version
+                )
+        return dict(sorted(ports.items()))
 
     @cached_property
     def _has_proxy_protocol(self) -> bool:
@@ -159,8 +162,46 @@ class SharedConfig:
         """Return the nodes that load balancers check, by name: [[node]] entries, and addresses that services list."""
         known = {word for node in self.nodes for word in (node.name, node.address)}
         named = (node for node in self._services_by_node if node not in known and is_address(node))
-        implied = (ListedNode(name=address, address=address, named_only=True) for address in named)
-        return {node.name: node for node in (*self.nodes, *implied)}
+        return {node.name: node for node in (*self.nodes, *map(self._implied_node, named)) if not node.hostname}
+
+    def _implied_node(self, address: str) -> ListedNode:
+        """Return the node at an address that only services list."""
+        return ListedNode(name=address, address=address, named_only=True)
+
+    @property
+    def written(self) -> "SharedConfig":
+        """Return the configuration as its owners wrote it, with host names in place of their addresses (core/dns/)."""
+        return self
+
+    @cached_property
+    def by_hostname(self) -> Mapping[str, ListedNode]:
+        """Return the [[node]] entries that have a host name, by the entry's name."""
+        return {node.name: node for node in self.nodes if node.hostname}
+
+    @cached_property
+    def hostnames(self) -> Mapping[str, list[Service]]:
+        """Map each host name that has to be looked up to the services that use it. Call it on `written`."""
+        users = {
+            node.removeprefix(DNS_PREFIX): list(services)
+            for node, services in self._services_by_node.items()
+            if node.startswith(DNS_PREFIX)
+        }
+        for node in self.by_hostname.values():
+            implicit = () if node.named_only else self.implicit_member_services
+            served = [service for service in implicit if not node.services or service.name in node.services]
+            users.setdefault(node.hostname, []).extend((*served, *self._services_by_node.get(node.name, ())))
+        return users
+
+    @cached_property
+    def hostnames_by_address(self) -> Mapping[str, list[str]]:
+        """Map each IPv4 address that has come from DNS to its host names."""
+        return {}
+
+    def hostname_of(self, node: str) -> str:
+        """Return the host name that a member's node stands for, or an empty string."""
+        if node.startswith(DNS_PREFIX):
+            return node.removeprefix(DNS_PREFIX)
+        return entry.hostname if (entry := self.written.by_hostname.get(node)) else ""
 
     @cached_property
     def _requirements_cache(self) -> dict[object, NodeRequirements]:
@@ -179,7 +220,7 @@ class SharedConfig:
                 probed_ports = {
                     member.port or service.target_port
                     for service, member in self.members_on(name, address, services)
-                    if "tcp" in service.protocols
+                    if "tcp" in service.protocols or listed.check.udp
                 }
             machine = tuple(map(listed.check.on, sorted(probed_ports)))
         checks: dict[str, SharedCheck] = {}

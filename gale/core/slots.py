@@ -46,16 +46,24 @@ def rebalance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
     Each node's number of slots differs from its exact quota, slots * weight / sum of weights, by less than one. No
     table with this balance can be reached from `table` by moving fewer slots.
     """
-    packed = array("Q", [*weights, *weights.values()]).tobytes()
+    packed = pack_weights(weights)
     return table if table.balanced_for == packed else _rebalanced(table, packed)
+
+
+def pack_weights(weights: Mapping[int, int]) -> bytes:
+    """Return the weights of nodes as bytes, which are small and quick to compare."""
+    return array("Q", [*weights, *weights.values()]).tobytes()
+
+
+def unpack_weights(packed: bytes) -> dict[int, int]:
+    values = array("Q", packed)
+    return dict(zip(values, values[len(values) // 2 :], strict=False))
 
 
 # A flapping node produces the same tables again and again, and equal services can share one table.
 @lru_cache(maxsize=16)
 def _rebalanced(table: SlotTable, packed: bytes) -> SlotTable:
-    values = array("Q", packed)
-    weights = dict(zip(values, values[len(values) // 2 :], strict=False))
-    moves = _Rebalancing(table, weights)
+    moves = _Rebalancing(table, unpack_weights(packed))
     moves.return_to_previous_owner()
     moves.fill_deficits()
     moves.forget_returned_owners()

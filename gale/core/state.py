@@ -8,6 +8,7 @@ cannot be renamed. Some are older than today's terms: a Transition is an event, 
 identifies the log, and `ordered` means that an operator asked for something.
 """
 
+from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -199,7 +200,7 @@ class MemberState(NamedTuple):
     number: int  # its number in the kernel, or 0 if it has none
     port: int
     weight: int
-    backup: bool
+    priority: int  # The healthy members with the lowest number get all new flows. Any number but 0 makes it a backup.
     check: Check | None
     state: str  # a phase, or "unknown", "without IPv6" or "without a number"
     key: str = ""  # the key of its check
@@ -257,6 +258,26 @@ class JoinToken:
 
 
 @dataclass(frozen=True, slots=True)
+class Server:
+    """A Server is one of the machines behind a host name."""
+
+    address: str
+    address6: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """An Answer has the servers that a host name stands for, in the order of their addresses (dns/tracking.py)."""
+
+    servers: tuple[Server, ...] = ()
+    rotates: bool = False  # Each reply of DNS has only some of them.
+
+    @property
+    def addresses(self) -> list[str]:
+        return [address for server in self.servers for address in (server.address, server.address6) if address]
+
+
+@dataclass(frozen=True, slots=True)
 class Transition:
     """A Transition is an event: one change of the state, as `gale-ctl events` shows it."""
 
@@ -310,6 +331,7 @@ class ClusterState:
     # If the cluster manages its list of load balancers, this is that list, and `members` has its addresses.
     roster: Roster = field(default_factory=Roster)
     revoked: frozenset[str] = frozenset()  # the keys of load balancers that were dropped from the roster
+    answers: Mapping[str, Answer] = field(default_factory=dict)  # by host name
 
     @property
     def revision(self) -> int:
@@ -382,6 +404,11 @@ class ClusterState:
         leader = self.load_balancers.get(self.leader) if self.config_in_log else None
         return leader is None or leader.shared.hash != announced.shared.hash
 
+    @property
+    def unanswered_hostnames(self) -> set[str]:
+        """Return the configuration's host names that have never had an address."""
+        return self.shared.written.hostnames.keys() - self.answers.keys()
+
     def voters(self) -> frozenset[str]:
         """Return the load balancers whose health reports count: those that are alive and not ignored."""
         return frozenset(
@@ -423,8 +450,9 @@ class ClusterState:
     def _member(self, service: Service, member: Member, node: Node | None) -> MemberState:
         """Work out a member's state from its node's phase, the result of its check and the configuration."""
         port, own_port = member.port or service.target_port, service.own_port(member)
+        priority = member.priority or int(member.backup or (node is not None and node.info.backup))
         if node is None:
-            return MemberState(member.name, None, 0, port, member.weight or 1, member.backup, None, "unknown")
+            return MemberState(member.name, None, 0, port, member.weight or 1, priority, None, "unknown")
         info = node.info
         state = str(node.phase)
         last_resort = False
@@ -441,22 +469,20 @@ class ClusterState:
             state = state if number in self.slot_owners(service.name) else "joining"
             last_resort = not (member.check or service.check)
         weight = node.ordered_weight or member.weight or info.weight
-        backup = member.backup or info.backup
-        return MemberState(member.name or info.id, node, number, port, weight, backup, check, state, key, last_resort)
+        return MemberState(member.name or info.id, node, number, port, weight, priority, check, state, key, last_resort)
 
     def weights(self, service: str, without: Container[object] = ()) -> Mapping[int, int]:
         """Map the number of each member that takes new flows of a service to its weight.
 
-        Backups take flows only if no other member does. `without` leaves out nodes by their name, and members by a pair
-        of the node's name and the check's key.
+        Only the healthy members with the best priority take flows. `without` leaves out nodes by their name, and
+        members by a pair of the node's name and the check's key.
         """
         configured = self.shared.by_name.get(service)
         return self.shares(configured, without)[0] if configured else {}
 
     def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
         """Return the result of `weights`, and the numbers of the members that have failed on a healthy node."""
-        weights: dict[int, int] = {}
-        backups: dict[int, int] = {}
+        by_priority = defaultdict[int, dict[int, int]](dict)
         last_resort: dict[int, int] = {}
         failed: set[int] = set()
         members = self._named_members(service)
@@ -470,19 +496,20 @@ class ClusterState:
                     members.append(self._member(service, ANY_NODE, known))
                 elif known.phase is Phase.ROUTING:  # This shortcut gives the same result as `_member`, but faster.
                     step = known.slow_start.get(name, SLOW_START_STEPS) if slow else 1
-                    (backups if info.backup else weights)[known.number] = (known.ordered_weight or info.weight) * step
+                    by_priority[int(info.backup)][known.number] = (known.ordered_weight or info.weight) * step
         for member in members:
             node = member.node
             if node is None or node.info.id in without or (node.info.id, member.key) in without:
                 continue
             weight = member.weight * (node.slow_start.get(name, SLOW_START_STEPS) if slow else 1)
             if member.state == "routing":
-                (backups if member.backup else weights)[member.number] = weight
-            elif member.last_resort and not member.backup:
+                by_priority[member.priority][member.number] = weight
+            elif member.last_resort and not member.priority:
                 last_resort[member.number] = weight
             elif member.state == "failed" and node.phase.forwards:
                 failed.add(member.number)
-        return weights or backups or self._predecessors(service, members, without) or last_resort, frozenset(failed)
+        weights = by_priority[min(by_priority, default=0)]
+        return weights or self._predecessors(service, members, without) or last_resort, frozenset(failed)
 
     def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
         """Return the former members, which keep serving after all were replaced until a new one has a result."""

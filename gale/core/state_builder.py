@@ -73,6 +73,7 @@ class StateBuilder:
         self.restoring = state.restoring
         self.roster = state.roster
         self.revoked = state.revoked
+        self.answers = state.answers
 
         self.voters = state.voters()
         """These are the load balancers whose health reports count. The set follows the changes made so far."""

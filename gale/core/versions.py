@@ -26,8 +26,10 @@ BAN_OWNERS_SINCE = (0, 5)  # bans of clients that have an owner, or come from a 
 MERGING_SINCE = (0, 5)  # A reload applies only what was edited, and names the revision that it was merged with.
 JOIN_TOKENS_SINCE = (0, 5)
 ADDRESS_AS_SOURCE_SINCE = (0, 5)  # A floating address may be its own source.
+ROUND_ROBIN_SINCE = (0, 5)  # This is a new value of an older key.
 RESTORE_SINCE = (0, 5)
 ROSTER_SINCE = (0, 5)  # The log can hold the list of load balancers.
+HOSTNAMES_SINCE = (0, 5)  # servers by host name
 REDACTION_SINCE = (0, 5)  # Events and the history leave out the queries and arguments of checks.
 
 

@@ -37,6 +37,7 @@ class View:
     floating    the addresses that move between load balancers
     failed      by service, the numbers of failed members that stay in `nodes`, but whose flows of this service end
     bans        the clients that are banned from all services
+    weights     by service with round robin, the weights of its members as slots.py packs them
     """
 
     generation: int = 0
@@ -46,6 +47,7 @@ class View:
     floating: tuple[FloatingAddress, ...] = ()
     failed: Mapping[str, frozenset[int]] = field(default_factory=lambda: MappingProxyType({}))
     bans: BanTable = field(default_factory=BanTable)
+    weights: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
 
     def owners(self, service: str) -> frozenset[int]:
         """Return the node numbers that own at least one slot of the service."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 import structlog
 
 from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, SetSlots, Write, WrittenView
+from gale.core.round_robin import round_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import HandshakeCounts
 from gale.core.view import View
@@ -76,7 +77,8 @@ class BpfDataplane:
         """This is set while new programs take over the listeners' numbers, which must then stay as they are."""
         pinned = PinnedConnections(self._program.maps["strays"], self._maps, self.nodes.generation)
         self.sharing = flow_sharing(self._program, self._maps, pinned, settings)
-        tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view)
+        share_kill = self.sharing.share_kill if self.sharing else None
+        tables = FlowTables(self._program, self._maps, settings, lambda: self.written.view, share_kill)
         self.flows = FlowAdmin(tables, pinned)
         self.maintenance = Maintenance(tables, self.nodes, pinned, self.floating, lambda: self.is_replaced)
 
@@ -187,8 +189,8 @@ class BpfDataplane:
         match write:
             case SetNode(number, address, address6, port):
                 self.nodes.put(number, address, address6, port)
-            case SetSlots(service, owners):
-                self._maps.slots.assign(service, owners)
+            case SetSlots(service, owners, weights):
+                self._maps.slots.assign(service, owners, round_of(owners, weights) if weights else b"")
             case LoadList(access, upto):
                 self._maps.access.load(access, upto)
             case SetBans(number, shard):

@@ -12,9 +12,10 @@ from dataclasses import replace
 from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.listeners import NO_LISTENER, Directory, ListenerEntry
+from gale.dataplane.listeners import NO_LISTENER, STAMP_LAG_S, Directory, ListenerEntry, idle_jiffies
 from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
 
 CHAIN_MAX = 64  # The packet path follows a chain for at most this many listeners (bpf/listeners.c).
 _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
@@ -45,6 +46,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             number = listeners[number].next
     changed = struct.unpack(f"={len(listeners)}I", bytes(leaf.changed)) if hasattr(leaf, "changed") else None
     entries = {}
+    ticks_per_s = jiffies.per_second()
     for number in range(1, len(listeners)):
         entry = listeners[number]
         if entry.protocol not in _PROTOCOL_NAMES or entry.mode not in _MODE_NAMES:  # The entry is empty.
@@ -67,6 +69,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             affinity=bool(getattr(entry, "affinity", 0)),
             options=ListenerOption(getattr(entry, "options", 0)),
             access=getattr(entry, "access", 0),
+            idle_timeout_s=max(0, getattr(entry, "idle_timeout", 0) // ticks_per_s - STAMP_LAG_S),
         )
     # If gale-lb was killed in the middle of a change, a chain may have the same destination twice. Packets find the
     # first one.
@@ -129,6 +132,7 @@ class _Value:
         target.own = not entry.source
         target.affinity = entry.affinity
         target.options = entry.options
+        target.idle_timeout = idle_jiffies(entry.idle_timeout_s)
         self._changed[number] = entry.changed
         target.service = entry.service
         target.earlier = entry.previous

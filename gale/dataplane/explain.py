@@ -65,7 +65,9 @@ def explain(
     listeners = _listeners_for(settings, question)
     remarks = [*conflicts(listeners)]
     if leaves and any(listener.options & ListenerOption.PROXY_PROTOCOL for listener in listeners):
-        remarks.append("new connections send the client's address to the node in a PROXY header")
+        is_text = any(listener.options & ListenerOption.PROXY_TEXT for listener in listeners)
+        header = "a PROXY header of version 1" if is_text else "a PROXY header"
+        remarks.append(f"new connections send the client's address to the node in {header}")
     return Explanation(
         verdict=verdict.name,
         action=verdict.action.value,

@@ -19,10 +19,19 @@ from gale.dataplane.address import canonical, packed
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
+from gale.linux.bpf import jiffies
 
 NO_LISTENER = 0
 NO_SERVICE = 0xFFFF
 """This is the service number of a listener that no longer belongs to any service."""
+STAMP_LAG_S = 2
+"""A flow's last packet may be this much newer than its timestamp, because each of its two entries is refreshed only
+once a second."""
+
+
+def idle_jiffies(idle_timeout_s: int) -> int:
+    """Return the age that a flow's timestamp must have to prove that this `idle_timeout` has passed, or 0 for none."""
+    return jiffies.ticks(idle_timeout_s + STAMP_LAG_S) if idle_timeout_s else 0
 
 
 Key = tuple[str, int, str]
@@ -61,6 +70,8 @@ class ListenerEntry:
     options: ListenerOption = ListenerOption.NONE
     access: int = 0
     """This is the digest of its access list, or 0 if it has none."""
+    idle_timeout_s: int = 0
+    """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
 
     @property
     def key(self) -> Key:
@@ -69,11 +80,11 @@ class ListenerEntry:
     def is_compatible_with(self, other: "ListenerEntry") -> bool:
         """Return whether the flows of this entry can continue with the other one.
 
-        The mode must be the same. In l4, so must the target port, the source address and the use of the PROXY protocol.
+        The mode must be the same. In l4, so must the target port, the source address and the kind of PROXY header.
         In l2 and l3, so must the affinity, because the slot is computed again for each packet.
         """
         if self.mode == "l4":
-            if (self.options ^ other.options) & ListenerOption.PROXY_PROTOCOL:
+            if (self.options ^ other.options) & (ListenerOption.PROXY_PROTOCOL | ListenerOption.PROXY_TEXT):
                 return False
             return (other.mode, other.target_port, other.source) == ("l4", self.target_port, self.source)
         return (other.mode, other.affinity) == (self.mode, self.affinity)
@@ -173,6 +184,11 @@ class Directory:
                 if entry.previous:
                     digests[entry.previous] = entry.access
         return digests
+
+    @cached_property
+    def idle_timeouts_s(self) -> Mapping[int, int]:
+        """Return the `idle_timeout` of each listener that has one, by number."""
+        return {number: entry.idle_timeout_s for number, entry in self.entries.items() if entry.idle_timeout_s}
 
     def previous_dsr_numbers(self) -> dict[int, int]:
         """Return the listeners that were in mode l2 or l3 before they changed, each with its number from then."""
@@ -292,10 +308,12 @@ def assign_numbers(
 
     served = matched | added
     successors = {entry.previous: entry.service for entry in served.values()}
+    idle_timeouts_s = {entry.previous: entry.idle_timeout_s for entry in served.values() if entry.mode == "l4"}
     unserved = {
         number: replace(
             entry,
             service=successors.get(number, NO_SERVICE),
+            idle_timeout_s=idle_timeouts_s.get(number, entry.idle_timeout_s) if entry.mode == "l4" else 0,
             floating=floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0],
         )
         for number, entry in retained.items()
@@ -403,4 +421,5 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         affinity=listener.affinity,
         options=listener.options,
         access=listener.access.digest if listener.access else 0,
+        idle_timeout_s=listener.idle_timeout_s,
     )

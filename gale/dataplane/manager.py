@@ -346,11 +346,12 @@ class DataplaneManager:
             return
         await self._wait_prepared(new)
         self._enter(Phase.SWAPPING)
-        attaching = asyncio.create_task(asyncio.to_thread(new.attach_programs))
-        while not attaching.done():  # Both sets of maps get what is committed in the meantime.
+        with self._current.flows.ender.swapping():
+            attaching = asyncio.create_task(asyncio.to_thread(new.attach_programs))
+            while not attaching.done():  # Both sets of maps get what is committed in the meantime.
+                await self._catch_up(new)
+            await attaching
             await self._catch_up(new)
-        await attaching
-        await self._catch_up(new)
 
     async def _catch_up(self, new: BpfDataplane) -> None:
         """Return once the new maps hold the same view as the current ones."""

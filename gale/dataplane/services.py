@@ -152,10 +152,16 @@ def _options(service: Service, port: int) -> ListenerOption:
     options = ListenerOption.NONE
     if service.proxy_protocol:
         options |= ListenerOption.PROXY_PROTOCOL
+    if service.header_version == 1:
+        options |= ListenerOption.PROXY_TEXT
+    if service.log:
+        options |= ListenerOption.LOGGED
     if port in service.ports_in_ranges:
         options |= ListenerOption.IN_RANGE
     if service.balance == "least_connections":
         options |= ListenerOption.LEAST_CONNECTIONS
+    if service.balance == "round_robin":
+        options |= ListenerOption.ROUND_ROBIN
     return options
 
 
@@ -174,6 +180,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             target_port=target_port,
             mode=service.mode,
             access=service.access,
+            idle_timeout_s=service.idle_timeout_ms // 1_000,
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
             options=_options(service, port),

@@ -27,6 +27,8 @@ ROUTED = 255
 PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 MODES = {"l2": 2, "l3": 3, "l4": 4}
 """These are the values of `enum mode` in bpf/abi.h."""
+LOG = "log"
+"""Programs have room for the connection log only if they are loaded with this feature."""
 
 
 class ListenerOption(IntFlag):
@@ -35,6 +37,9 @@ class ListenerOption(IntFlag):
     NONE = 0
     PROXY_PROTOCOL = 1
     LEAST_CONNECTIONS = 2
+    ROUND_ROBIN = 4
+    PROXY_TEXT = 8  # Together with PROXY_PROTOCOL, this selects version 1 of the header.
+    LOGGED = 16
     IN_RANGE = 128
 
 
@@ -60,6 +65,8 @@ class Listener:
     """With affinity, the client's address alone picks the node."""
     options: ListenerOption = ListenerOption.NONE
     access: AccessList | None = None
+    idle_timeout_s: int = 0
+    """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
 
     @property
     def key(self) -> tuple[str, int, str]:
@@ -67,8 +74,9 @@ class Listener:
 
 
 def required_features(listeners: Collection[Listener]) -> set[str]:
-    """Return what the programs must be loaded with for these listeners: their modes, and "IPv6" if they use it."""
-    return {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
+    """Return what the programs must be loaded with for these listeners: their modes, "IPv6" and LOG."""
+    features = {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
+    return features | {LOG for listener in listeners if listener.options and ListenerOption.LOGGED in listener.options}
 
 
 @dataclass(frozen=True)

@@ -1,9 +1,11 @@
-"""Allocates space for slot tables of any size in two maps of fixed size (bpf/slots.c).
+"""Allocates space for slot tables of any size in maps of fixed size (bpf/slots.c).
 
 A table is a run of pages in `slot_owners`. A page with moved slots also has their records in `slot_moves`. A changed
-table is written to free pages, and one word in `active` then switches to it, so a packet never sees half a table.
+table is written to free pages, and one word in `active` then switches to it, so a packet never sees half a table. The
+round of a service with round robin is in `rounds` under the same page numbers, so it changes together with the table.
 """
 
+import sys
 from collections import deque
 from collections.abc import Mapping
 
@@ -27,13 +29,15 @@ class SlotPages:
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._owners, self._moves = maps["slot_owners"], maps["slot_moves"]
+        self._maps = maps  # Those of an older version have no `rounds`.
         self._taken = bytearray(self._owners.max_entries)
         self._taken[0] = 1  # The first page never has owners. Services without a table point to it.
         self._quarantined = deque[int]()
         self._pages_with_moves = set[int]()  # pages in `slot_moves`
+        self._pages_with_rounds = set[int]()  # pages in `rounds`
 
-    def add(self, table: FlaggedSlotTable) -> int:
-        """Write a table to free pages, and return its location. Raises DataplaneError."""
+    def add(self, table: FlaggedSlotTable, turns: bytes = b"") -> int:
+        """Write a table and its round to free pages, and return its location. Raises DataplaneError."""
         count = -(-table.slots // PAGE)
         first = self._taken.find(bytes(count))
         if first < 0:
@@ -42,6 +46,11 @@ class SlotPages:
             )
         location = first << 16 | table.slots - 1
         self.write(location, table)
+        for page in self._pages_with_rounds.intersection(_pages(location)):  # These are left from earlier tables.
+            self._maps["rounds"].delete(page)
+            self._pages_with_rounds.remove(page)
+        if turns:
+            self.write_round(location, turns)
         self._taken[first : first + count] = b"\1" * count
         return location
 
@@ -68,6 +77,16 @@ class SlotPages:
             self._moves.update_many(moves)
         self._owners.update_many(_cut(location, table.owners, _OWNERS))
 
+    def write_round(self, location: int, turns: bytes) -> None:
+        """Write the round of the table at a location. It must not be longer than the table."""
+        pages = _round_pages(location, turns)
+        self._pages_with_rounds.update(pages)
+        self._maps["rounds"].update_many(pages)
+
+    def has_round(self, location: int, turns: bytes) -> bool:
+        """Return whether the kernel has this round for the table at a location."""
+        return all(self._maps["rounds"].lookup(page) == value for page, value in _round_pages(location, turns).items())
+
     def read(self, location: int) -> FlaggedSlotTable:
         pages, slots = _pages(location), (location & 0xFFFF) + 1
         table = FlaggedSlotTable.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
@@ -86,4 +105,13 @@ def _cut(location: int, content: bytes, size: int) -> dict[int, bytes]:
     return {
         page: content[index * size : (index + 1) * size].ljust(size, b"\0")
         for index, page in enumerate(_pages(location))
+    }
+
+
+def _round_pages(location: int, turns: bytes) -> dict[int, bytes]:
+    """Split a round into values of `struct round_page`, by page."""
+    length = (len(turns) // 2).to_bytes(4, sys.byteorder)
+    return {
+        page: length + turns[start : start + _OWNERS].ljust(_OWNERS, b"\0")
+        for page, start in zip(_pages(location), range(0, len(turns), _OWNERS), strict=False)
     }

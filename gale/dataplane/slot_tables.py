@@ -38,6 +38,7 @@ class SlotTables:
         self._active = active
         self._directory = directory
         self._locations: dict[str, int] = {}  # service -> where its table is, as a value of `active`
+        self._rounds: dict[str, bytes] = {}
         self._cleared = set[str]()  # services whose tables are freed as soon as their listeners are gone
         self._inherited = {service: table for service, table in inherited.items() if table.slots <= settings.slots}
         self.tables: dict[str, FlaggedSlotTable] = {}
@@ -45,15 +46,18 @@ class SlotTables:
         self.learning = jiffies.ticks(settings.learning_s)
         """For this many jiffies after a slot has moved, unknown TCP connections go to its previous owner."""
 
-    def assign(self, service: str, owners: bytes) -> None:
-        """Give the slots of a service to these owners. Each owner is a node's number in two bytes."""
+    def assign(self, service: str, owners: bytes, turns: bytes = b"") -> None:
+        """Give the slots of a service to these owners. Each owner is a node's number in two bytes.
+
+        For a service with round robin, `turns` has the members of one round in the same form.
+        """
         size = len(owners) // 2
         if len(owners).bit_count() != 1 or not 1 <= size <= self.size_max:
             raise DataplaneError(f"{size} slots of {service}: must be a power of two, at most {self.size_max}")
         previous = None
         if service in self._directory.dsr_services:
             previous = self.tables.get(service) or self._inherited.get(service)
-        self._write(service, self._successor(previous, owners))
+        self._write(service, self._successor(previous, owners), turns)
         self._inherited.pop(service, None)
         self._cleared.discard(service)
 
@@ -64,6 +68,7 @@ class SlotTables:
         elif self.tables.pop(service, None):
             self._cleared.discard(service)
             self._pages.free(self._locations.pop(service))
+            del self._rounds[service]
 
     def activate(self, service: str, number: int, former_name: str) -> None:
         """Connect a service's table to its number, before the directory that introduces the service is written.
@@ -112,6 +117,9 @@ class SlotTables:
             if differences := _differences(self._pages.read(location), expected):
                 self._pages.write(location, expected)
                 lines += [f"service {service}: {difference}" for difference in differences]
+            if self._rounds[service] and not self._pages.has_round(location, self._rounds[service]):
+                self._pages.write_round(location, self._rounds[service])
+                lines.append(f"service {service}: the order of round_robin differs from the one written")
         return lines
 
     def _successor(self, previous: FlaggedSlotTable | None, owners: bytes) -> FlaggedSlotTable:
@@ -119,14 +127,17 @@ class SlotTables:
             return slot_moves.with_new_owners(previous, owners, jiffies.now(), self.learning)
         return FlaggedSlotTable.of(owners)
 
-    def _write(self, service: str, table: FlaggedSlotTable) -> None:
-        location = self._pages.add(table)
+    def _write(self, service: str, table: FlaggedSlotTable, turns: bytes | None = None) -> None:
+        """Replace a service's table. Without `turns`, it keeps its round."""
+        turns = self._rounds[service] if turns is None else turns
+        location = self._pages.add(table, turns)
         if service in self._directory.numbers:
             self._active.write(self._directory.numbers[service], ctypes.c_uint32(location))
         if service in self._locations:
             self._pages.free(self._locations[service])
         self.tables[service] = table
         self._locations[service] = location
+        self._rounds[service] = turns
 
 
 def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, FlaggedSlotTable]:

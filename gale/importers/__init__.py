@@ -9,11 +9,13 @@ The notes are the advice that the operator reads.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gale.errors import ConfigError
 from gale.importers.haproxy import read_haproxy
+from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.haproxy_lines import SECTIONS
 from gale.importers.ipvsadm import read_ipvsadm
 from gale.importers.keepalived import read_keepalived
@@ -37,6 +39,14 @@ class ImportContext:
     included: ReadIncluded
 
 
+class InputFile(NamedTuple):
+    """An InputFile is a file's name for messages, its content, and its format, which is one of KINDS."""
+
+    name: str
+    text: str
+    kind: str
+
+
 def recognise(file: str, text: str) -> str:
     """Return the format of a file, judging by the first line that is typical of one. Raises ConfigError."""
     matches = [
@@ -52,11 +62,16 @@ def recognise(file: str, text: str) -> str:
     return min(matches)[1]
 
 
-def read(file: str, text: str, kind: str, context: ImportContext) -> Imported:
-    """Read a file with the reader for its format."""
-    match kind:
-        case "haproxy":
-            return read_haproxy(file, text, context.environment, context.included)
-        case "keepalived":
-            return read_keepalived(file, text, context.included, context.config_id)
-    return read_ipvsadm(file, text)
+def read(files: Sequence[InputFile], context: ImportContext) -> list[Imported]:
+    """Read each file with the reader for its format. All files of HAProxy together are one configuration."""
+    joined = [(file.name, file.text) for file in files if file.kind == "haproxy"]
+    imported = []
+    for name, text, kind in files:
+        if kind == "keepalived":
+            imported.append(read_keepalived(name, text, context.included, context.config_id))
+        elif kind == "ipvsadm":
+            imported.append(read_ipvsadm(name, text))
+        elif joined:
+            imported.append(read_haproxy(JoinedFiles(joined), context.environment, context.included))
+            joined = []
+    return imported

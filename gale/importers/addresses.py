@@ -1,8 +1,9 @@
 """Parses the addresses, ports, numbers and times in other load balancers' configurations."""
 
 import re
+import socket
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 
 
 @lru_cache(maxsize=1 << 14)
@@ -12,6 +13,17 @@ def is_ip(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def usual_spelling(host: str) -> str:
+    """Rewrite the forms that the C library reads as an address, such as "0", "10.1" or "::ffff:10.0.0.1"."""
+    if ":" in host and is_ip(host):
+        address = IPv6Address(host)
+        return str(address.ipv4_mapped or address)
+    try:
+        return socket.inet_ntoa(socket.inet_aton(host)) if re.fullmatch(r"[0-9][0-9a-fA-FxX.]*", host) else host
+    except OSError:
+        return host
 
 
 def host_and_ports(text: str) -> tuple[str, str]:
@@ -27,7 +39,7 @@ def host_and_ports(text: str) -> tuple[str, str]:
 
 def ports(text: str) -> tuple[int, int] | None:
     """Return the first and last port of "80" or "80-90", or None if the text is not a valid port or range."""
-    match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", text)
+    match = re.fullmatch(r"0{0,9}(\d{1,5})(?:-0{0,9}(\d{1,5}))?", text)
     if not match:
         return None
     first, last = int(match[1]), int(match[2] or match[1])

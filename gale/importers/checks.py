@@ -1,11 +1,13 @@
 """Builds gale's health checks from the settings of other load balancers' checks."""
 
+import re
 import string
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
 
 from gale.core.services.check import KINDS, Check
+from gale.core.services.check_steps import Step
 from gale.core.services.keys import InvalidKeyError, from_table
 from gale.importers.model import Effect, Ledger
 
@@ -35,7 +37,7 @@ def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Ti
     if "http" in table:
         table["http"] = "/" + quote(str(table["http"]), safe=string.punctuation, errors="replace").removeprefix("/")
     # The kernel answers TCP and ping at once, so their timeout only matters where a long interval would replace it.
-    if not timing.interval_ms and table.keys() & {"tcp", "ping"}:
+    if not timing.interval_ms and table.keys() <= {"tcp", "ping"}:
         timing = timing._replace(timeout_ms=0)
     times = _timing_keys(ledger, line, timing)
     table |= times
@@ -43,11 +45,24 @@ def make_check(ledger: Ledger, line: int, keys: Mapping[str, object], timing: Ti
         try:
             return from_table(Check, table)
         except InvalidKeyError as error:
-            name = error.key.partition(".")[0]
+            name = re.split(r"[.\[]", error.key)[0]
             ledger.note(line, f"{name} of the check", f"left out: {error.rule}", Effect.DIFFERS)
             if table.pop(name, None) is None:
                 break
     return from_table(Check, {"tcp": True, **times})
+
+
+def make_step(keys: Mapping[str, object]) -> Step | None:
+    """Build a step from its keys, or return None if gale would refuse them."""
+    try:
+        return from_table(Step, dict(keys))
+    except InvalidKeyError:
+        return None
+
+
+def from_pcre(pattern: str) -> str:
+    """Adapt a regular expression of PCRE, where `$` also matches before a final newline."""
+    return re.sub(r"\\.|\[[^\]]*\]|\$", lambda part: r"\n?$" if part[0] == "$" else part[0], pattern)
 
 
 def _timing_keys(ledger: Ledger, line: int, timing: Timing) -> dict[str, object]:

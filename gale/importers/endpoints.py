@@ -41,6 +41,7 @@ class EndpointPlanner:
         machine: Machine,
         public: str,
         floating: Sequence[str],
+        vips: Sequence[VrrpAddress],
         services: Sequence[ForeignService],
         notes: PlanNotes,
     ) -> None:
@@ -48,7 +49,9 @@ class EndpointPlanner:
         self._public = public
         self._notes = notes
         self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
+        self._interfaces = {**machine.interface_with, **{vip.address: vip.interface for vip in vips if vip.interface}}
         self._others = [address for address in machine.interface_with if address not in self._own]
+        self._others += [vip.address for vip in vips if vip.address not in (*self._own, *self._others)]
         self._served = _Ports()
         self._named = _Ports()  # Some service binds these ports on a specific address.
         self._count = 0
@@ -73,6 +76,11 @@ class EndpointPlanner:
             if difference := self._difference(endpoint):
                 self._notes.add(service.file, endpoint.line, text, difference, Effect.DIFFERS)
             yield endpoint
+        for endpoint in distinct:
+            if not endpoint.address and not endpoint.interface and (loopback := self._machine.loopback):
+                own = self._own[0] or "its public address"
+                advice = f"programs on the load balancer itself must connect to {own} instead of {loopback}"
+                self._notes.add(service.file, endpoint.line, f"*:{endpoint.first_port}", advice, Effect.DIFFERS)
 
     def _narrowed(self, endpoint: BoundAddress) -> list[BoundAddress]:
         """Limit a wildcard endpoint to the addresses that no other service binds explicitly, as sockets would."""
@@ -100,9 +108,12 @@ class EndpointPlanner:
 
     def _difference(self, endpoint: BoundAddress) -> str:
         """Return advice if some of the endpoint's clients would arrive where gale does not serve them."""
-        interface = endpoint.interface or self._machine.interface_with.get(endpoint.address)
+        interface = endpoint.interface or self._interfaces.get(endpoint.address)
         if interface and interface != self._public:
-            return f"gale serves clients that arrive on {self._public}, so add {interface} to net_interface_public"
+            return (
+                f"gale serves it to clients that arrive on {self._public}: add {interface} to net_interface_public,"
+                " and limit it with allow if it is not for everybody"
+            )
         if not endpoint.address and not interface and self._others:
             return f"gale serves clients that arrive on {self._public}, and none at {', '.join(self._others[:5])}"
         return ""
@@ -110,9 +121,9 @@ class EndpointPlanner:
 
 def _distinct(endpoints: Sequence[BoundAddress], own: Sequence[str]) -> list[BoundAddress]:
     """Return the endpoints of a service, without duplicates and without those that its wildcard endpoint covers."""
-    first: dict[tuple[str, int, int], BoundAddress] = {}
+    first: dict[tuple[str, int, int, str], BoundAddress] = {}
     for endpoint in endpoints:
-        first.setdefault((endpoint.address, endpoint.first_port, endpoint.last_port), endpoint)
+        first.setdefault((endpoint.address, endpoint.first_port, endpoint.last_port, endpoint.interface), endpoint)
     return [
         endpoint
         for (address, *span), endpoint in first.items()
@@ -151,7 +162,9 @@ def floating_addresses(
         else:
             moved.add(vip.address)
             yield FloatingAddress((vip.address,), (unused.pop(0),) if "l4" in served else ())
-            advice = "gale moves it: stop keepalived, and list all load balancers in load_balancer_quorum.addresses"
+            advice = (
+                "gale moves it: stop keepalived, and make a cluster of the load balancers, as docs/MIGRATING.md says"
+            )
         notes.add(vip.file, vip.line, vip.address, advice, Effect.DIFFERS)
 
 

@@ -1,89 +1,99 @@
 """Reads haproxy.cfg, and converts each frontend that only forwards connections into a service with its servers."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
+from itertools import groupby
 from typing import NamedTuple
 
-from gale.core.services.service import Service
-from gale.importers.addresses import milliseconds
-from gale.importers.haproxy_access import AccessReader, NotByAddressError
-from gale.importers.haproxy_addresses import BEHIND, endpoints, servers
-from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, needs_haproxy
+from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situation
+from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints
+from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
+from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.haproxy_lines import Line, Section, sections
-from gale.importers.haproxy_settings import defaults_of, server_options
+from gale.importers.haproxy_pools import SERVER_KEYWORDS, Pool, read_pool
+from gale.importers.haproxy_settings import defaults_of, idle_timeout_ms
 from gale.importers.keepalived_blocks import ReadIncluded
-from gale.importers.model import Effect, ForeignServer, ForeignService, Imported, Ledger
+from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
 
 _NEEDS_HAPROXY = f"{BEHIND}, because of the lines that need it"
-_SERVERS = ("server", "server-template", "dispatch")
 
 
-def read_haproxy(file: str, text: str, environment: Mapping[str, str], included: ReadIncluded) -> Imported:
-    """Read a haproxy.cfg. `environment` has the variables that it may use, and `included` reads its ACL files."""
-    ledger = Ledger(file)
-    all_sections = sections(text, environment, ledger)
-    proxies = _Proxies(ledger, all_sections, AccessReader(file, included))
+def read_haproxy(files: JoinedFiles, environment: Mapping[str, str], included: ReadIncluded) -> Imported:
+    """Read a configuration. `environment` has the variables that it may use, and `included` reads its ACL files."""
+    ledger = Ledger(files.names[0])
+    all_sections = sections(files, environment, ledger)
+    proxies = _Proxies(ledger, files, all_sections, AccessReader(ledger.file, included))
     frontends = [section for section in all_sections if section.kind in ("frontend", "listen")]
-    services = tuple(service for section in frontends for service in proxies.services_of(section))
+    services = tuple(files.service(service) for section in frontends for service in proxies.services_of(section))
     proxies.report_other_sections()
-    return Imported(services, notes=ledger.close())
+    return Imported(services, notes=tuple(note for joined in ledger.close() for note in files.notes(joined)))
+
+
+class _Route(NamedTuple):
+    """A _Route says what happens to the connections that arrive at some of a frontend's addresses and ports."""
+
+    # These are the first lines of the backends. Each is used only when those before it have no healthy server.
+    backends: tuple[int, ...]
+    allow: tuple[str, ...]
+    deny: tuple[str, ...]
+    proxied: bool  # The `bind` line has `accept-proxy`.
 
 
 class _Proxies:
-    """_Proxies converts the frontends, backends and listen sections of one file into services."""
+    """_Proxies converts the frontends, backends and listen sections of a configuration into services."""
 
-    def __init__(self, ledger: Ledger, all_sections: Sequence[Section], access: AccessReader) -> None:
+    def __init__(
+        self, ledger: Ledger, files: JoinedFiles, all_sections: Sequence[Section], access: AccessReader
+    ) -> None:
         self._access = access
+        self._files = files
         self._ledger = ledger
-        self._sections = all_sections
+        self._sections = {section.head.number: section for section in all_sections}
         self._defaults = defaults_of(ledger, all_sections)
         self._settings = {
             section.head.number: self._defaults[section.head.number].with_lines(ledger, section.lines)
             for section in all_sections
             if section.kind in ("frontend", "backend", "listen")
         }
-        self._backends: dict[str, Section] = {}
+        # Backends are found by their file and name. The file None stands for any file.
+        self._backends: dict[tuple[int | None, str], Section] = {}
         for section in all_sections:
             if section.kind in ("backend", "listen"):
-                self._backends.setdefault(section.name, section)
-        self._pools: dict[int, _Pool] = {}
+                for file in (files.index(section.head.number), None):
+                    self._backends.setdefault((file, section.name), section)
+        self._global_lines = [line for section in all_sections if section.kind == "global" for line in section.lines]
+        self._pools: dict[int, Pool] = {}
         # This has the first line number of each section whose lines have all been converted or noted.
         self._done: set[int] = set()
 
     def services_of(self, section: Section) -> Iterator[ForeignService]:
-        """Yield the service for a frontend or listen section, or note why it cannot become one."""
+        """Yield the services for a frontend or listen section, or note why it cannot become one."""
         settings = self._settings[section.head.number]
-        backend_name = settings.used_backend or settings.default_backend
-        backend = self._backends.get(backend_name) if backend_name or not _has_servers(section) else section
-        backend_settings = self._settings[(backend or section).head.number]
         words = {word for line in section.lines for word in line.words[:3]}
-        if backend is not section and _has_servers(section):
-            own = [line.number for line in section.lines if line.words[0] in _SERVERS]
-            self._ledger.note(
-                own, section.title, f"its clients go to {backend_name}, not to these servers", Effect.NOTHING
-            )
-        if settings.disabled or backend_settings.disabled:
+        forwards = settings.default_backend or words & {"use_backend", *SERVER_KEYWORDS}
+        if settings.disabled:
             self._skip(section, "it is disabled", Effect.NOTHING)
-        elif not backend_name and not backend and words & {"prometheus-exporter", "monitor-uri"}:
+        elif not forwards and words & {"prometheus-exporter", "monitor-uri"}:
             self._skip(section, "point your monitoring at /metrics and /readyz on port 5556", Effect.DIFFERS)
-        elif not backend_name and not backend and "stats" in words:
+        elif not forwards and "stats" in words:
             self._skip(section, "the status page on port 5556 and gale-ctl top show this", Effect.NOTHING)
-        elif settings.obstacle or backend_settings.obstacle:
+        elif settings.obstacle:
             self._skip(section, _NEEDS_HAPROXY, Effect.LOST)
-        elif backend is None:
+        elif not forwards:
             self._skip(section, "it has no backend with servers", Effect.LOST)
         else:
-            yield from self._service(section, backend)
+            yield from self._services(section)
 
     def report_other_sections(self) -> None:
         """Add notes for all sections that have not been handled as part of a service."""
-        lines = [line.words for section in self._sections for line in section.lines]
+        lines = [line.words for section in self._sections.values() for line in section.lines]
         used = {words[1] for words in lines if words[0] in ("use_backend", "default_backend") and words[1:]}
         # A file without frontends is one of several, and its backends may be used by the others.
-        has_frontends = any(section.kind in ("frontend", "listen") for section in self._sections)
+        has_frontends = any(section.kind in ("frontend", "listen") for section in self._sections.values())
         # A backend may also be used through a computed name, or by a filter or Lua code in another file.
         indirect = any("%[" in name for name in used) or any(words[0].startswith(("filter", "lua-")) for words in lines)
-        for section in self._sections:
+        for section in self._sections.values():
             if section.head.number in self._done:
                 continue
             if section.kind == "global":
@@ -94,77 +104,133 @@ class _Proxies:
             elif section.kind == "defaults":
                 self._keep(section)
             elif section.kind == "backend" and has_frontends and section.name not in used and not indirect:
-                self._skip(section, "no frontend of this file uses it", Effect.NOTHING)
+                self._skip(section, "no frontend uses it", Effect.NOTHING)
             elif section.kind == "backend":
-                self._skip(section, "no imported frontend uses it as its only backend", Effect.LOST)
+                self._skip(section, "no imported frontend uses it", Effect.LOST)
             elif section.kind in ("log-forward", "program"):
                 self._skip(section, "gale does not do this: keep HAProxy for it", Effect.LOST)
+            elif section.kind == "resolvers":
+                self._skip(section, "gale asks the name servers in /etc/resolv.conf", Effect.DIFFERS)
             else:
                 self._skip(section, "gale needs no such section", Effect.NOTHING)
 
-    def _service(self, section: Section, backend: Section) -> Iterator[ForeignService]:
-        """Yield the service for a frontend and its backend, if gale can express its rules, addresses and servers."""
-        proxied = any("accept-proxy" in line.words for line in _binds(section))
-        rules = [self._settings[number].access for number in dict.fromkeys((section.head.number, backend.head.number))]
-        try:
-            allow, deny = self._access.lists(rules, proxied)
-        except NotByAddressError as error:
-            self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
-            self._skip(section, _NEEDS_HAPROXY, Effect.LOST)
+    def _services(self, section: Section) -> Iterator[ForeignService]:
+        """Yield a service for each group of a frontend's addresses and ports that its rules treat alike."""
+        routes: dict[_Route, list[BoundAddress]] = {}
+        refused = False
+        for line in _binds(section):
+            proxied = "accept-proxy" in bind_options(line)
+            for endpoint in endpoints(self._ledger, line):
+                try:
+                    for route, part in list(self._routes(section, endpoint, proxied)):
+                        routes.setdefault(route, []).append(part)
+                except NotByAddressError as error:
+                    self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
+                    self._ledger.note(line.number, section.title, _NEEDS_HAPROXY, Effect.LOST)
+                    refused = True
+        services = [service for route, bound in routes.items() for service in self._service(section, route, bound)]
+        if not services:
+            why = "it has no server that gale can use" if routes else "it has no address that gale can serve"
+            self._skip(section, _NEEDS_HAPROXY if refused else why, Effect.LOST)
             return
-        served = tuple(endpoint for line in _binds(section) for endpoint in endpoints(self._ledger, line))
-        pool = self._pool(backend)
-        keys = replace(pool.keys, allow=allow, deny=deny)
-        if proxied:  # The client's own PROXY header is passed on to the servers.
-            keys = replace(keys, proxy_protocol=False)
+        own = [line.number for line in section.lines if line.words[0] in SERVER_KEYWORDS]
+        if not any(section.head.number in route.backends for route in routes):
+            self._ledger.note(own, section.title, "its clients go to a backend, not to these servers", Effect.NOTHING)
         self._keep(section)
-        if served and pool.servers:
-            name = section.name or backend.name
-            number = section.head.number
-            yield ForeignService(self._ledger.file, number, name, served, *pool._replace(keys=keys))
-            return
-        what = "server that gale can reach" if served else "address that gale can serve"
-        self._ledger.note(section.head.number, section.title, f"it has no {what}", Effect.LOST)
+        yield from services
 
-    def _pool(self, backend: Section) -> "_Pool":
+    def _routes(self, section: Section, endpoint: BoundAddress, proxied: bool) -> Iterator[tuple[_Route, BoundAddress]]:
+        """Split an endpoint into the ranges of ports that have the same route. Raises NotByAddressError."""
+
+        def route(port: int) -> _Route:
+            return self._route(section, Situation(endpoint.address, port, proxied))
+
+        if endpoint.first_port == endpoint.last_port or not self._tests_ports:
+            yield route(endpoint.first_port), endpoint
+            return
+        for common, same in groupby(range(endpoint.first_port, endpoint.last_port + 1), route):
+            ports = list(same)
+            yield common, replace(endpoint, first_port=ports[0], last_port=ports[-1])
+
+    @cached_property
+    def _tests_ports(self) -> bool:
+        return any("dst_port" in line.words for section in self._sections.values() for line in section.lines)
+
+    def _route(self, section: Section, situation: Situation) -> _Route:
+        """Evaluate the rules of a frontend, first with all backends up, and then with each chosen one down."""
+        settings = self._settings[section.head.number]
+        chain: dict[str, Section] = {}
+        while True:
+            assumed = replace(situation, down=frozenset(chain), asked={})
+            name = self._access.backend(settings.access, assumed) or settings.default_backend
+            backend = self._backend(section, name)
+            if backend is None or backend.name in chain:
+                break
+            if obstacle := self._settings[backend.head.number].obstacle:
+                raise NotByAddressError((difference(obstacle.words) or ("", _NEEDS_HAPROXY))[1], obstacle)
+            chain[backend.name] = backend
+            _require_known(assumed, chain)
+        rules = {number: self._settings[number].access for number in (section.head.number, *_numbers(chain.values()))}
+        for backend in list(chain.values())[1:]:
+            for line in rules[backend.head.number] if backend is not section else ():
+                raise NotByAddressError("gale has the same access list for a service and its backups", line)
+        allow, deny = self._access.lists(rules.values(), situation)
+        _require_known(situation, chain if len(chain) == 1 else ())
+        return _Route(_numbers(chain.values()), allow, deny, situation.proxied)
+
+    def _backend(self, frontend: Section, name: str) -> Section | None:
+        """Return the backend of that name, preferably from the frontend's file. A `listen` is its own default."""
+        if not name:
+            return frontend if frontend.kind == "listen" else None
+        return self._backends.get((self._files.index(frontend.head.number), name)) or self._backends.get((None, name))
+
+    def _service(self, section: Section, route: _Route, bound: Sequence[BoundAddress]) -> Iterator[ForeignService]:
+        """Yield the service for some addresses of a frontend, or note why they have none."""
+        ledger = self._ledger
+        lines = dict.fromkeys(endpoint.line for endpoint in bound)
+        backends = [self._sections[number] for number in route.backends if not self._settings[number].disabled]
+        pools = [self._pool(backend) for backend in backends]
+        if not pools or not pools[0].servers:
+            ledger.note(lines, section.title, "it has no server that gale can use", Effect.LOST)
+            return
+        pool = pools[0]
+        for backend, fallback in zip(backends[1:], pools[1:], strict=True):
+            if fallback.keys != pool.keys:
+                advice = f"its servers become backups of {backends[0].title}, and get the settings of that section"
+                ledger.note(backend.head.number, backend.title, advice, Effect.DIFFERS)
+            pool = pool.with_fallback(fallback)
+        settings = self._settings[section.head.number]
+        backend_settings = self._settings[backends[0].head.number]
+        keys = replace(
+            pool.keys,
+            allow=route.allow,
+            deny=route.deny,
+            idle_timeout_ms=idle_timeout_ms(settings, backend_settings),
+            log=settings.logs_connections(self._global_lines),
+        )
+        if route.proxied:
+            if keys.proxy_protocol and any(map(_check_needs_header, pool.servers)):
+                advice = f"gale would pass on the client's PROXY header, but its checks could send none: {BEHIND}"
+                ledger.note(lines, "accept-proxy", advice, Effect.LOST)
+                return
+            advice = "gale does not read the PROXY protocol: the header is passed to the servers, which must accept it"
+            ledger.note(lines, "accept-proxy", advice, Effect.DIFFERS)
+            keys = replace(keys, proxy_protocol=False, proxy_version=0)
+        if line := backend_settings.http:
+            advice = "gale spreads connections and not requests, and sends no error pages"
+            ledger.note(line, "mode http", advice, Effect.DIFFERS)
+        name = section.name or backends[0].name
+        number = section.head.number
+        balance_line = backend_settings.balance_line
+        yield ForeignService(ledger.file, number, name, tuple(bound), pool.servers, keys, balance_line)
+
+    def _pool(self, backend: Section) -> Pool:
         """Return the servers and settings of a backend. It is read only once, even if several frontends share it."""
-        if backend.head.number not in self._pools:
-            ledger = self._ledger
-            settings = self._settings[backend.head.number]
-            inherited = self._defaults[backend.head.number].server_options
-            members: list[ForeignServer] = []
-            slow_ms = 0
-            limited = False
-            header = False
-            for line in backend.lines:
-                if line.words[0] == "default-server":  # This applies to the servers below it.
-                    inherited = server_options(ledger, line, line.words[1:], inherited)
-                elif line.words[0] in _SERVERS:
-                    options = server_options(
-                        ledger, line, line.words[3:] if line.words[0] == "server" else (), inherited
-                    )
-                    sends = any(option.startswith("send-proxy") for option in options)
-                    if members and sends != header:
-                        advice = "all nodes of a service get the PROXY header, or none: set it up like the first server"
-                        ledger.note(line.number, line.text, advice, Effect.LOST)
-                        continue
-                    header = sends
-                    members += servers(ledger, line, settings, options)
-                    slow_ms = max(slow_ms, milliseconds(options.get("slowstart", "")))
-                    limited |= "maxconn" in options
-            one_server = settings.one_server or (settings.balance == "first" and not limited)
-            keys = Service(
-                "",
-                affinity="client" if settings.affinity else "none",
-                slow_start_ms=-(-slow_ms // 1_000) * 1_000,  # rounded up to whole seconds
-                balance="least_connections" if settings.leastconn else "hash",
-                proxy_protocol=header,
-            )
-            self._pools[backend.head.number] = _Pool(
-                tuple(members), keys, one_server, not settings.all_backups, settings.leastconn
-            )
+        number = backend.head.number
+        if number not in self._pools:
+            self._pools[number] = read_pool(self._ledger, backend, self._settings[number], self._defaults[number])
             self._keep(backend)
-        return self._pools[backend.head.number]
+        return self._pools[number]
 
     def _skip(self, section: Section, why: str, effect: Effect) -> None:
         """Leave a section out of the result, with a note that says why."""
@@ -180,25 +246,31 @@ class _Proxies:
             return
         self._done.add(section.head.number)
         self._ledger.keep(section.head.number)
+        settings = self._settings.get(section.head.number)
         for line in section.lines:
-            if has_counterpart(line.words):
+            if settings and not settings.http and is_for_http(line.words):
+                self._ledger.note(line.number, line.text, "HAProxy ignores it in mode tcp", Effect.NOTHING)
+            elif has_counterpart(line.words):
                 self._ledger.keep(line.number)
             elif advice := difference(line.words):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])
 
 
-class _Pool(NamedTuple):
-    """A _Pool is what a backend contributes to a service."""
-
-    servers: tuple[ForeignServer, ...]
-    keys: Service
-    one_server: bool
-    one_backup: bool
-    balance_line: int
+def _numbers(backends: Iterable[Section]) -> tuple[int, ...]:
+    return tuple(backend.head.number for backend in backends)
 
 
-def _has_servers(section: Section) -> bool:
-    return section.kind == "listen" and any(line.words[0] in _SERVERS for line in section.lines)
+def _require_known(situation: Situation, backends: Container[str]) -> None:
+    """Raise NotByAddressError if a rule has tested the health of any other than these backends."""
+    for name, line in situation.asked.items():
+        if name not in backends:
+            raise NotByAddressError(f"in gale, a service cannot depend on the health of {name} in this way", line)
+
+
+def _check_needs_header(server: ForeignServer) -> bool:
+    """Return whether a server's check sends data to the port at which the server expects a PROXY header."""
+    check = server.check and server.check.on(server.port or 1)
+    return bool(check and check.header_version({str(server.port or 1): 1}))
 
 
 def _binds(section: Section) -> Iterator[Line]:

@@ -1,16 +1,22 @@
-"""Converts HAProxy's `tcp-request ... accept` and `reject` rules on `src` into a service's `allow` or `deny`.
+"""Evaluates those conditions of HAProxy's rules that read no content.
+
+Rules that accept or reject become a service's `allow` or `deny`, and `use_backend` chooses its servers. A condition may
+test the client's address, the address and port that it connected to, and whether a backend has a healthy server.
 
 The rules are evaluated on sets of client addresses. Such a set is a sorted tuple of numbers, which are alternately the
 start of a range and its end (exclusive). IPv6 addresses are numbered after all IPv4 addresses.
 """
 
 import glob
+import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_network, summarize_address_range
 
 from gale.core.access.networks import network
 from gale.errors import ConfigError
+from gale.importers.addresses import is_ip
 from gale.importers.haproxy_lines import Line
 from gale.importers.keepalived_blocks import ReadIncluded
 
@@ -29,17 +35,53 @@ _PREDEFINED: dict[str, list[Words]] = {
 }
 
 
+_COUNTS = range(1, 1_001)  # A backend that is up has one of these numbers of healthy servers.
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """A Situation is what a condition can depend on, apart from the client's address."""
+
+    address: str  # Clients connect to this address. It is empty for a wildcard.
+    port: int
+    proxied: bool  # Connections begin with a PROXY header, which replaces the addresses.
+    down: frozenset[str] = frozenset()  # These backends have no healthy server.
+    asked: dict[str, Line] = field(default_factory=dict)  # Evaluation adds each backend whose health a line tests.
+
+
 class NotByAddressError(ValueError):
     """This error means that a condition needs more than the client's address, or that its addresses are unreadable."""
 
-    line: Line
+    def __init__(self, advice: str, line: Line) -> None:
+        super().__init__(advice)
+        self.line = line
 
 
 def is_access_rule(words: Words) -> bool:
     match words:
         case ("tcp-request", stage, "accept" | "reject" | "silent-drop", *_):
             return stage in STAGES
+        case ("http-request", "allow" | "deny" | "reject" | "silent-drop", *_):
+            return True
     return False
+
+
+def is_switch(words: Words) -> bool:
+    """Return whether a line is a `use_backend` with a fixed name."""
+    return words[0] == "use_backend" and len(words) > 1 and "%[" not in words[1]
+
+
+def _condition_of(line: Line) -> Words:
+    """Return the words of a rule from its `if` or `unless` on. A rule without a condition has none."""
+    return next((line.words[at:] for at, word in enumerate(line.words) if at > 1 and word in ("if", "unless")), ())
+
+
+def _acls(lines: Sequence[Line]) -> dict[str, list[Words]]:
+    acls: dict[str, list[Words]] = {}
+    for line in lines:
+        if line.words[0] == "acl":
+            acls.setdefault(line.words[1], []).append(line.words[2:])
+    return acls
 
 
 class AccessReader:
@@ -51,29 +93,38 @@ class AccessReader:
         self._work = 0
         self._sources: dict[Words, Clients] = {}
 
-    def lists(self, proxies: Iterable[Sequence[Line]], proxied: bool) -> tuple[Words, Words]:
+    def backend(self, lines: Sequence[Line], situation: Situation) -> str:
+        """Return the backend of the first `use_backend` rule that holds, if any. Raises NotByAddressError."""
+        self._spend(len(lines))
+        acls = _acls(lines)
+        for line in lines:
+            if line.words[0] == "use_backend":
+                matching = self._matching(line, acls, situation)
+                if matching == EVERYBODY:
+                    return line.words[1]
+                if matching:
+                    raise NotByAddressError("gale sends all clients of an address and port to the same servers", line)
+        return ""
+
+    def lists(self, proxies: Iterable[Sequence[Line]], situation: Situation) -> tuple[Words, Words]:
         """Return the service's `allow` and `deny` lists, of which at least one is empty.
 
-        `proxies` has the ACLs and rules of a frontend, and those of its backend. `proxied` says that the frontend has
-        `accept-proxy`. Raises NotByAddressError.
+        `proxies` has the ACLs and rules of a frontend, and those of its backend. Raises NotByAddressError.
         """
         denied: Clients = ()
         for lines in proxies:
             self._spend(len(lines))
-            acls: dict[str, list[Words]] = {}
-            for line in lines:
-                if line.words[0] == "acl":
-                    acls.setdefault(line.words[1], []).append(line.words[2:])
-            for stage in STAGES:
-                rules = [line for line in lines if line.words[:2] == ("tcp-request", stage)]
-                denied = self._union(denied, self._rejected(rules, acls, proxied and stage != "connection"))
+            acls = _acls(lines)
+            for start in (*(("tcp-request", stage) for stage in STAGES), ("http-request",)):
+                rules = [line for line in lines if line.words[: len(start)] == start]
+                denied = self._union(denied, self._rejected(rules, acls, situation))
         allowed = _complement(denied)
         # If the very last address is rejected, the rules are an allow list.
         if allowed and denied[-1:] == EVERYBODY[1:]:
             return self._networks(allowed), ()
         return (), self._networks(denied)
 
-    def _rejected(self, rules: Sequence[Line], acls: dict[str, list[Words]], proxied: bool) -> Clients:
+    def _rejected(self, rules: Sequence[Line], acls: dict[str, list[Words]], situation: Situation) -> Clients:
         """Return the clients that a list of rules rejects.
 
         The first matching rule decides, so the rules are applied in reverse order and each one overrides the later
@@ -81,23 +132,16 @@ class AccessReader:
         """
         denied: Clients = ()
         for line in reversed(rules):
-            accepts = line.words[2] == "accept"
+            accepts = line.words[1] == "allow" or line.words[2:3] == ("accept",)
             if accepts and not denied:
                 continue
-            try:
-                if proxied:
-                    raise NotByAddressError("gale reads no PROXY header, so it cannot see the address in this rule")
-                matching = self._condition(line.words[3:], acls)
-            except NotByAddressError as error:
-                error.line = line
-                raise
+            matching = self._matching(line, acls, situation)
             denied = self._intersection(denied, _complement(matching)) if accepts else self._union(denied, matching)
         return denied
 
-    def _condition(self, condition: Words, acls: dict[str, list[Words]]) -> Clients:
-        """Return the clients for which an `if` or `unless` condition holds. Terms are joined by "or", and ACLs by
-        "and".
-        """
+    def _matching(self, line: Line, acls: dict[str, list[Words]], situation: Situation) -> Clients:
+        """Return the clients for which a rule's condition holds. Terms are joined by "or", and ACLs by "and"."""
+        condition = _condition_of(line)
         keyword = condition[0] if condition else "if"
         words = deque(condition[1:])
         result = Clients()
@@ -113,24 +157,49 @@ class AccessReader:
             elif name:
                 inline: list[Words] = [tuple(iter(words.popleft, "}"))] if name == "{" and "}" in words else []
                 tests = inline or acls.get(name) or _PREDEFINED.get(name) or [(name,)]
-                matching = self._union(*map(self._test, tests))
+                matching = self._union(*(self._test(test, line, situation) for test in tests))
                 term = self._intersection(term, _complement(matching) if negated else matching)
                 negated = False
         result = self._union(result, term)
         return _complement(result) if keyword == "unless" else result
 
-    def _test(self, words: Words) -> Clients:
-        """Return the clients that one line of an ACL matches."""
-        match words:
-            case ("always_true" | "always_false" as word,):
-                return EVERYBODY if word == "always_true" else ()
-            case ("src", *patterns):
-                if words not in self._sources:
-                    self._sources[words] = self._union(*map(_clients, self._patterns(deque(patterns))))
-                return self._sources[words]
-        raise NotByAddressError("gale can filter clients by their address only")
+    def _test(self, words: Words, line: Line, situation: Situation) -> Clients:
+        """Return the clients that one line of an ACL matches. `line` is the rule that uses it."""
+        sample = words[0] if words else ""
+        if sample in ("src", "dst", "dst_port") and situation.proxied and line.words[1] != "connection":
+            raise NotByAddressError("gale reads no PROXY header, so it cannot see the address in this rule", line)
+        if sample == "src":
+            return self._addresses(words, line)
+        if sample in ("always_true", "always_false"):
+            holds = sample == "always_true"
+        elif sample == "dst_port":
+            holds = any(situation.port in numbers for numbers in _numbers(words[1:], line))
+        elif sample == "dst" and is_ip(situation.address):
+            holds = bool(self._intersection(self._addresses(words, line), _clients(situation.address, line)))
+        elif sample == "dst":
+            raise NotByAddressError("write the addresses into the bind line, and import again", line)
+        elif counted := re.fullmatch(r"nbsrv\(([^()]+)\)", sample):
+            situation.asked.setdefault(counted[1], line)
+            holds = self._has_count(_numbers(words[1:], line), counted[1] not in situation.down, line)
+        else:
+            raise NotByAddressError("gale can test only addresses and ports, and whether a backend is up", line)
+        return EVERYBODY if holds else ()
 
-    def _patterns(self, words: deque[str]) -> Iterator[str]:
+    def _has_count(self, wanted: Sequence[range], is_up: bool, line: Line) -> bool:
+        """Return whether a backend's number of healthy servers is among those wanted."""
+        self._spend(len(_COUNTS) * len(wanted))
+        results = {any(count in numbers for numbers in wanted) for count in (_COUNTS if is_up else (0,))}
+        if len(results) > 1:
+            raise NotByAddressError("gale uses other servers only when none of the first ones is healthy", line)
+        return results.pop()
+
+    def _addresses(self, words: Words, line: Line) -> Clients:
+        if words not in self._sources:
+            patterns = self._patterns(deque(words[1:]), line)
+            self._sources[words] = self._union(*(_clients(pattern, line) for pattern in patterns))
+        return self._sources[words]
+
+    def _patterns(self, words: deque[str], line: Line) -> Iterator[str]:
         """Yield the address patterns of a `src` test, including those in files given with -f."""
         while words:
             word = words.popleft()
@@ -138,9 +207,9 @@ class AccessReader:
             if word == "-f":
                 texts = [text for _, text in self._included(self._file, glob.escape(value))]
                 if not texts:
-                    raise NotByAddressError(f"{value} is not on this machine: import the file where HAProxy runs")
+                    raise NotByAddressError(f"{value} is not on this machine: import the file where HAProxy runs", line)
                 self._spend(len(texts[0]) // 4)
-                yield from filter(None, (line.partition("#")[0].strip() for line in texts[0].split("\n")))
+                yield from filter(None, (raw.partition("#")[0].strip() for raw in texts[0].split("\n")))
             elif word not in ("-i", "-n", "-u", "--") and (word, value) != ("-m", "ip"):
                 yield word
 
@@ -183,12 +252,33 @@ def _complement(clients: Clients) -> Clients:
     return clients[:-1] if clients[-1:] == (last,) else (*clients, last)
 
 
-def _clients(pattern: str) -> Clients:
+def _numbers(words: Words, line: Line) -> list[range]:
+    """Return the numbers that the patterns of an integer test match, such as "80 443", "1024:" or "lt 1"."""
+    limit = 1 << 32
+    operator = "eq"
+    ranges = []
+    for word in words[2:] if words[:2] == ("-m", "int") else words:
+        if word in ("eq", "lt", "le", "gt", "ge"):
+            operator = word
+        elif span := re.fullmatch(r"([0-9]{0,9})[-:]([0-9]{0,9})", word):
+            ranges.append(range(int(span[1] or 0), int(span[2] or limit) + 1))
+        elif re.fullmatch(r"[0-9]{1,9}", word):
+            value = int(word)
+            first = {"lt": 0, "le": 0, "gt": value + 1}.get(operator, value)
+            ranges.append(range(first, {"lt": value, "gt": limit, "ge": limit}.get(operator, value + 1)))
+        elif word != "-i":
+            raise NotByAddressError(f"{word[:64]} is not a number: write the numbers into the rule", line)
+    return ranges
+
+
+def _clients(pattern: str, line: Line) -> Clients:
     """Return the clients that a pattern matches. HAProxy also matches IPv4 clients as ::ffff:a.b.c.d."""
     try:
         parsed = ip_network(pattern, strict=False)
     except ValueError:
-        raise NotByAddressError(f"{pattern[:64]} is not an address or a network: fix it, and import again") from None
+        raise NotByAddressError(
+            f"{pattern[:64]} is not an address or a network: fix it, and import again", line
+        ) from None
     first = int(parsed.network_address)
     size = parsed.num_addresses
     if parsed.version == 4 or parsed.network_address in _MAPPED:

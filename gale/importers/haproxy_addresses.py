@@ -1,10 +1,11 @@
 """Reads the `bind` and `server` lines of haproxy.cfg."""
 
+import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 
 from gale.core.services.service import KEEP, RESET
-from gale.importers.addresses import host_and_ports, number, ports
+from gale.importers.addresses import host_and_ports, number, ports, usual_spelling
 from gale.importers.checks import WEAKER_CHECK, make_check
 from gale.importers.haproxy_checks import timing_of
 from gale.importers.haproxy_lines import Line
@@ -13,6 +14,7 @@ from gale.importers.model import BoundAddress, Effect, ForeignServer, Ledger
 
 BEHIND = "leave it to HAProxy, behind gale"
 _NO_TLS = f"gale does not decrypt TLS: {BEHIND}"
+_NOT_IP = ("unix", "abns", "abnsz", "fd", "sockpair", "uxst", "uxdg", "rhttp")
 _BIND_KEPT = frozenset({"interface", "name", "id", "v4v6", "v6only", "transparent", "accept-proxy"})
 _BIND_VALUES = frozenset(
     {
@@ -32,66 +34,66 @@ _BIND_VALUES = frozenset(
 )
 
 
-def interface_of(line: Line) -> str:
-    """Return the interface that a `bind` line names, or an empty string."""
-    return line.words[line.words.index("interface") + 1] if "interface" in line.words[:-1] else ""
+def bind_options(line: Line) -> dict[str, str]:
+    """Return the options of a `bind` line with their values. They apply to the addresses of that line only."""
+    options = {}
+    words = deque(line.words[2:])
+    while words:
+        option = words.popleft()
+        options[option] = words.popleft() if option in _BIND_VALUES and words else ""
+    return options
+
+
+def _parts(address: str) -> tuple[str, str, str]:
+    """Split an address into its family, such as "ipv4" or "unix", its host and its ports."""
+    prefix, _, plain = address.rpartition("@")
+    host, port = host_and_ports(plain)
+    return "unix" if plain.startswith("/") else prefix.rpartition("+")[2], usual_spelling(host), port
 
 
 def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
     """Yield the addresses and ports of a `bind` line, and add notes for those that gale cannot serve."""
-    addresses = line.words[1] if len(line.words) > 1 else ""
-    options = line.words[2:]
+    options = bind_options(line)
+    interface = options.get("interface", "")
     if "ssl" in options:
         ledger.note(line.number, line.text, _NO_TLS, Effect.LOST)
         return
-    if "accept-proxy" in options:
-        advice = "gale does not read the PROXY protocol: the header is passed to the servers, which must accept it"
-        ledger.note(line.number, "accept-proxy", advice, Effect.DIFFERS)
-    words = deque(options)
-    while words:
-        option = words.popleft()
-        if option in _BIND_VALUES and words:
-            words.popleft()
+    for option in options:
         if option not in _BIND_KEPT:
             ledger.note(line.number, option, "gale has no such option", Effect.DIFFERS)
-    for address in addresses.split(","):
-        family, _, plain = address.rpartition("@")
-        host, port = host_and_ports(plain)
+    for address in "".join(line.words[1:2]).removesuffix(",").split(","):
+        family, host, port = _parts(address)
         span = ports(port)
-        if plain.startswith("/") or family in ("unix", "abns", "abnsz", "fd", "sockpair", "uxst") or span is None:
-            advice = "gale needs an IP address and a port" if span is None else "gale does not serve Unix sockets"
+        if family in _NOT_IP or span is None:
+            advice = "gale does not serve Unix sockets" if family in _NOT_IP else "gale needs an IP address and a port"
             ledger.note(line.number, address, advice, Effect.LOST)
         elif "quic" in family:
             ledger.note(line.number, address, _NO_TLS, Effect.LOST)
-        elif host == "::" or (not host and family.endswith("6")):
+        elif host == "::" or (host in ("", "*") and family.endswith("6")):
             if "v6only" not in options:
-                yield BoundAddress(line.number, "", *span, interface=interface_of(line))
+                yield BoundAddress(line.number, "", *span, interface=interface)
             advice = "only IPv4 is served: list the service's addresses in lb.toml, and give each node an address6"
-            ledger.note(line.number, address, advice, Effect.DIFFERS)
+            ledger.note(line.number, address, advice, Effect.LOST if "v6only" in options else Effect.DIFFERS)
         else:
-            yield BoundAddress(
-                line.number, "" if host in ("", "*", "0.0.0.0") else host, *span, interface=interface_of(line)
-            )
+            yield BoundAddress(line.number, "" if host in ("", "*", "0.0.0.0") else host, *span, interface=interface)
 
 
 def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str, str]) -> Iterator[ForeignServer]:
-    """Yield the server that a `server` or `dispatch` line defines, or add a note that says why gale cannot use it."""
+    """Yield the server of a `server`, `server-template` or `dispatch` line, or note why gale cannot use it."""
     words = line.words
     if words[0] == "dispatch" and len(words) > 1:
         words = ("server", "", *words[1:])
-    if words[0] == "server-template":
-        advice = "gale does not discover servers through DNS: add each address to the service's nodes"
-        ledger.note(line.number, line.text, advice, Effect.LOST)
-        return
+    if words[0] == "server-template":  # gale takes all addresses of the name, whatever the number of servers.
+        words = ("server", *words[1:2], *words[3:])
     if len(words) < 3:
         ledger.note(line.number, line.text, "it has no address", Effect.LOST)
         return
-    family, _, plain = words[2].rpartition("@")
-    host, port = host_and_ports(plain)
+    family, host, port = _parts(words[2])
     span = ports(port)
-    if plain.startswith("/") or family in ("unix", "abns", "abnsz", "fd"):
+    is_offset = re.fullmatch(r"[-+][0-9]{1,5}|0", port)
+    if family in _NOT_IP:
         ledger.note(line.number, words[2], "gale reaches nodes by IP, not by Unix sockets", Effect.LOST)
-    elif port and (span is None or span[0] != span[1]):
+    elif port and not is_offset and (span is None or span[0] != span[1]):
         advice = "gale sends connections to one port of a node, or to the port that clients use"
         ledger.note(line.number, words[2], advice, Effect.LOST)
     elif "ssl" in options:
@@ -122,7 +124,8 @@ def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str
             "0.0.0.0" if host in ("", "*") else host,
             span[0] if span else None,
             number(options.get("weight", ""), 1),
-            "backup" in options,
+            int("backup" in options),
             check,
             (RESET if resets else KEEP) if options.keys() & {"check", "track"} else "",
+            port_offset=int(port) if is_offset else 0,
         )

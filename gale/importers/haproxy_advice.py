@@ -2,15 +2,13 @@
 
 from collections.abc import Iterable, Mapping
 
-from gale.importers.addresses import milliseconds
 from gale.importers.checks import WEAKER_CHECK
-from gale.importers.haproxy_access import is_access_rule
+from gale.importers.haproxy_access import is_access_rule, is_switch
 from gale.importers.haproxy_checks import is_rule
 from gale.importers.model import Advice, Effect, by_keyword
 
 CONSTANTS = frozenset({"dst", "dst_port", "int", "str", "bool", "always_true", "be_id", "be_name", "fe_id", "fe_name"})
 """These samples are the same for all clients, so sticking on one of them keeps all clients on one server."""
-IDLE_MS = 7_200_000
 _HASHED = "gale does not read the content of connections, so equal values can reach different nodes"
 _BY_ADDRESS = "gale can keep a client on one node only by its address, and does that instead"
 _BALANCED = {
@@ -24,17 +22,28 @@ _CONTENT = "gale does not read the content of connections"
 _FORWARDS = (Effect.NOTHING, "gale forwards connections without changing their content")
 _HTTP = (Effect.LOST, f"{_CONTENT}, so it cannot answer, redirect, refuse or route requests")
 _LIMITS = (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight")
-_LOGS = (Effect.NOTHING, "gale does not log connections: gale-ctl flows list shows open ones, and /metrics counts them")
+_LOGS = (
+    Effect.DIFFERS,
+    "with log = true, gale logs connections in a format and a file of its own: read them with gale-ctl flows history,"
+    " or set connection_log.journal",
+)
 _SEES_CLIENT = "servers see the client's address with proxy_protocol, or in mode l3 or l2"
 _SELECTS = (Effect.LOST, "gale can only accept and reject connections, by the client's address")
 _STATS = (Effect.NOTHING, "gale-ctl top and the status page show services and nodes")
 _TLS = (Effect.NOTHING, "gale does not decrypt TLS, and needs no settings for it")
 _UNLIMITED = (Effect.NOTHING, "gale has no such limit: forwarding.flows sets how many connections it can track")
 
+
+def _actions(*actions: str) -> str:
+    """Return the beginnings of all rules that can have these actions."""
+    rules = ("tcp-request connection", "tcp-request session", "tcp-request content", "tcp-response content")
+    return ", ".join(f"{rule} {action}" for rule in (*rules, "http-request", "http-response") for action in actions)
+
+
 _GLOBAL = by_keyword(
     {
         _TLS: "ssl-, tune.ssl, ca-base, crt-base, issuers-chain-path",
-        _LOGS: "log",
+        (Effect.NOTHING, "gale-lb writes its messages to the journal"): "log",
         _STATS: "stats",
         _UNLIMITED: "maxconn, maxsess, maxssl, maxpipes, ulimit-n",
         (Effect.NOTHING, _CONTENT): "lua-",
@@ -45,18 +54,25 @@ _PROCESS = (Effect.NOTHING, "systemd starts gale-lb, and sets its privileges and
 
 PROXY = by_keyword(
     {
-        _LOGS: """log, no log, log-format, log-format-sd, log-tag, error-log-format, option httplog, option httpslog,
+        _LOGS: """log, log-format, log-format-sd, log-tag, error-log-format, option httplog, option httpslog,
             option tcplog, option dontlognull, option dontlog-normal, option logasap, option socket-stats,
             option log-health-checks, option log-separate-errors, option contstats, capture, declare capture,
-            unique-id-format, unique-id-header, http-request capture, http-request set-log-level, http-request set-var,
-            http-request unset-var, http-response capture, http-response set-var, tcp-request content capture,
-            tcp-request content set-var""",
+            unique-id-format, unique-id-header, http-request capture, http-request set-log-level,
+            http-response capture, tcp-request content capture,
+            tcp-request content set-log-level, tcp-response content set-log-level""",
+        (Effect.NOTHING, "no imported rule reads this variable"): _actions("set-var", "set-var-fmt", "unset-var"),
+        (Effect.DIFFERS, "gale does not mark or prioritise packets"): _actions(
+            "set-tos", "set-mark", "set-nice", "set-priority-class", "set-priority-offset"
+        ),
         _STATS: "stats",
-        _UNLIMITED: "maxconn, backlog, fullconn",
-        (
-            Effect.NOTHING,
-            "gale does not close idle connections: it forgets them after two hours",
-        ): "timeout, clitimeout, srvtimeout, contimeout, option clitcpka, option srvtcpka, option tcpka",
+        _UNLIMITED: "backlog, fullconn",
+        (Effect.DIFFERS, "gale does not limit a service's connections, so the servers get all of them"): "maxconn",
+        (Effect.NOTHING, "gale has no queue, and tries another node if one does not answer"): "timeout, contimeout",
+        (Effect.DIFFERS, "gale has one idle_timeout for all phases of a connection"): """timeout client-fin,
+            timeout server-fin, timeout http-request, timeout http-keep-alive""",
+        (Effect.DIFFERS, "gale sends no TCP keepalives, but forwards those of clients and servers"): """option tcpka,
+            option clitcpka, option srvtcpka, clitcpka-cnt, clitcpka-idle, clitcpka-intvl, srvtcpka-cnt, srvtcpka-idle,
+            srvtcpka-intvl""",
         (Effect.NOTHING, "gale always tries another node if one refuses a connection or does not answer"): """retries,
             retry-on, redispatch, option redispatch""",
         (Effect.NOTHING, "gale sends new connections to healthy nodes"): """option persist,
@@ -67,7 +83,7 @@ PROXY = by_keyword(
             option splice-response, option tcp-smart-accept, option tcp-smart-connect, option idle-close-on-response,
             option accept-invalid-http-request, option accept-invalid-http-response, option disable-h2-upgrade,
             option independent-streams, http-reuse, bind-process, id, guid, description, enabled, hash-type,
-            hash-balance-factor, acl, http-request allow, http-response allow, tcp-request inspect-delay,
+            hash-balance-factor, acl, http-response allow, tcp-request inspect-delay,
             tcp-response inspect-delay, tcp-response content accept""",
         (Effect.DIFFERS, "gale does not change responses: let the servers do it"): """errorfile, errorloc, errorloc302,
             errorloc303, errorfiles, http-error, compression, http-response, http-after-response, rspadd, rspdel,
@@ -82,9 +98,8 @@ PROXY = by_keyword(
             "/readyz on port 5556 says whether a load balancer can take traffic",
         ): "monitor-uri, monitor, monitor-net",
         (Effect.DIFFERS, "gale sends no mail: monitoring/ has alert rules for Prometheus"): "email-alert",
-        (Effect.DIFFERS, "gale keeps no counters for each client"): """stick-table, http-request track-sc0,
-            http-request track-sc1, http-request track-sc2, tcp-request connection track-sc0,
-            tcp-request connection track-sc1, tcp-request content track-sc0, tcp-request content track-sc1""",
+        (Effect.DIFFERS, "gale keeps no counters for each client"): "stick-table, "
+        + _actions("track-sc0", "track-sc1", "track-sc2", "sc-inc-gpc0", "sc-inc-gpc1", "sc-set-gpt0"),
         (Effect.DIFFERS, WEAKER_CHECK): "external-check",
         (Effect.DIFFERS, "gale's checks do not send this header"): "http-check send-state",
         (Effect.DIFFERS, "gale does not limit the rate of connections"): "rate-limit",
@@ -106,19 +121,18 @@ HAPROXY_ONLY = by_keyword(
 """This is the advice for lines that keep a service from being imported. It stays with HAProxy, behind gale."""
 
 _PROXY_PROTOCOL = (Effect.DIFFERS, "gale's PROXY header has addresses and ports only")
-_VERSION_2 = (Effect.DIFFERS, "gale sends version 2 of the PROXY protocol: make sure that the servers accept it")
 _AGENT_CHECK = (
     Effect.DIFFERS,
     "gale has no agent checks, so a server that only its agent disables gets traffic: gale-node can report health and"
     " weight",
 )
+_RESOLVES = (Effect.DIFFERS, "gale asks the name servers in /etc/resolv.conf, follows the TTL, and uses all addresses")
 _DIRECT = (Effect.LOST, "gale reaches nodes directly")
 KEPT = (Effect.NOTHING, "")
 
 SERVER_FLAGS = by_keyword(
     {
-        KEPT: "backup, check, check-ssl, disabled, enabled, ssl, send-proxy-v2, check-send-proxy",
-        _VERSION_2: "send-proxy",
+        KEPT: "backup, check, check-ssl, disabled, enabled, ssl, send-proxy, send-proxy-v2, check-send-proxy",
         _PROXY_PROTOCOL: "send-proxy-v2-ssl, send-proxy-v2-ssl-cn",
         _AGENT_CHECK: "agent-check",
         _TLS: """allow-0rtt, no-ssl-reuse, ssl-reuse, no-tls-tickets, tls-tickets, force-sslv3, force-tlsv10,
@@ -133,16 +147,15 @@ SERVER_FLAGS = by_keyword(
 
 SERVER_VALUES = by_keyword(
     {
-        KEPT: "port, weight, slowstart, addr, check-sni, inter, rise, fall, on-marked-down",
+        KEPT: "port, weight, slowstart, addr, check-sni, inter, rise, fall, on-marked-down, on-marked-up",
         (Effect.DIFFERS, "gale always checks at the interval of inter, whatever the results"): "fastinter, downinter",
         (Effect.NOTHING, "gale reads no cookies"): "cookie",
         _LIMITS: """maxconn, minconn, maxqueue, max-reuse, pool-low-conn, pool-max-conn, pool-purge-delay""",
         _PROXY_PROTOCOL: "proxy-v2-options",
         _AGENT_CHECK: "agent-send, agent-inter, agent-addr, agent-port",
-        (Effect.NOTHING, "gale resolves names only once, during the import"): """resolvers, init-addr, resolve-prefer,
+        _RESOLVES: """resolvers, init-addr, resolve-prefer,
             resolve-opts, resolve-net""",
         (Effect.DIFFERS, "in gale only health checks mark a server as failed; connection errors do not"): "on-error",
-        (Effect.DIFFERS, "connections to a backup continue when this server returns"): "on-marked-up",
         _TLS: """verify, verifyhost, ca-file, crt, crl-file, alpn, npn, sni, ciphers, ciphersuites, curves, sigalgs,
             client-sigalgs, ssl-min-ver, ssl-max-ver, check-alpn""",
         (Effect.DIFFERS, WEAKER_CHECK): "track, healthcheck, check-proto, observe, error-limit",
@@ -160,22 +173,30 @@ def global_advice(keyword: str) -> Advice:
     return next((advice for start, advice in _GLOBAL.items() if keyword.startswith(start)), _PROCESS)
 
 
+def is_for_http(words: tuple[str, ...]) -> bool:
+    """Return whether HAProxy ignores this line in mode tcp."""
+    rules = ("http-request", "http-response", "http-after-response", "redirect", "cookie", "appsession")
+    return words[0] in rules or words[:2] in (("option", "forwardfor"), ("option", "originalto"))
+
+
 def has_counterpart(words: tuple[str, ...]) -> bool:
     """Return whether gale has an equivalent for a line, so that it needs no note."""
     match words:
         case ("bind" | "server" | "default-server" | "default_backend" | "server-template" | "dispatch", *_):
             return True
-        case ("use_backend", name):
-            return "%[" not in name
-        case ("mode", "tcp") | ("disabled",) | ("balance",) | ("balance", "source") | ("balance", "hash", "src"):
+        case (
+            ("mode", "tcp" | "http") | ("disabled",) | ("balance",) | ("balance", "source") | ("balance", "hash", "src")
+        ):
             return True
         case ("balance", algorithm, *_):
             return _BALANCED.get(algorithm.partition("(")[0]) == ""
-        case ("option", "allbackups") | ("no", "option", "allbackups") | ("stick", _, "src"):
+        case ("option", "allbackups") | ("no", "option", "allbackups") | ("stick", "on" | "match", "src"):
             return True
-        case ("timeout", "check", _) | ("http-check", "disable-on-404"):
+        case ("timeout", "check" | "client" | "server" | "tunnel", _) | ("clitimeout" | "srvtimeout", _):
             return True
-    return is_rule(words) or is_access_rule(words)
+        case ("http-check", "disable-on-404") | ("no", "log"):
+            return True
+    return is_rule(words) or is_access_rule(words) or is_switch(words)
 
 
 def difference(words: tuple[str, ...]) -> Advice | None:
@@ -185,14 +206,15 @@ def difference(words: tuple[str, ...]) -> Advice | None:
             return Effect.DIFFERS, _BALANCED.get(algorithm.partition("(")[0], _HASHED)
         case ("cookie" | "appsession", *_):
             return Effect.DIFFERS, "gale reads no cookies: it keeps a client on one node by its address instead"
+        case ("stick", "store-request" | "store-response", *_):
+            return Effect.NOTHING, "it only fills a table, and chooses no server"
         case ("stick", _, sample, *_) if sample.partition("(")[0] in CONSTANTS:
-            return Effect.DIFFERS, "the second server becomes a backup: new clients return to the first if it recovers"
+            return (
+                Effect.DIFFERS,
+                "the other servers become ordered backups: new clients return to the first if it recovers",
+            )
         case ("stick", *_):
             return Effect.DIFFERS, _BY_ADDRESS
-        case ("timeout", "client" | "server" | "tunnel", time) | ("clitimeout" | "srvtimeout", time) if (
-            not 0 < milliseconds(time) <= IDLE_MS
-        ):
-            return Effect.DIFFERS, "gale forgets a connection that is idle for two hours: let one end send keepalives"
         case ("retry-on", *causes) if set(causes) - {"conn-failure", "none"}:
             return Effect.DIFFERS, "gale tries another node only until one has accepted the connection"
         case ("no", "option", *_):
@@ -216,7 +238,7 @@ def needs_haproxy(words: tuple[str, ...]) -> bool:
 
 
 def _beginnings(words: tuple[str, ...]) -> Iterable[str]:
-    return (" ".join(words[:length]) for length in range(min(3, len(words)), 0, -1))
+    return (" ".join(words[:length]).partition("(")[0] for length in range(min(3, len(words)), 0, -1))
 
 
 SERVER: Mapping[str, Advice] = {**SERVER_FLAGS, **SERVER_VALUES}

@@ -6,13 +6,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from gale.core.services.check import Check
+from gale.core.services.check_steps import STEPS_MAX, Step, write_body
+from gale.importers import haproxy_steps
 from gale.importers.addresses import milliseconds, number
 from gale.importers.checks import WEAKER_CHECK, Timing, make_check
 from gale.importers.haproxy_lines import Line
 from gale.importers.model import Effect, Ledger, spans
 
-_KEPT = ("httpchk", "ssl-hello-chk", "tcp-check")
-_PROTOCOLS = ("mysql-check", "pgsql-check", "redis-check", "smtpchk", "ldap-check", "spop-check", "external-check")
+_KEPT = ("httpchk", "tcp-check", *haproxy_steps.PROTOCOL_OPTIONS)
+_PROTOCOLS = ("ldap-check", "spop-check", "external-check")
 _INTER_MS, _RISE, _FALL = 2_000, 2, 3  # These are the defaults of HAProxy.
 _STATUSES = range(200, 600)
 # Only regular expressions that are sure to be quick are evaluated: alternatives of digits and character classes.
@@ -39,7 +41,7 @@ def timing_of(options: Mapping[str, str], timeout: str = "") -> Timing:
 
 @dataclass(slots=True)
 class CheckRules:
-    """CheckRules describes the first request of a section's health check. Lines beyond that get a note."""
+    """CheckRules describes the first connection or request of a section's health check. Lines beyond get a note."""
 
     kind: str = ""  # This is the word after `option`.
     method: str = "OPTIONS"
@@ -48,19 +50,23 @@ class CheckRules:
     statuses: frozenset[int] | None = None
     connect: dict[str, str] | None = None
     sent: bool = False
-    ended: bool = False  # This is set once a second request has started.
+    ended: bool = False  # This is set once a second request or connection has started, or data could not be sent.
+    steps: list[Step] = field(default_factory=list)  # the rules of `tcp-check`, or the tests of an HTTP body
+    protocol_keys: dict[str, object] = field(default_factory=dict)  # gale's keys for an option such as `redis-check`
+    incomplete: bool = False  # An `expect` rule was left out, which may be the one that finds a primary.
 
     def with_lines(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
         """Return the rules of a section that inherits these. If it has its own rules, it inherits only the kind."""
         own = [line for line in lines if is_rule(line.words)]
         if not own:
             return self
-        rules = CheckRules(self.kind)
+        rules = CheckRules(self.kind, protocol_keys=self.protocol_keys)
         for line in sorted(own, key=lambda line: line.words[0] != "option"):
             family = {"httpchk": "http-check", "tcp-check": "tcp-check"}.get(rules.kind)
             if line.words[0] not in ("option", family):
                 ledger.note(line.number, line.words[0], "HAProxy ignores it without its option", Effect.NOTHING)
             elif not rules._take(line.words):
+                rules.incomplete |= line.words[1:2] == ("expect",)
                 ledger.note(
                     line.number, " ".join(line.words[:2]), WEAKER_CHECK, Effect.DIFFERS
                 )  # the rest may be a password
@@ -71,17 +77,28 @@ class CheckRules:
         match words:
             case ("option", kind, *arguments):
                 self.kind = kind
-                return self._request_line(arguments) if kind == "httpchk" else kind in _KEPT
+                keys = haproxy_steps.keys_of_option(kind, arguments)
+                self.protocol_keys = keys or {}
+                return self._request_line(arguments) if kind == "httpchk" else kind == "tcp-check" or bool(keys)
             case (_, "comment", *_):
                 return True
-            case (_, "connect" | "send" as step, *_) if self.sent or (step == "connect" and self.connect is not None):
+            case ("http-check", "send", *_) if self.sent:
+                self.ended = True
+            case (_, "connect", *_) if self.sent or self.steps or self.ended or self.connect is not None:
                 self.ended = True
             case (_, "connect", *arguments):
                 return self._connect(deque(arguments))
             case ("http-check", "send", *arguments) if not self.ended:
                 return self._send(deque(arguments))
             case ("http-check", "expect", *arguments) if not self.ended:
-                return self._expect(arguments)
+                return self._expect(haproxy_steps.read_expect(arguments))
+            case ("tcp-check", "expect", *arguments) if not self.ended:
+                step = haproxy_steps.expect_step(haproxy_steps.read_expect(arguments))
+                return haproxy_steps.add_step(self.steps, step)
+            case ("tcp-check", step_kind, *_) if step_kind.startswith("send") and not self.ended:
+                # Without this data, the server would never send what the later rules expect.
+                self.ended = not haproxy_steps.add_step(self.steps, haproxy_steps.send_step(words[1:]))
+                return not self.ended
         return False
 
     def _request_line(self, arguments: list[str]) -> bool:
@@ -131,9 +148,9 @@ class CheckRules:
                 supported = False
         return supported and not words
 
-    def _expect(self, words: list[str]) -> bool:
-        """Narrow the accepted status codes by an `expect` rule, as all rules must hold. Return if it is supported."""
-        match words[-2:]:
+    def _expect(self, rule: haproxy_steps.ExpectRule) -> bool:
+        """Add an `http-check expect` rule to those that must all hold, and return whether it is supported."""
+        match rule.kind, rule.value:
             case ["status", text] if re.fullmatch(r"\d{3}([-,]\d{3}){0,64}", text):
                 good = {code for part in text.split(",") for code in range(int(part[:3]), int(part[-3:]) + 1)}
             case ["rstatus", text] if _STATUS_PATTERN.fullmatch(text) and "){" not in text and "||" not in text:
@@ -142,8 +159,13 @@ class CheckRules:
                 except re.error:
                     return False
             case _:
-                return False
-        left = frozenset(code for code in self.statuses or _STATUSES if (code in good) != ("!" in words))
+                step = haproxy_steps.expect_step(rule._replace(min_recv=-1))
+                if step is None or self.method == "HEAD" or len(self.steps) == STEPS_MAX:
+                    return False
+                self.steps.append(step)
+                good = set(_STATUSES)  # HAProxy tests the status only if a rule says so, or if there is no rule.
+                rule = rule._replace(invert=False)
+        left = frozenset(code for code in self.statuses or _STATUSES if (code in good) != rule.invert)
         self.statuses = left or self.statuses
         return bool(left)
 
@@ -165,10 +187,15 @@ class CheckRules:
             keys = {"http": self.path, "tls": tls, "port": port, "host": headers.pop("Host", host)}
             keys |= {"method": self.method, "headers": headers, "drain_status": drains and "404"}
             keys["status"] = ",".join(spans(self.statuses or ()))
-        elif tls or self.kind == "ssl-hello-chk":
-            keys = {"tls": port or True, "host": host}
+            keys["body"] = self.steps and write_body(tuple(self.steps))
+        else:
+            keys = {"tls": port or True, "host": host} if tls else keys
+            if self.steps:
+                keys |= haproxy_steps.keys_of_steps(self.steps)
+            elif not (tls and self.kind == "ssl-hello-chk"):
+                keys |= self.protocol_keys
         if tls and (options.get("verify") != "none" or "crt" in options):
             advice = "gale's check verifies no certificate, and presents none"
             ledger.note(line, "TLS of the check", advice, Effect.DIFFERS)
-        # `timeout check` begins when the server has accepted the connection, and a check by TCP is over by then.
-        return make_check(ledger, line, keys, timing_of(options, "" if "tcp" in keys else timeout))
+        # `timeout check` begins when the server has accepted the connection, and a bare TCP check is over by then.
+        return make_check(ledger, line, keys, timing_of(options, "" if keys.keys() == {"tcp"} else timeout))

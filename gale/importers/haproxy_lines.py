@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from gale.errors import ConfigError
+from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.model import EXPANDS_TOO_FAR, LINE_MAX, TEXT_MAX, Effect, Ledger
 
 SECTIONS = frozenset(
@@ -13,6 +14,8 @@ SECTIONS = frozenset(
 )
 _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", **{character: character for character in " #\\'\"$"}}
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[\*\])?(?:-([^}]*))?\}|(\w+))")
+_ADDRESS_AT = {"bind": 1, "dispatch": 1, "listen": 2, "frontend": 2, "server": 2, "server-template": 3}
+"""This is the position of the address in each line that has one."""
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\{#")
 
 
@@ -25,7 +28,8 @@ class Line:
 
     @property
     def text(self) -> str:
-        return " ".join(self.words)
+        """Return the line for a note, without the password of a statistics page."""
+        return " ".join(self.words[:2] if self.words[:2] == ("stats", "auth") else self.words)
 
 
 @dataclass(slots=True)
@@ -46,21 +50,21 @@ class Section:
         return f"{self.kind} {self.name}".strip()
 
 
-def sections(text: str, environment: Mapping[str, str], ledger: Ledger) -> list[Section]:
-    """Split a file into sections.
+def sections(files: JoinedFiles, environment: Mapping[str, str], ledger: Ledger) -> list[Section]:
+    """Split the files into sections. A section ends with its file.
 
-    `environment` has the variables that HAProxy would see. `setenv` and `presetenv` in the file add to them.
+    `environment` has the variables that HAProxy would see. `setenv` and `presetenv` in a file add to them.
     """
     variables = dict(environment)
     result: list[Section] = []
-    for line in _outside_conditions(_lines(text, variables, ledger), ledger):
+    for line in _outside_conditions(_lines(files, variables, ledger), ledger):
         keyword = line.words[0]
         if keyword in SECTIONS:
             result.append(Section(keyword, line.words[1] if len(line.words) > 1 else "", line))
-        elif result:
+        elif result and files.index(result[-1].head.number) == files.index(line.number):
             result[-1].lines.append(line)
         else:
-            ledger.note(line.number, line.text, "it comes before the first section", Effect.NOTHING)
+            ledger.note(line.number, line.text, "it comes before the first section of its file", Effect.LOST)
             continue
         if keyword in ("setenv", "presetenv") and len(line.words) > 2 and result[-1].kind == "global":
             ledger.keep(line.number)
@@ -69,29 +73,50 @@ def sections(text: str, environment: Mapping[str, str], ledger: Ledger) -> list[
     return result
 
 
-def _lines(text: str, variables: Mapping[str, str], ledger: Ledger) -> Iterator[Line]:
+def _lines(files: JoinedFiles, variables: Mapping[str, str], ledger: Ledger) -> Iterator[Line]:
     """Yield the lines that have words, and enter them in the ledger. Raises ConfigError if variables add too much."""
     added = 0
-    for number, raw in enumerate(text.split("\n"), 1):
+    for number, raw in enumerate((raw for text in files.texts for raw in text.split("\n")), 1):
         if _TEMPLATE.search(re.split(r"(?:^|\s)#", raw)[0]):
             advice = "this is a line of a template: import the file that the template generates"
             ledger.note(number, raw.strip(), advice, Effect.LOST)
             continue
         words, unset = _words(raw, variables)
+        if "$" in raw and words:
+            words = _with_addresses_expanded(words, variables, unset)
         length = sum(map(len, words))
         added += max(0, length - len(raw))
         if length > LINE_MAX or added > TEXT_MAX:
-            raise ConfigError(f"{ledger.file}: line {number}: {EXPANDS_TOO_FAR}")
+            file, line = files.locate(number)
+            raise ConfigError(f"{file}: line {line}: {EXPANDS_TOO_FAR}")
         if words:
             ledger.enter(number, " ".join(words))
             if unset:
-                ledger.note(
-                    number,
-                    f"${', $'.join(unset)}",
-                    "the variable is not set here: export it, and import again",
-                    Effect.LOST,
-                )
-            yield Line(number, words)
+                advice = "the variable is not set here: export it, and import again"
+                ledger.note(number, f"${', $'.join(unset)}", advice, Effect.LOST)
+            if not unset or words[0] not in ("bind", "dispatch", "server", "server-template"):
+                yield Line(number, words)
+
+
+def _with_addresses_expanded(words: tuple[str, ...], variables: Mapping[str, str], unset: list[str]) -> tuple[str, ...]:
+    """Expand the variables in a line's addresses, where HAProxy needs no quotes. Add missing ones to `unset`."""
+    length = 0
+
+    def value(use: re.Match[str]) -> str:
+        nonlocal length
+        name = use[1] or use[2]
+        if name not in variables:
+            unset.append(name)
+        text = variables.get(name, "") if length <= LINE_MAX else ""  # The caller refuses a longer line.
+        length += len(text)
+        return text
+
+    return tuple(
+        re.sub(r"\$(?:\{(\w+)\}|(\w+))", value, word)
+        if position == _ADDRESS_AT.get(words[0]) or (position and words[position - 1] == "addr")
+        else word
+        for position, word in enumerate(words)
+    )
 
 
 def _outside_conditions(lines: Iterator[Line], ledger: Ledger) -> Iterator[Line]:

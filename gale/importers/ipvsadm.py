@@ -9,7 +9,18 @@ from gale.core.services.service import Service
 from gale.importers import addresses
 from gale.importers.addresses import host_and_ports, is_ip, ports
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
-from gale.importers.scheduling import FIREWALL_MARKS, IP_IN_IP, NO_SCTP, ONE_MODE, ONE_PACKET, scheduled, scheduler
+from gale.importers.scheduling import (
+    DEFAULT_SCHEDULER,
+    FIREWALL_MARKS,
+    IP_IN_IP,
+    NO_SCTP,
+    ONE_MODE,
+    ONE_PACKET,
+    PERSISTENCE,
+    UNCHECKED,
+    scheduled,
+    scheduler,
+)
 
 _COMMANDS = {"-A": "-A", "--add-service": "-A", "-a": "-a", "--add-server": "-a"}
 _PROTOCOLS = {"-t": "tcp", "--tcp-service": "tcp", "-u": "udp", "--udp-service": "udp"}
@@ -125,11 +136,13 @@ def _add_service(
         advice = "gale needs an IP address and a port: name each port, and save the rules with -n"
         ledger.note(number, key, advice, Effect.LOST)
         return
-    name = options.get("--scheduler", "wlc")
+    name = options.get("--scheduler", DEFAULT_SCHEDULER)
     by_client, different = scheduler(name, options.get("--sched-flags", "").split(","))
     if different:
         ledger.note(number, f"-s {name}", different, Effect.DIFFERS)
     ledger.keep(number)
+    if "--persistent" in options:
+        ledger.note(number, "-p", PERSISTENCE, Effect.DIFFERS)
     affinity = by_client or "--persistent" in options
     virtual[key] = _Virtual(number, BoundAddress(number, host, *span, protocol), affinity, name)
 
@@ -143,6 +156,8 @@ def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _
         ledger.note(number, address, "gale needs the server's IP address: save with -n", Effect.LOST)
         return
     ledger.keep(number)
+    if virtual.endpoint.protocol == "tcp":
+        ledger.note(number, host, UNCHECKED, Effect.DIFFERS)
     weight = addresses.number(options.get("--weight", ""), 1)
     virtual.modes.append(next((mode for flag, mode in _MODES.items() if flag in options), "l2"))
     virtual.servers.append(ForeignServer(ledger.file, number, "", host, span[0] if span else None, weight))

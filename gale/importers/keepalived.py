@@ -1,19 +1,33 @@
 """Reads keepalived.conf: virtual servers with their real servers, and the addresses that VRRP moves."""
 
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from ipaddress import ip_address, ip_network
 
-from gale.core.services.service import KEEP, RESET, Service
+from gale.core.services.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
 from gale.core.services.validation import LISTENERS_MAX
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
 from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit
 from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, VrrpAddress
-from gale.importers.scheduling import FIREWALL_MARKS, FLAGS, IP_IN_IP, NO_SCTP, ONE_MODE, scheduled, scheduler
+from gale.importers.scheduling import (
+    DEFAULT_SCHEDULER,
+    FIREWALL_MARKS,
+    FLAGS,
+    IP_IN_IP,
+    NO_SCTP,
+    ONE_MODE,
+    PERSISTENCE,
+    SCHEDULERS,
+    UNCHECKED,
+    scheduled,
+    scheduler,
+)
 
 MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
+_PROTOCOLS = ("tcp", "udp", "sctp")
+_SWITCH = {"": True, "true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
 _METHOD = ("lb_kind", "lvs_method")
 
 
@@ -43,11 +57,12 @@ class _Configuration:
     def services(self) -> Iterator[ForeignService]:
         """Yield a service for each `virtual_server` that has an address that gale can serve."""
         groups = {block.words[1]: block for block in self._all("virtual_server_group") if len(block.words) > 1}
+        idle_timeouts = dict(self._idle_timeouts())
         used: set[tuple[str, str]] = set()
         for block in self._all("virtual_server"):
             what, name = (*block.words[1:], "", "")[:2]
-            protocol = (block.word("protocol") or "TCP").lower()
-            if protocol not in ("tcp", "udp"):
+            protocol = _protocol(block)
+            if protocol == "sctp":
                 block.note(NO_SCTP, Effect.LOST)
                 continue
             if what != "group":
@@ -64,7 +79,7 @@ class _Configuration:
             else:
                 endpoints = ()
             if endpoints:
-                yield _service(block, name, endpoints)
+                yield _service(block, name, endpoints, idle_timeouts)
             else:
                 block.note("it has no address of its own that gale can serve", Effect.LOST)
 
@@ -84,6 +99,13 @@ class _Configuration:
                         yield VrrpAddress(entry.ledger.file, entry.line, str(ip_address(address)), own)
                     else:
                         entry.note("it is not an IP address", Effect.LOST)
+
+    def _idle_timeouts(self) -> Iterator[tuple[str, int]]:
+        """Yield the protocols and times of a line such as `lvs_timeouts tcp 7200 tcpfin 120 udp 300`."""
+        for line in (line for block in self._all("global_defs") for line in block.all("lvs_timeouts")):
+            line.note("it becomes idle_timeout, which only services in mode l4 have", Effect.DIFFERS)
+            for protocol, seconds in zip(line.words[1::2], line.words[2::2], strict=False):
+                yield protocol, min(number(seconds, 0) * 1_000, IDLE_TIMEOUT_MAX_MS)
 
     def _all(self, keyword: str) -> Iterator[Block]:
         return (block for block in self.top if block.keyword == keyword)
@@ -121,7 +143,9 @@ def _range(text: str) -> tuple[str, int]:
         return "", 0
 
 
-def _service(block: Block, name: str, endpoints: tuple[BoundAddress, ...]) -> ForeignService:
+def _service(
+    block: Block, name: str, endpoints: tuple[BoundAddress, ...], idle_timeouts: Mapping[str, int]
+) -> ForeignService:
     """Convert a `virtual_server` block. The service gets the forwarding mode of its first server."""
     block.keep()
     default_mode = _mode(block, "l4", *_METHOD)
@@ -134,17 +158,33 @@ def _service(block: Block, name: str, endpoints: tuple[BoundAddress, ...]) -> Fo
         if other != mode:
             child.ledger.note(child.line, child.text, ONE_MODE.format(mode), Effect.DIFFERS)
     inhibits = _inhibits(block, False)
-    servers = tuple(server for child, _ in entries for server in _server(child, settings, inhibits))
+    weight = number(block.word("weight"), 1)
+    servers = tuple(server for child, _ in entries for server in _server(child, settings, inhibits, weight))
+    for child, _ in entries if endpoints[0].protocol == "tcp" else ():
+        if child.handled and not _is_checked(child):
+            child.ledger.note(child.line, " ".join(child.words[1:2]), UNCHECKED, Effect.DIFFERS)
 
-    algorithm = block.word("lb_algo", "lvs_sched")
+    algorithm = _choice(block, SCHEDULERS, DEFAULT_SCHEDULER, "lb_algo", "lvs_sched")
     block.take(*FLAGS)
     affinity, different = scheduler(algorithm, [child.keyword for child in block.all(*FLAGS)])
     for child in block.all("lb_algo", "lvs_sched") if different else ():
         child.ledger.note(child.line, child.text, different, Effect.DIFFERS)
-    affinity |= (
-        bool(block.all("persistence_timeout", "persistence_granularity")) and block.word("persistence_timeout") != "0"
-    )
+    if block.all("persistence_timeout", "persistence_granularity") and block.word("persistence_timeout") != "0":
+        affinity = True
+        for child in block.all("persistence_timeout"):
+            child.ledger.note(child.line, child.text, PERSISTENCE, Effect.DIFFERS)
     keys = Service("", mode=mode, affinity="client" if affinity else "none")
+    protocol = endpoints[0].protocol
+    block.take("sorry_server_inhibit")
+    if mode == "l4":
+        keys = replace(keys, idle_timeout_ms=idle_timeouts.get(protocol, 0))
+    if block.all("sorry_server") and not block.all("sorry_server_inhibit") and not inhibits:
+        if (mode, protocol) == ("l4", "tcp"):
+            keys = replace(keys, on_recovery=RESET)
+        else:
+            for child in block.all("sorry_server"):
+                advice = "its connections continue when a real server returns"
+                child.ledger.note(child.line, child.text, advice, Effect.DIFFERS)
     service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, keys)
     line = next((child.line for child in block.all("lb_algo", "lvs_sched") if child.ledger is block.ledger), 0)
     return scheduled(block.ledger, service, algorithm, line)
@@ -155,19 +195,38 @@ def _mode(block: Block, default: str, *keywords: str) -> str:
     for line in block.all(*keywords):
         if {"gue", "gre"} & set(line.words):
             line.note(IP_IN_IP, Effect.DIFFERS)
-        elif "".join(line.words[1:2]).upper() not in MODES:
-            line.note(f"gale has no such mode, and uses {default}", Effect.DIFFERS)
-    return MODES.get(block.word(*keywords).upper(), default)
+    return MODES.get(_choice(block, MODES, "", *keywords), default)
+
+
+def _choice(block: Block, values: Container[str], default: str, *keywords: str) -> str:
+    """Return the last valid value of these keywords. keepalived ignores all others, also those in another case."""
+    for line in block.all(*keywords):
+        if (value := "".join(line.words[1:2])) in values:
+            line.keep()
+            default = value
+        else:
+            advice = "keepalived ignores this unknown value, and so does the import: look at its spelling and case"
+            line.note(advice, Effect.DIFFERS)
+    return default
+
+
+def _protocol(block: Block) -> str:
+    """Return the protocol of a virtual server, which is the one value that keepalived reads in any letter case."""
+    for line in block.all("protocol"):
+        line.words = tuple(word.lower() for word in line.words)
+    return _choice(block, _PROTOCOLS, "udp" if block.all("ops") else "tcp", "protocol")
+
+
+def _is_checked(server: Block) -> bool:
+    return any(child.keyword.endswith(("_CHECK", "_GET")) for child in server.inner)
 
 
 def _inhibits(block: Block, inherited: bool) -> bool:
     """Return whether a failed server only gets the weight 0, which keeps its connections, instead of being removed."""
-    if not block.all("inhibit_on_failure"):
-        return inherited
-    return block.word("inhibit_on_failure").lower() not in ("false", "off", "no")
+    return _SWITCH[_choice(block, _SWITCH, "on" if inherited else "off", "inhibit_on_failure")]
 
 
-def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterator[ForeignServer]:
+def _server(block: Block, settings: Mapping[str, str], inhibits: bool, weight: int) -> Iterator[ForeignServer]:
     """Yield the server of a `real_server` or `sorry_server` block, or note why gale cannot use it."""
     host, port = (*block.words[1:], "", "")[:2]
     span = ports(port)
@@ -176,17 +235,16 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool) -> Iterat
         return
     block.keep()
     on_failure = KEEP if _inhibits(block, inhibits) else RESET
-    is_checked = any(child.keyword.endswith(("_CHECK", "_GET")) for child in block.inner)
     yield ForeignServer(
         block.ledger.file,
         block.line,
         "",
         host,
         span[0] if span else None,
-        number(block.word("weight"), 1),
-        block.keyword == "sorry_server",
+        number(block.word("weight"), weight),
+        int(block.keyword == "sorry_server"),
         check_of(block, settings),
-        on_failure if is_checked else "",
+        on_failure if _is_checked(block) else "",
     )
 
 

@@ -35,7 +35,7 @@ _ADVICE = by_keyword(
         (Effect.DIFFERS, "gale's affinity works on single addresses, not on networks"): "persistence_granularity",
         (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight"): "uthreshold, lthreshold",
         (Effect.DIFFERS, WEAKER_CHECK): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
-            regex_max_offset, DNS_CHECK, UDP_CHECK, BFD_CHECK, FILE_CHECK""",
+            regex_max_offset, min_reply_length, max_reply_length, BFD_CHECK, FILE_CHECK""",
         (Effect.DIFFERS, "gale checks from the address that nodes see"): "bindto, bind_port, bind_if, fwmark",
         (Effect.DIFFERS, "any exit code other than 0 fails the check: gale-node has weight_command"): "misc_dynamic",
         (Effect.DIFFERS, "gale runs commands as its own user"): "user",
@@ -48,7 +48,7 @@ _ADVICE = by_keyword(
             static_routes, static_rules, static_ipaddress, bfd_instance, local_address_group""",
         (Effect.NOTHING, "gale needs no such setting"): """global_defs, router_id, lvs_id, enable_script_security,
             script_user, alpha, omega, ha_suspend, hashed, nat_mask, ip_family, http_protocol, snmp_name,
-            sorry_server_inhibit, warmup, log_all_failures, fast_recovery""",
+            warmup, log_all_failures, fast_recovery""",
     }
 )
 

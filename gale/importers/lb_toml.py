@@ -1,13 +1,14 @@
 """Writes the result of an import as the text of an lb.toml."""
 
-import re
 from collections.abc import Iterable
 from typing import Any
 
 from gale.config.services import IN_PUBLIC
 from gale.config.writing import to_toml
+from gale.core.services.keys import duration_text
 from gale.core.services.service import Service
 from gale.core.shared_config import table_of
+from gale.importers.addresses import milliseconds
 from gale.importers.plan import ImportPlan
 
 GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
@@ -16,7 +17,7 @@ GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
 
 def lb_toml(plan: ImportPlan) -> str:
     """Return the text of the file. The first service goes into [forwarding], and a comment names each one's origin."""
-    first, *others = (_in_seconds(table_of(service)) for service in plan.services)
+    first, *others = (_in_large_units(table_of(service)) for service in plan.services)
     origin = plan.origins[first.pop("name")]
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     public = {
@@ -30,7 +31,7 @@ def lb_toml(plan: ImportPlan) -> str:
     if plan.private_address:
         rest["load_balancer_quorum"] = {"addresses": [{"ip": plan.private_address}]}
     blocks = [
-        to_toml({"private_interface": private}),
+        to_toml({"private_interface": private}) if plan.opens_control_plane else "",
         to_toml({"public_interface": public, "forwarding": first}, origin),
         *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in others),
         to_toml(rest),
@@ -38,13 +39,15 @@ def lb_toml(plan: ImportPlan) -> str:
     return "\n".join(filter(None, blocks))
 
 
-def _in_seconds(value: Any, key: str = "") -> Any:
-    """Rewrite durations of whole seconds in a table, such as "2000ms" to "2s"."""
+def _in_large_units(value: Any, key: str = "") -> Any:
+    """Rewrite the durations in a table in their largest whole unit, such as "2000ms" to "2s"."""
     if isinstance(value, dict):
-        return {name: _in_seconds(item, name) for name, item in value.items()}
+        return {name: _in_large_units(item, name) for name, item in value.items()}
     if isinstance(value, list):
-        return list(map(_in_seconds, value))
-    return re.sub("000ms$", "s", value) if key in ("timeout", "interval", "slow_start") else value
+        return list(map(_in_large_units, value))
+    if key not in ("timeout", "interval", "slow_start", "idle_timeout"):
+        return value
+    return duration_text(milliseconds(value))
 
 
 def _other_ports(services: Iterable[Service]) -> dict[str, int]:

@@ -18,6 +18,7 @@ class Machine:
     # These are the IPv4 addresses of each interface, except loopback.
     addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     routes: Sequence[tuple[IPv4Network, str]] = ()
+    loopback: str = ""  # Local programs can reach a wildcard socket at this address too.
 
     @cached_property
     def interface_with(self) -> Mapping[str, str]:

@@ -4,6 +4,7 @@ Servers with the same address become one node, even if they belong to different 
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
@@ -12,6 +13,7 @@ from math import gcd
 from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.names import is_name
 from gale.core.services.check import OWN_PORT, PING, TCP
+from gale.core.services.hostnames import DNS_PREFIX, host_name
 from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, is_address
 from gale.importers.addresses import is_ip
 from gale.importers.machine import Machine
@@ -33,37 +35,31 @@ class MemberPlanner:
         self._notes = notes
         self._names: dict[str, str] = {}  # This maps addresses to node names.
         self.addresses: dict[str, str] = {}  # This maps node names to addresses.
+        self.resolved: dict[str, str] = {}  # This maps the servers' host names to an address that they have today.
 
     def servers_of(self, service: ForeignService) -> list[ForeignServer]:
-        """Return the servers that can become members, with host names resolved to addresses."""
+        """Return the servers that can become members, with their priorities numbered from 0 without gaps."""
         same: dict[object, ForeignServer] = {}
         for server in self._reachable(service):
-            key = server.host, server.port, server.backup, server.check
+            key = server.host, server.port, server.port_offset, server.priority, server.check
             if first := same.get(key):  # A server that is listed twice gets both shares.
                 same[key] = replace(first, weight=first.weight + server.weight)
-            else:
-                same[key] = server
-        servers = list(same.values())
-        if service.one_server:
-            ranked = sorted(servers, key=lambda server: server.backup)
-            servers = [replace(server, backup=rank > 0, weight=1) for rank, server in enumerate(ranked)]
-        kept: list[ForeignServer] = []
-        has_backup = False
-        for server in servers:
-            if server.backup and has_backup and (service.one_server or service.one_backup):
-                advice = "gale would use all backups at once, so only the first is kept: add this one if that is fine"
-                self._note(server, advice)
-            elif len(kept) == NODES_MAX:
+            elif len(same) == NODES_MAX:
                 self._note(server, f"a service lists {NODES_MAX} nodes at most")
             else:
-                kept.append(server)
-                has_backup |= server.backup
-        return kept
+                same[key] = server
+        priorities = sorted({server.priority for server in same.values()})
+        ranks = {priority: rank for rank, priority in enumerate(priorities)}
+        return [replace(server, priority=ranks[server.priority]) for server in same.values()]
 
     def fill(self, service: Service, servers: Sequence[ForeignServer]) -> Service:
         """Return the service with the servers as its members. If all have the same check, it becomes the service's."""
-        divisor = gcd(*(server.weight for server in servers))
-        heaviest = max(WEIGHT_MAX, max(server.weight for server in servers) // divisor)
+        weights: dict[int, list[int]] = defaultdict(list)  # Weights count only among the servers of one priority.
+        for server in servers:
+            weights[server.priority].append(server.weight)
+        divisors = {priority: gcd(*same) for priority, same in weights.items()}
+        heaviest = max(WEIGHT_MAX, *(server.weight // divisors[server.priority] for server in servers))
+        is_ordered = any(server.priority > 1 for server in servers)
         members: dict[str, Member] = {}
         for server in servers:
             port = server.port or service.port
@@ -76,9 +72,11 @@ class MemberPlanner:
             elif "tcp" not in service.protocols:
                 check = PING
                 self._note(server, "gale checks it by ping, which it must answer", Effect.DIFFERS)
-            weight = max(1, server.weight // divisor * WEIGHT_MAX // heaviest)
+            weight = max(1, server.weight // divisors[server.priority] * WEIGHT_MAX // heaviest)
             own_port = port if service.mode == "l4" and port != service.target_port else 0
-            member = Member(self._name(server), own_port, weight if weight > 1 else 0, server.backup, check)
+            member = Member(self._name(server), own_port, weight if weight > 1 else 0, check=check)
+            if server.priority:
+                member = replace(member, priority=server.priority) if is_ordered else replace(member, backup=True)
             if members.setdefault(member.name, member) is not member:
                 self._note(server, "the service has this address and port already")
         nodes = tuple(members.values())
@@ -103,36 +101,63 @@ class MemberPlanner:
         return RESET
 
     def _reachable(self, service: ForeignService) -> Iterator[ForeignServer]:
-        """Yield the servers that gale can send traffic to, with their IPv4 addresses. The others get a note."""
+        """Yield the servers that gale can send traffic to. The others get a note."""
         for server in service.servers:
-            host = server.host if is_ip(server.host) else self._machine.resolve(server.host)
-            if host is None:
-                self._note(server, "this machine knows no IPv4 address for the name: write the address into the file")
-            elif (address := ip_address(host)).version == 6:
-                self._note(server, "a node needs an IPv4 address; an address6 can only be added to that")
-            elif address.is_unspecified:
-                self._note(server, "gale forwards to its nodes, not to the address that the client connected to")
-            elif (address.is_loopback or host in self._machine.interface_with) and service.keys.mode != "l4":
-                self._note(server, "only mode l4 reaches a server on the load balancer itself")
-            elif address.is_loopback and not self._own:
-                self._note(server, "write an address of the load balancer itself on which the server listens")
-            elif address.is_multicast or host == "255.255.255.255":
-                self._note(server, "it is a multicast or broadcast address")
-            elif server.weight == 0:
+            if server.weight == 0:
                 self._note(server, "its weight is 0: add it to the service's nodes when it is ready")
-            elif address.is_loopback:
-                advice = f"gale cannot reach loopback addresses: let the server listen on {self._own}"
-                self._note(server, advice, Effect.DIFFERS)
-                yield replace(server, host=self._own)
-            elif host == server.host:
-                yield server
+            elif is_ip(server.host):
+                yield from self._at(server.host, server, service)
             else:
-                advice = "gale keeps the address that the name has today"
-                self._notes.add(server.file, server.line, f"{server.host} is {host}", advice, Effect.DIFFERS)
-                yield replace(server, host=host)
+                yield from self._by_name(server, service)
+
+    def _by_name(self, server: ForeignServer, service: ForeignService) -> Iterator[ForeignServer]:
+        """Yield a server that has a host name. It keeps the name, unless that stands for the load balancer itself."""
+        if server.host.startswith("_"):
+            self._note(server, "gale does not read SRV records: write a name with A records, and a port")
+            return
+        address = "127.0.0.1" if server.host.lower() == "localhost" else self._machine.resolve(server.host)
+        if address and (ip_address(address).is_loopback or ip_address(address).is_unspecified):
+            yield from self._at(address, server, service)
+            return
+        try:
+            name = host_name(server.host)
+        except ValueError:
+            self._note(server, "it is neither an address nor a host name")
+            return
+        if address:
+            self.resolved[name] = address
+        else:
+            self._note(
+                server, "this machine finds no IPv4 address for it: it gets no clients until then", Effect.DIFFERS
+            )
+        advice = "gale uses every address of a name, and follows its changes with /etc/hosts and /etc/resolv.conf"
+        self._note(server, advice, Effect.DIFFERS)
+        yield replace(server, host=name)
+
+    def _at(self, host: str, server: ForeignServer, service: ForeignService) -> Iterator[ForeignServer]:
+        """Yield a server that has the address `host`, if a node can have it."""
+        address = ip_address(host)
+        if address.version == 6:
+            self._note(server, "a node needs an IPv4 address; an address6 can only be added to that")
+        elif address.is_unspecified:
+            self._note(server, "gale forwards to its nodes, not to the address that the client connected to")
+        elif (address.is_loopback or host in self._machine.interface_with) and service.keys.mode != "l4":
+            self._note(server, "only mode l4 reaches a server on the load balancer itself")
+        elif address.is_loopback and not self._own:
+            self._note(server, "write an address of the load balancer itself on which the server listens")
+        elif address.is_multicast or host == "255.255.255.255":
+            self._note(server, "it is a multicast or broadcast address")
+        elif address.is_loopback:
+            advice = f"gale cannot reach loopback addresses: let the server listen on {self._own}"
+            self._note(server, advice, Effect.DIFFERS)
+            yield replace(server, host=self._own)
+        else:
+            yield server
 
     def _name(self, server: ForeignServer) -> str:
         """Return the name of a server's node: the first usable name that its address had, or else the address."""
+        if not is_ip(server.host):
+            return DNS_PREFIX + server.host
         if server.host not in self._names:
             wanted = as_name(server.name)
             is_usable = is_name(wanted) and not is_address(wanted) and wanted not in self.addresses

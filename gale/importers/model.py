@@ -1,7 +1,7 @@
 """Defines the common model that the readers of all formats produce, and the notes about what they cannot convert."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from gale.core.services.check import Check
@@ -52,9 +52,15 @@ class ForeignServer:
     host: str  # This is an address or a DNS name.
     port: int | None = None  # None means the port that the client connected to.
     weight: int = 1
-    backup: bool = False
+    priority: int = 0  # Only the healthy servers with the lowest number get clients.
     check: Check | None = None  # This is None if the file has no check that gale can run.
     on_failure: str = ""  # What its failed check does to open connections. It is empty if the server is not checked.
+    port_offset: int = 0  # Without a port, this is added to the port that the client connected to.
+
+
+def in_order(servers: Iterable[ForeignServer], first: int = 0) -> tuple[ForeignServer, ...]:
+    """Give each server a priority of its own, so that only the first healthy one gets clients."""
+    return tuple(replace(server, priority=priority) for priority, server in enumerate(servers, first))
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +86,6 @@ class ForeignService:
     servers: tuple[ForeignServer, ...]
     keys: Service = field(default_factory=lambda: Service(""))
     """These are the settings that gale has a key for. The plan adds the name, addresses, ports and members."""
-    one_server: bool = False  # Only the first healthy server gets clients.
-    one_backup: bool = False  # Only the first healthy backup server gets clients.
     balance_line: int = 0  # This line chooses the balancing algorithm.
 
 

@@ -8,9 +8,10 @@ from typing import NamedTuple
 from gale.config.services import DEFAULT_SERVICE
 from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.change import SERVICES_MAX
-from gale.core.services.ports import ranges
+from gale.core.services.ports import PORT_MAX, ranges
 from gale.core.services.service import FloatingAddress, Service
 from gale.errors import ConfigError
+from gale.importers.addresses import is_ip
 from gale.importers.endpoints import EndpointPlanner, floating_addresses
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
@@ -31,8 +32,13 @@ class ImportPlan:
     floating: tuple[FloatingAddress, ...]
     public_interface: str
     private_interface: str
-    private_address: str  # This is empty if it is unknown.
+    private_address: str  # This is empty if gale-lb finds it by itself, or if it is unknown.
     notes: tuple[Note, ...]
+
+    @property
+    def opens_control_plane(self) -> bool:
+        """Return whether the file needs the tables that make gale-lb listen on its private interface."""
+        return self.private_interface != self.public_interface or bool(self.private_address)
 
 
 def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
@@ -42,6 +48,9 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     the public interface.
     """
     notes = PlanNotes((note, None) for file in files for note in file.notes)
+    files = [
+        replace(file, services=tuple(_resolved(service, machine, notes) for service in file.services)) for file in files
+    ]
     public = interface or next(filter(None, machine.public_interfaces(files)))
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public))
     services = [service for file in files for service in file.services]
@@ -55,14 +64,17 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     services = [service for service, _ in usable]
     vips = [vip for file in files for vip in file.vips]
     floating = tuple(floating_addresses(vips, services, sources, notes))
-    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], services, notes)
+    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], vips, services, notes)
     planner = _Planner(endpoints, members, notes)
     for service, servers in usable:
         planner.add(service, servers)
 
-    nodes = {member.node: members.addresses[member.node] for service in planner.services for member in service.nodes}
+    used = (member.node for service in planner.services for member in service.nodes)
+    nodes = {node: members.addresses[node] for node in used if node in members.addresses}
+    hosts = {address: address for address in nodes.values()} | members.resolved
     egress = {
-        address: machine.interface_with.get(address) or machine.interface_towards(address) for address in nodes.values()
+        host: machine.interface_with.get(address) or machine.interface_towards(address)
+        for host, address in hosts.items()
     }
     # Replies that arrive on the public interface are accepted only if it is the private interface too.
     private = public if public in egress.values() else next(filter(None, egress.values()), public)
@@ -74,7 +86,23 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     shared = {address for service in planner.services if service.mode != "l4" for address in service.addresses}
     shared.update(vip.address for vip in vips)
     own = next((address for address in machine.addresses.get(private, ()) if address not in shared), "")
+    if private == public and own in machine.addresses.get(private, ())[:1]:
+        own = ""  # A list of load balancers would open the control plane to the clients.
     return ImportPlan(tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes))
+
+
+def _resolved(service: ForeignService, machine: Machine, notes: PlanNotes) -> ForeignService:
+    """Replace the host names that a service is bound to by their addresses."""
+    endpoints = []
+    for endpoint in service.endpoints:
+        name = endpoint.address
+        if name and not is_ip(name) and (address := machine.resolve(name)):
+            advice = "gale serves the address that the name has today"
+            notes.add(service.file, endpoint.line, f"{name} is {address}", advice, Effect.DIFFERS)
+            endpoints.append(replace(endpoint, address=address))
+        else:
+            endpoints.append(endpoint)
+    return replace(service, endpoints=tuple(endpoints))
 
 
 def _check_member_limit(members: int) -> None:
@@ -113,18 +141,21 @@ class _Planner:
         if keys.slow_start_ms > SLOW_START_MAX_MS:
             self._notes.add(file, service.line, service.name, "a slow start takes an hour at most", Effect.DIFFERS)
             keys = replace(keys, slow_start_ms=SLOW_START_MAX_MS)
-        if keys.balance == "least_connections" and (keys.mode != "l4" or keys.affinity != "none"):
-            advice = "gale counts connections only in mode l4 without affinity: it spreads clients evenly, by weight"
-            self._notes.add(file, service.balance_line, "least connections", advice, Effect.DIFFERS)
+        if keys.balance != "hash" and (keys.mode != "l4" or keys.affinity != "none"):
+            what = "counts connections" if keys.balance == "least_connections" else "takes turns"
+            advice = f"gale {what} only in mode l4 without affinity: it spreads clients by a hash and the weights"
+            self._notes.add(file, service.balance_line, keys.balance.replace("_", " "), advice, Effect.DIFFERS)
             keys = replace(keys, balance="hash")
         service = replace(service, keys=keys)
-        fixed_ports = keys.mode == "l4" and any(server.port for server in servers)
+        fixed_ports = keys.mode == "l4" and any(server.port or server.port_offset for server in servers)
         for listener in _listeners(endpoints, fixed_ports):
             if len(self.services) == SERVICES_MAX:
                 self._notes.add(file, listener.line, service.name, f"gale has {SERVICES_MAX} services at most")
             elif fixed_ports and len(listener.ports) > 1:
                 advice = "gale forwards a port range to the same ports on the nodes: write a service for each port"
                 self._notes.add(file, listener.line, f"ports {', '.join(ranges(listener.ports))}", advice)
+            elif not all(0 < listener.ports[0] + server.port_offset <= PORT_MAX for server in servers):
+                self._notes.add(file, listener.line, service.name, "the offset of a server leads to no valid port")
             else:
                 self._add(service, servers, listener)
 
@@ -138,6 +169,9 @@ class _Planner:
                 f"the services have more than {NETWORKS_MAX} networks in their lists: import a part of them"
             )
         port = listener.ports[0]
+        servers = [
+            replace(server, port=port + server.port_offset) if server.port_offset else server for server in servers
+        ]
         common_port = Counter(server.port or port for server in servers).most_common(1)[0][0]
         service = replace(
             foreign.keys,

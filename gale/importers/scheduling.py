@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from dataclasses import replace
 
-from gale.importers.model import Effect, ForeignService, Ledger
+from gale.importers.model import Effect, ForeignService, Ledger, in_order
 
 FAILOVER = "fo"  # codespell:ignore fo
 FLAGS = ("sh-port", "sh-fallback", "mh-port", "mh-fallback", "flag-1", "flag-2")
@@ -12,6 +12,14 @@ ONE_MODE = "gale uses one mode for all nodes of a service, here {}: prepare the 
 IP_IN_IP = "gale's tunnels are IP in IP: prepare the server for them"
 FIREWALL_MARKS = "gale has no firewall marks: write a service with the addresses and ports that get this mark"
 NO_SCTP = "gale forwards TCP and UDP only"
+UNCHECKED = (
+    "nothing checks this server today, but gale does, with a TCP connection to the server's own address: if it does not"
+    " listen there, give it another check"
+)
+PERSISTENCE = "gale picks a client's server by a hash of its address, without a time limit, and remembers no choice"
+DEFAULT_SCHEDULER = "wlc"
+SCHEDULERS = ("rr", "wrr", "lc", "wlc", "lblc", "lblcr", "sh", "mh", "dh", FAILOVER, "ovf", "sed", "nq", "twos")
+_UNWEIGHTED = ("rr", "lc")  # These only tell a weight of 0 from all others.
 _LEAST = ("lc", "wlc", "sed", "nq", "twos")
 _EVEN = "gale has no such scheduler: it spreads new connections evenly, by weight"
 
@@ -24,7 +32,10 @@ def scheduler(name: str, flags: Collection[str]) -> tuple[bool, str]:
         case "sh" | "mh":  # they hash the client's address, and with this flag its port too
             return not any(flag in flags for flag in (f"{name}-port", "flag-2")), ""
         case _ if name == FAILOVER:
-            return False, "the server with the highest weight gets all clients, and the next one is its backup"
+            return (
+                False,
+                "the server with the highest weight gets all clients, and the others are its backups in that order",
+            )
         case "ovf":
             return False, "gale gives each node its share: mark the servers with lower weights as backup"
         case "dh" | "lblc" | "lblcr":
@@ -40,7 +51,16 @@ def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0)
     if service.keys.mode == "l4":
         advice = "servers see the load balancer's address in mode l4, and no longer the client's"
         ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
-    if name != FAILOVER:
-        keys = replace(service.keys, balance="least_connections" if name in _LEAST else "hash")
-        return replace(service, keys=keys, balance_line=line or service.line)
-    return replace(service, one_server=True, servers=tuple(sorted(service.servers, key=lambda server: -server.weight)))
+        if not service.keys.idle_timeout_ms:
+            advice = (
+                "IPVS forgets idle TCP after 15 minutes and UDP after 5, and gale has other defaults: set idle_timeout"
+            )
+            ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
+    if name in _UNWEIGHTED:
+        servers = tuple(replace(server, weight=min(server.weight, 1)) for server in service.servers)
+        service = replace(service, servers=servers)
+    if name == FAILOVER:
+        ranked = sorted(service.servers, key=lambda server: (server.priority, -server.weight))
+        return replace(service, servers=in_order(ranked))
+    balance = "least_connections" if name in _LEAST else "round_robin" if name in ("rr", "wrr") else "hash"
+    return replace(service, keys=replace(service.keys, balance=balance), balance_line=line or service.line)

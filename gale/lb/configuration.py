@@ -17,7 +17,13 @@ from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
-from gale.core.versions import ADDRESS_AS_SOURCE_SINCE, CONFIGURATION_SINCE, parse_version
+from gale.core.versions import (
+    ADDRESS_AS_SOURCE_SINCE,
+    CONFIGURATION_SINCE,
+    HOSTNAMES_SINCE,
+    ROUND_ROBIN_SINCE,
+    parse_version,
+)
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -124,6 +130,10 @@ class Configurator(Feature):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
                 if any(floating.own_sources for floating in piece.floating):
                     since = max(since, ADDRESS_AS_SOURCE_SINCE)
+                if any(service.balance == "round_robin" for service in piece.services):
+                    since = max(since, ROUND_ROBIN_SINCE)
+                if piece.shared.hostnames:
+                    since = max(since, HOSTNAMES_SINCE)
                 reason = state.why_unsupported(since, "one of these keys")
                 require(not reason, change.owner, None, reason)
             pieces.append(piece)

@@ -26,6 +26,7 @@ SUBJECT_PREFIXES = (
     ("load balancer ", "load balancer changed", "load_balancer"),
     ("address ", "floating address moved", "address"),
     ("member ", "member changed", "node"),
+    ("host name ", "host name changed", "hostname"),
     ("listed node ", "configuration changed", "node"),
     ("service ", "configuration changed", "service"),
     ("floating_address ", "configuration changed", "address"),

@@ -29,6 +29,7 @@ from gale.core.shared_config import SharedConfig
 from gale.core.state import Phase
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.host.leak_guard import leak_guard, remove_leak_guard
 from gale.dataplane.host.neighbour_retrans import fast_neighbour_retries, restore_neighbour_retries
 from gale.dataplane.host.setup import detach
@@ -60,10 +61,12 @@ from gale.lb.checks.outlier_detection import OutlierDetection
 from gale.lb.checks.path_mtu import PathMtuCheck
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
+from gale.lb.connection_log.recorder import ConnectionLog
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.founding import end_founding, may_found
+from gale.lb.hostnames import HostnameLookups
 from gale.lb.identity import own_credentials
 from gale.lb.joining import JoinPort
 from gale.lb.least_connections import ConnectionRecount
@@ -81,6 +84,7 @@ from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS, NODE_LIMITS, Limits
+from gale.net.resolver import Resolver
 from gale.raft.connection import Alone, Streams
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
@@ -274,6 +278,7 @@ class LoadBalancerDaemon:
             founded = partial(end_founding, config.state_directory)
             controller.features.append(RosterKeeper(controller, self._credentials.who.key, founded))
         controller.features.append(self._configurator)
+        controller.features.append(HostnameLookups(controller, Resolver().look_up))
         controller.features.append(ReplicaMonitor(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]
@@ -285,6 +290,10 @@ class LoadBalancerDaemon:
                 lambda: self._programs().connection_counts, lambda: self._programs().balanced_tables(), self._clock
             )
         )
+        self._connection_log = ConnectionLog(
+            self._kernel_records, config.state_directory, lambda: self._config.connection_log
+        )
+        controller.features.append(self._connection_log)
         if self._wireguard:
             controller.features.append(self._wireguard)
         if self._join_port:
@@ -317,6 +326,7 @@ class LoadBalancerDaemon:
             describe_host=lambda sockets: describe_host(self._dataplane.settings.public_addresses, sockets),
             unheld=lambda: self._unassigned_addresses.found,
             join_point=self._join_port.point if self._join_port else None,
+            history=self._connection_log,
             backups=StateBackups(
                 self._controller, self._config.state_directory, self._config.reserved, self._require_possible
             ),
@@ -343,6 +353,11 @@ class LoadBalancerDaemon:
         """Return the data plane that forwards now. It is another one after the programs have been replaced."""
         return self._dataplane.inspection
 
+    def _kernel_records(self) -> KernelRecords | None:
+        """Return the connection log's records in the kernel, unless other programs may be forwarding."""
+        programs = self._programs()
+        return programs.flows.records if programs.attachment and not programs.is_replaced else None
+
     def _handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
         return self._programs().handshake_counts(service)
 
@@ -356,7 +371,9 @@ class LoadBalancerDaemon:
         for server in (*self._node_servers, *self._api_servers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, SERVER_STOP_S)
-        site = Site(self._operations, self._refusals, self._credentials)
+        site = Site(
+            self._operations, self._refusals, self._credentials, lambda: self._dataplane.settings.public_addresses
+        )
         start_listeners(self._web_listeners, site.answer, self._config.web_names)
         await self._consensus.start(changed=self._controller.wake)
         tune_gc()
@@ -432,6 +449,9 @@ class LoadBalancerDaemon:
         # This runs in a thread, because reading a large file takes longer than a lease lasts.
         self._config = await asyncio.to_thread(reread, running, self._read_config, compare, self._service_manager)
         if self._config is not running:
+            for warning in self._config.warnings:
+                if warning not in running.warnings:
+                    log.warning(warning)
             if not self._consensus.status().quorum:
                 log.warning("there is no quorum: the edit of lb.toml is merged and applied when there is one again")
             shared, enforces = self._config.shared, self._config.enforces

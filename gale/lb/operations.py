@@ -11,6 +11,7 @@ from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.open_connections import OpenConnectionCounter
 from gale.runner import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
@@ -31,6 +32,7 @@ class Operations:
         self.verify = self._reconciler.verify
         self.hand_over = self._consensus.hand_over
         self.stream_flows = floating.exchange.stream
+        self.open_connections = OpenConnectionCounter(lambda: self.flows, lambda: self.state).get
 
     @property
     def state(self) -> ClusterState:

@@ -17,6 +17,7 @@ from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetServices, Write, plan
+from gale.core.round_robin import with_weights
 from gale.core.services.member_replacement import view_during_replacement
 from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
@@ -212,7 +213,7 @@ class Reconciler:
                 self._wake()
                 return False
             view = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
-            view = view_during_replacement(state, view)
+            view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
             self._wanted = view
             self._writes = deque(plan(self._dataplane.view, view))
             self._planned = inputs

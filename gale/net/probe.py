@@ -24,6 +24,7 @@ import h11
 from gale.config.text import printable
 from gale.core.redaction import REDACTED, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
+from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
 from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts
 from gale.net.subprocesses import run_command
@@ -33,6 +34,7 @@ LINE_MAX, RESPONSE_MAX = 64 * 1024, 1 << 20
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
 SECRET_MIN = 4  # Shorter values are not redacted, because they would also match ordinary words.
 CLOSE_TIMEOUT_S = 0.25  # This limits reading the rest of a response, and the TLS shutdown.
+ICMP_WAIT_S = 0.02  # A report of a closed UDP port may arrive this much later than the reply to a ping.
 RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 # This header of PROXY protocol version 2 says that the connection has no client behind it.
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
@@ -48,20 +50,21 @@ class Result:
 
 
 async def probe(
-    check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxied: bool = False
+    check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxy_version: int = 0
 ) -> Result:
     """Run a check against an address, and return its result. This function never raises.
 
     `timeout_s` applies unless the check has a timeout of its own. `source` provides a load balancer's source address
-    and ports, and is None in gale-node. `proxied` says that the server expects a PROXY header.
+    and ports, and is None in gale-node. `proxy_version` is that of the PROXY header that the server expects, or 0.
     """
     timeout_s = check.timeout_ms / 1_000 or timeout_s
     error_number = 0
+    dialogue = Dialogue(check)
     try:
         async with AsyncExitStack() as cleanup, asyncio.timeout(timeout_s):
-            return await _Probe(check, str(address), source, proxied, cleanup).run()
+            return await _Probe(check, str(address), source, proxy_version, cleanup, dialogue).run()
     except TimeoutError:
-        problem = f"no answer within {timeout_s:.3g} s"
+        problem = dialogue.unfinished() or f"no answer within {timeout_s:.3g} s"
         error_number = errno.ETIMEDOUT
     except ssl.SSLCertVerificationError as error:
         problem = f"its certificate is refused: {error.verify_message}; verify = false takes any"
@@ -89,8 +92,9 @@ class _Probe:
     check: Check
     address: str
     source: SourcePorts | None
-    proxied: bool
+    proxy_version: int
     cleanup: AsyncExitStack  # These callbacks run once the result is known, outside the timeout.
+    dialogue: Dialogue
 
     async def run(self) -> Result:
         """Run the check by its kind. Network errors are raised, and `probe` turns them into results."""
@@ -102,11 +106,41 @@ class _Probe:
             return Result(printable(f"{program_of(check.command)} ended with code {code}") if code else "")
         if check.ping:
             await ping(self.address, self.source.address if self.source else "")
-        elif check.tls:
-            await self._open(check.tls, self.address, secure=True)
-        else:
+        elif check.udp:
+            return await self._udp_check()
+        elif check.is_bare:
             (await self._connect(check.tcp, bare=True)).close()
+        else:
+            reader, writer = await self._open(check.probed_port, self.address, secure=bool(check.tls))
+            if check.tcp:
+                self.cleanup.push_async_callback(_with_close_timeout, partial(_close_in_order, reader, writer))
+            return Result(await self.dialogue.run(writer.write, reader.read))
         return Result()
+
+    async def _udp_check(self) -> Result:
+        """Run the steps over UDP, where each `send` and each answer is one datagram.
+
+        A check that expects nothing fails if the node reports the port as closed. A dead machine reports nothing, so a
+        load balancer also requires a reply to a ping.
+        """
+        steps = self.check.dialogue
+        family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as connection:
+            if self.source:
+                self.source.bind(connection)
+            connection.connect((self.address, self.check.udp))
+            if not steps:
+                connection.send(b"")
+            problem = await self.dialogue.run(
+                connection.send, partial(asyncio.get_running_loop().sock_recv, connection)
+            )
+            if not any(step.expects for step in steps):
+                if self.source:
+                    await ping(self.address, self.source.address)
+                await asyncio.sleep(ICMP_WAIT_S)
+                if error_number := connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    raise OSError(error_number, os.strerror(error_number))
+        return Result(problem)
 
     async def _connect(self, port: int, bare: bool = False) -> socket.socket:
         """Open a TCP connection to the node.
@@ -141,8 +175,8 @@ class _Probe:
         opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
         self.cleanup.callback(writer.transport.abort)
-        if self.proxied:
-            writer.write(PROXY_LOCAL)
+        if self.proxy_version:
+            writer.write(_text_header(writer) if self.proxy_version == 1 else PROXY_LOCAL)
         if context:
             await writer.start_tls(context, server_hostname=name)
         self.cleanup.push_async_callback(_with_close_timeout, writer.wait_closed)
@@ -150,7 +184,7 @@ class _Probe:
         return reader, writer
 
     async def _http_check(self, url: SplitResult) -> Result:
-        """Send an HTTP request, and evaluate the response's status.
+        """Send an HTTP request, and evaluate the response's status and body.
 
         The check uses no proxy and follows no redirect, because either could lead back through the load balancers.
         """
@@ -176,6 +210,8 @@ class _Probe:
         self.cleanup.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
         drain = has_status(self.check.drain_status, code)
         healthy = has_status(self.check.status, code) and not drain
+        if healthy and self.check.body:
+            return Result(await body_problem(self.check.body, await _read_body(http, reader, line)))
         return Result("" if healthy else f"the answer is {printable(status[1])}", drain)
 
     def _request(self, url: SplitResult) -> h11.Request:
@@ -208,6 +244,45 @@ def _without_echo(line: str, request: h11.Request) -> str:
     return line[:start] + rest
 
 
+async def _read_body(http: h11.Connection, reader: asyncio.StreamReader, status_line: bytes) -> bytes:
+    """Return the body of the response, or its first ANSWER_MAX + 1 bytes. Raises OSError if the body is broken."""
+    raw = bytearray(status_line)
+    body = bytearray()
+    in_head = True
+    try:
+        while len(body) <= ANSWER_MAX and http.their_state in (h11.SEND_RESPONSE, h11.SEND_BODY):
+            event = http.next_event()
+            if event is h11.NEED_DATA:
+                http.receive_data(data := await reader.read(LINE_MAX))
+                raw += data
+                if len(raw) > RESPONSE_MAX:
+                    raise OSError(f"not an HTTP answer: it is longer than {RESPONSE_MAX >> 20} MiB")
+            elif isinstance(event, h11.Data):
+                body += event.data
+                await asyncio.sleep(0)  # Thousands of small chunks must not block the event loop.
+            else:
+                in_head = False
+    except h11.RemoteProtocolError:
+        # Health pages made by shell scripts have headers that h11 refuses. Their body ends with the connection.
+        while in_head and len(raw) <= LINE_MAX + ANSWER_MAX and (data := await reader.read(LINE_MAX)):
+            raw += data
+        end_of_head = re.search(rb"\n\r?\n", raw[:LINE_MAX])
+        if not in_head or end_of_head is None:
+            raise OSError("not an HTTP answer: its body is incomplete") from None
+        body = raw[end_of_head.end() :]
+    return bytes(body[: ANSWER_MAX + 1])
+
+
+async def _close_in_order(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Close this side, and read until the server closes too. Closing with unread data would reset the connection."""
+    if writer.is_closing():
+        return
+    writer.write_eof()
+    size = 0
+    while size < RESPONSE_MAX and (data := await reader.read(LINE_MAX)):
+        size += len(data)
+
+
 async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None:
     """Read the rest of the response. Closing a connection with unread data resets it, and servers log that."""
     size = 0
@@ -236,3 +311,13 @@ def _unverified_context() -> ssl.SSLContext:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_ciphers("DEFAULT")  # This is OpenSSL's default list, which clients use too. Python's is shorter.
     return context
+
+
+def _text_header(writer: asyncio.StreamWriter) -> bytes:
+    """Return a PROXY header of version 1 with the check's own addresses, as HAProxy sends it.
+
+    That version has no command LOCAL, and not every server accepts its "PROXY UNKNOWN".
+    """
+    source, source_port, *_ = writer.get_extra_info("sockname")
+    server, server_port, *_ = writer.get_extra_info("peername")
+    return f"PROXY TCP{6 if ':' in source else 4} {source} {server} {source_port} {server_port}\r\n".encode()

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 
 import structlog
@@ -21,7 +22,7 @@ class Prober:
 
     def __init__(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
         self._probe_now = asyncio.Event()
-        self._proxy_ports: tuple[str, ...] = ()
+        self._proxy_ports: Mapping[str, int] = {}
         self.set_probe(check, interval_s, timeout_s)
         self._passed = self._failed = 0  # These count consecutive results.
         self.serving = check is None
@@ -37,8 +38,8 @@ class Prober:
         self._timeout_s = timeout_s
         self._probe_now.set()
 
-    def set_proxy_ports(self, ports: tuple[str, ...]) -> None:
-        """Set the port ranges at which probes send a PROXY protocol header."""
+    def set_proxy_ports(self, ports: Mapping[str, int]) -> None:
+        """Set the port ranges at which probes send a PROXY protocol header, each with the header's version."""
         if ports != self._proxy_ports:
             self._proxy_ports = ports
             self._probe_now.set()
@@ -55,7 +56,7 @@ class Prober:
 
     async def _result(self, check: Check) -> Result:
         started_s = time.monotonic()
-        result = await probe(check, self._timeout_s, proxied=check.sends_data_to(self._proxy_ports))
+        result = await probe(check, self._timeout_s, proxy_version=check.header_version(self._proxy_ports))
         self.counted["failed" if result.problem else "passed"].add(time.monotonic() - started_s)
         return result
 

@@ -74,7 +74,7 @@ class LoadBalancerSession:
         self._config_changed = asyncio.Event()
         # It holds `phase`, `refusal` and `lacks` of the last reply.
         self._last_status: tuple[str, str, str] | None = None
-        self._proxy_ports: list[str] = []
+        self._proxy_ports: dict[str, int] = {}
         self._revision = ""  # This identifies the settings that the load balancer sent last.
         self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
@@ -208,9 +208,10 @@ class LoadBalancerSession:
         if self._keys:
             self._keys.on_check_reply(self.server, reply.accepted_key, reply.renew_key)
         # Only changes are passed on, so a load balancer that lags behind does not overrule the others with each reply.
-        if reply.proxy_ports != self._proxy_ports:
-            self._proxy_ports = list(reply.proxy_ports)
-            self._prober.set_proxy_ports(tuple(reply.proxy_ports))
+        proxy_ports = dict.fromkeys(reply.proxy_ports, 2) | dict.fromkeys(reply.proxy_v1_ports, 1)
+        if proxy_ports != self._proxy_ports:
+            self._proxy_ports = proxy_ports
+            self._prober.set_proxy_ports(proxy_ports)
         self.flows = reply.flows if reply.HasField("flows") else None
         self.goodbye_taken = self._stop.is_set() and reply.phase in (Phase.LEFT.value, Phase.BANNED.value)
         status = (reply.phase, reply.refusal, reply.lacks)

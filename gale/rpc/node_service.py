@@ -174,7 +174,8 @@ def _reply(status: NodeStatus) -> pb.CheckReply:
         flows=status.flows,
         accepted_key=status.accepted_key,
         renew_key=status.renew_key,
-        proxy_ports=status.proxy_ports,
+        proxy_ports=list(status.proxy_ports),
+        proxy_v1_ports=[ports for ports, version in status.proxy_ports.items() if version == 1],
     )
 
 

@@ -1,6 +1,5 @@
 """Declares the metrics of a load balancer, and derives their values from a snapshot. Nothing is counted here."""
 
-from array import array
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -10,10 +9,8 @@ from gale.core.flow_rules import Reason
 from gale.core.interface_checks import REDIRECTED
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.services.failed_members import Reasons, failed_members
-from gale.core.slots import SlotTable
 from gale.core.state import ClusterState, Phase
-from gale.core.view import NO_NODE
-from gale.types import Counters, LocalStatus, Traffic
+from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.exposition import Family, FamilyRows, Row, one
 
 BUILD = Family("gale_build_info", "Always 1: the version of gale.", ("version",))
@@ -73,6 +70,9 @@ REPAIRED = Family(
 REFUSED = Family("gale_refused_total", "Connections and calls that were refused.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")
 ENDED = Family("gale_flows_ended_total", "Open flows that this load balancer has ended, by reason.", ("reason",))
+RECORDS = Family(
+    "gale_connection_log_records_total", "Records of the connection log, by what has become of them.", ("outcome",)
+)
 AWAITING_RESET = Family(
     "gale_flows_awaiting_reset", "Ended connections that are not reset yet because their server does not respond."
 )
@@ -107,6 +107,16 @@ SERVICE_MOVED = Family(
     ("service",),
 )
 SERVICE_FLOWS = Family("gale_service_flows_total", "New flows. In l2 and l3, these are TCP SYN packets.", ("service",))
+SERVICE_OPEN = Family(
+    "gale_service_open_connections",
+    "Open TCP connections and UDP flows through this load balancer. Services of l2 and l3 have no count.",
+    ("service",),
+)
+MEMBER_OPEN = Family(
+    "gale_member_open_connections",
+    "Open TCP connections and UDP flows through this load balancer to a member, in l4.",
+    ("service", "member"),
+)
 NODE_PHASE = Family("gale_node_phase", "Always 1: the phase that the node is in.", ("node", "phase"))
 NODE_FAILS = Family("gale_node_fails", "How often the node has failed since its last ban.", ("node",))
 NODE_PACKETS = Family(
@@ -153,10 +163,12 @@ class MetricsInput:
     certificate_ends_s: float | None = None  # This is when the certificate expires. It is None without TLS.
     ended: Mapping[str, int] = field(default_factory=dict)  # This counts the ended flows by reason.
     awaiting_reset: int = 0
+    opened: OpenConnections = field(default_factory=OpenConnections)
 
 
 def collect_metrics(snapshot: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
-    """Yield every metric with its rows. With `nodes`, this includes seven series for each node."""
+    """Yield every metric with its rows. With `nodes`, this includes seven series for each node, and one for each
+    member."""
     yield from _own_metrics(snapshot)
     yield from _raft_metrics(snapshot)
     yield from _traffic_metrics(snapshot)
@@ -194,6 +206,8 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield REFUSED, [((port,), count) for port, count in snapshot.refused.items()]
     yield KILLED, one(snapshot.killed)
     yield ENDED, [((str(reason),), snapshot.ended.get(reason, 0)) for reason in Reason]
+    outcomes = ("written", "dropped", "not_in_journal")
+    yield RECORDS, [((outcome,), local.connection_records.get(outcome, 0)) for outcome in outcomes]
     yield AWAITING_RESET, one(snapshot.awaiting_reset)
     if snapshot.certificate_ends_s is not None:
         yield CERTIFICATE, one(snapshot.certificate_ends_s)
@@ -220,7 +234,8 @@ def _traffic_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield CLIENTS_BANNED, one(state.bans.networks)
     yield DRAINED, one(sum(node.drained for node in state.nodes.values()))
     yield DEGRADED, one(len(snapshot.local.degraded))
-    yield SERVICE_NODES, (((name,), owners(state.tables.get(name))) for name in services)
+    yield SERVICE_NODES, (((name,), len(state.slot_owners(name))) for name in services)
+    yield SERVICE_OPEN, [((name,), count) for name, count in snapshot.opened.services.items() if name in services]
     yield SERVICE_MOVED, [((name,), slots) for name, slots in counters.moved.items() if name in services]
     yield PACKETS, [((name, action), counters.verdicts.get(name, 0)) for name, action in snapshot.actions.items()]
     yield from _traffic_rows((SERVICE_PACKETS, SERVICE_BYTES, SERVICE_FLOWS), services)
@@ -250,6 +265,15 @@ def _node_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield NODE_PHASE, (((name, node.phase.value), 1) for name, node in nodes.items())
     yield NODE_FAILS, (((name,), node.fails) for name, node in nodes.items())
     yield from _traffic_rows((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), traffic)
+    yield (
+        MEMBER_OPEN,
+        (
+            ((service, member), count)
+            for service, members in snapshot.opened.members.items()
+            if service in snapshot.state.shared.by_name
+            for member, count in members.items()
+        ),
+    )
 
 
 def _traffic_rows(families: tuple[Family, Family, Family], traffic: Mapping[str, Traffic]) -> Iterator[FamilyRows]:
@@ -263,8 +287,3 @@ def _traffic_rows(families: tuple[Family, Family, Family], traffic: Mapping[str,
 
 def _in_and_out(name: str, inbound: int, outbound: int) -> tuple[Row, Row]:
     return ((name, "in"), inbound), ((name, "out"), outbound)
-
-
-def owners(table: SlotTable | None) -> int:
-    """Return how many nodes own at least one slot."""
-    return len(set(array("H", table.owners)) - {NO_NODE}) if table else 0

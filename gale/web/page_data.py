@@ -3,24 +3,21 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from gale.core.listed_nodes import nodes_to_show
 from gale.core.services.failed_members import FailedMember, Reasons, failed_members
-from gale.core.services.owners import owner_of
-from gale.core.shared_config import Service
 from gale.core.shown_events import redact_event
 from gale.core.state import ClusterState, Node, Phase
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.runner import in_slices
-from gale.types import Counters, LocalStatus, Traffic
-from gale.web.metrics import owners
+from gale.types import Counters, LocalStatus, OpenConnections, Traffic
+from gale.web.page_services import OUT_MAX, ServiceRows
 
 NODES_MAX = 100
 EVENTS_MAX = 30
 FIND_MAX = 64
-OUT_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +28,8 @@ class Snapshot:
     state: ClusterState
     local: LocalStatus
     counters: Counters
+    opened: OpenConnections = field(default_factory=OpenConnections)
+    own_addresses: tuple[str, ...] = ()  # Services without addresses of their own are offered at these.
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +56,13 @@ class PageData:
         self._verdicts = verdicts()
         self._lock = asyncio.Lock()
 
-    async def draw(self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False) -> dict[str, Any]:
-        """Return the page's data. `with_clients` says whether the visitor may learn the addresses of clients."""
+    async def draw(
+        self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False, service: str = ""
+    ) -> dict[str, Any]:
+        """Return the page's data, with the details of the service called `service`.
+
+        `with_clients` says whether the visitor may learn the addresses of clients.
+        """
         state, local = snapshot.state, snapshot.local
         by_service: dict[str, list[FailedMember]] = {}
         by_node: dict[str, list[FailedMember]] = {}
@@ -66,6 +70,9 @@ class PageData:
             async for failure in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
                 by_service.setdefault(failure.service, []).append(failure)
                 by_node.setdefault(failure.node, []).append(failure)
+            rows = ServiceRows(state, local, snapshot.counters, snapshot.opened, by_service)
+            services = [rows.summary(entry) async for entry in in_slices(state.shared.services)]
+            details = await rows.details(service)
         phases, matching, shown = await self._nodes(snapshot, wanted, by_node)
         return {
             "address": local.address,
@@ -85,10 +92,9 @@ class PageData:
             },
             "load_balancers": [_load_balancer(address, snapshot) for address in _members(snapshot)],
             "without_holder": [name for name, floating in state.floating.items() if not floating.holder],
-            "services": [
-                _service(service, snapshot, by_service.get(service.name, []))
-                async for service in in_slices(state.shared.services)
-            ],
+            "own_addresses": snapshot.own_addresses,
+            "services": services,
+            "details": details,
             "verdicts": _counted(self._verdicts, snapshot.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
@@ -122,31 +128,6 @@ class PageData:
                     if len(group) < NODES_MAX:
                         group.append(node)
         return phases, matching, [*unhealthy, *healthy][:NODES_MAX]
-
-
-def _service(service: Service, snapshot: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
-    """Return the row of one service."""
-    state = snapshot.state
-    return {
-        "name": service.name,
-        "nodes": owners(state.tables.get(service.name)),
-        "port": service.port,
-        "ports": service.ports,
-        "protocols": service.protocols,
-        "mode": service.mode,
-        "owner": owner_of(state, f"service {service.name}"),
-        "out": _members_out(state, service),
-        "failed": len(failed),
-        "failures": [{"member": failure.member, "reason": failure.reason} for failure in failed[:OUT_MAX]],
-        **asdict(snapshot.counters.services.get(service.name, Traffic())),
-    }
-
-
-def _members_out(state: ClusterState, service: Service) -> list[str]:
-    """Return the members that get no new flows, if the table of nodes does not show that already."""
-    members = state.members_of(service) if service.nodes or service.check or state.shared.nodes else ()
-    out = (member for member in members if not member.node or member.state != member.node.phase)
-    return [f"{member.name} {member.state if member.node else 'joining'}" for member in out][:OUT_MAX]
 
 
 def _members(snapshot: Snapshot) -> list[str]:
@@ -183,6 +164,7 @@ def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[st
     return {
         "name": name,
         "addresses": node.info.addresses,
+        "hostnames": snapshot.state.shared.hostnames_by_address.get(node.info.address, ()),
         "phase": node.phase.value,
         "since_ms": node.since_ms,
         "weight": node.weight,
@@ -192,6 +174,7 @@ def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[st
         "why": remark,
         "failed_in": list(dict.fromkeys(failure.service for failure in failed))[:OUT_MAX],
         "taken_away": name in snapshot.local.degraded,
+        "open": snapshot.opened.nodes.get(name),
         **asdict(snapshot.counters.nodes.get(node.number, Traffic())),
     }
 

@@ -1,7 +1,7 @@
 """Routes the HTTP requests of a load balancer: the status page, metrics, health probes and drain requests."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -29,14 +29,22 @@ FILES = {
 
 
 class Site:
-    """The Site answers the HTTP requests of gale-lb. `refusals` counts the refused connections of each port."""
+    """The Site answers the HTTP requests of gale-lb. `refusals` counts the refused connections of each port.
+
+    `own_addresses` returns the addresses at which this machine offers the services that have none of their own.
+    """
 
     def __init__(
-        self, operator: Operator, refusals: Mapping[str, Refusals], credentials: Credentials | None = None
+        self,
+        operator: Operator,
+        refusals: Mapping[str, Refusals],
+        credentials: Credentials | None = None,
+        own_addresses: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._operator = operator
         self._refusals = refusals
         self._credentials = credentials
+        self._own_addresses = own_addresses
         self._actions = {verdict.name: verdict.action.value for verdict in verdicts()}
         self._metrics = CachedResult(lambda: self._exposition(nodes=True))
         self._metrics_without_nodes = CachedResult(lambda: self._exposition(nodes=False))
@@ -70,7 +78,10 @@ class Site:
     async def _page(self, request: Request) -> Response:
         snapshot = await self._snapshot.get()
         data = await self._page_data.draw(
-            snapshot, NodeFilter.of(request.query), self._may_see_clients(request, snapshot)
+            snapshot,
+            NodeFilter.of(request.query),
+            self._may_see_clients(request, snapshot),
+            request.query.get("service", ""),
         )
         data["may_order"] = may_send_commands(request.who)
         data["who"] = str(request.who or "")
@@ -83,9 +94,12 @@ class Site:
         return not snapshot.state.mesh
 
     async def _take_snapshot(self) -> Snapshot:
+        opened = await self._operator.open_connections()
         counters = await self._operator.counters()
         now_s = asyncio.get_running_loop().time()
-        return Snapshot(now_s, self._operator.state, self._operator.local_status(), counters)
+        return Snapshot(
+            now_s, self._operator.state, self._operator.local_status(), counters, opened, self._own_addresses()
+        )
 
     async def _metrics_page(self, request: Request) -> Response:
         match request.query.get("nodes", "yes"):
@@ -97,6 +111,7 @@ class Site:
                 return Response("nodes must be yes or no\n", 400)
 
     async def _exposition(self, nodes: bool) -> list[bytes]:
+        opened = await self._operator.open_connections()
         counters = await self._operator.counters()
         local = self._operator.local_status()
         flows = self._operator.flows
@@ -111,6 +126,7 @@ class Site:
             certificate_ends_s=self._credentials.valid_until.timestamp() if self._credentials else None,
             ended=flows.ended,
             awaiting_reset=flows.awaiting_reset,
+            opened=opened,
         )
         return await exposition(collect_metrics(snapshot, nodes))
 

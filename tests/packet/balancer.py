@@ -7,7 +7,7 @@ and change the flow tables directly.
 import socket
 import struct
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from scapy.packet import Packet
@@ -202,6 +202,7 @@ class Balancer:
             "attempts",
             "suspects",
             "connection_counts",
+            "rounds",
         ):
             self.table(name).clear()
         with self.table("cookie_filter").mmap() as cookies:
@@ -219,6 +220,11 @@ class Balancer:
         self.reset_nodes()
         for service in settings.services:
             self.set_slots(NODE_A, service)
+
+    def set_idle_timeout(self, seconds: int) -> None:
+        """Give every listener this `idle_timeout`. The flows stay."""
+        changed = tuple(replace(listener, idle_timeout_s=seconds) for listener in self.settings.listeners)
+        self.begin(replace(self.settings, listeners=changed))
 
     def reset_nodes(self) -> None:
         for address, number in NUMBERS.items():

@@ -1,6 +1,8 @@
 """Test flows that one load balancer sends to another: they continue there, with the same node and SNAT port."""
 
 import asyncio
+import struct
+import time
 from dataclasses import replace
 
 import pytest
@@ -12,8 +14,11 @@ from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
+from tests.loop_turns import run_job
+from tests.packet import needs
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, SyncingBalancer, flow_admin
+from tests.packet.network import Network, namespace
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
 
 UDP4 = FrameBuilder(4, "udp")
@@ -278,3 +283,38 @@ def test_a_flow_that_the_holder_no_longer_sends_has_ended(pair: tuple[SyncingBal
     second.idle(10)
     second.hold()
     assert sum(second.sharing.expire({FLOATING.floating[0].name}, 5.0)) == 0, "the holder never expires its own flows"
+
+
+async def end_idle(balancer: SyncingBalancer) -> int:
+    """Run one scan for idle connections, and return how many it has ended."""
+    with flow_admin(balancer) as admin:
+        admin.start(None, {})
+        admin.ender.poll()
+        await run_job(admin.ender.idle_scans)
+        return admin.ender.counts["idle_timeout"]
+
+
+@pytest.mark.thorough("its resets need a network of their own")
+@needs.NAMESPACES
+@needs.ETHTOOL
+@pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
+async def test_only_the_holder_ends_an_idle_connection_and_its_copies_go_with_it(
+    pair: tuple[SyncingBalancer, SyncingBalancer], shared_net: Network, builder: FrameBuilder
+) -> None:
+    first, second = pair
+    for balancer in pair:
+        balancer.set_idle_timeout(3 * 86_400)
+    establish(first, builder)
+    first.idle(2 * 86_400)
+    assert adopt(second, first.exported(everything=True)) == [0], "it is still sent after two idle days"
+    second.idle(4 * 86_400)
+    with namespace(shared_net.balancer):
+        assert await end_idle(first) == await end_idle(second) == 0
+        second.table("leases").update(1, struct.pack("=2Q", 1 << 63, time.monotonic_ns()))
+        assert await end_idle(second) == 0, "the address has only just arrived"
+        second.table("leases").clear()
+        first.set_idle_timeout(1)  # No lease can be older than this machine's uptime.
+        assert await end_idle(first) == 1
+    assert second.returns.entries()
+    assert adopt(second, first.exported()) == [0]
+    assert second.returns.entries() == second.flows.entries() == []

@@ -222,6 +222,24 @@ def entry(table: Any, client_port: int, word: int, quiet_s: int = 0) -> Any:
     return path
 
 
+def test_a_count_stops_when_its_programs_are_replaced(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their maps are closed then, and the file descriptors may soon belong to something else."""
+    end_slices_at_once(monkeypatch)
+    old, successor = (
+        FlowAdmin(full.tables, pinned_connections(full.tables.program, full.tables.maps)) for _ in range(2)
+    )
+    monkeypatch.setattr(old.ender, "start", lambda *_: None)  # Other tests need the flows of this table.
+
+    async def replace_while_counting() -> None:
+        counting = asyncio.create_task(old.count(EVERY))
+        await asyncio.sleep(0)
+        successor.start(old, {})
+        await counting
+
+    with pytest.raises(DataplaneError, match="were replaced"):
+        asyncio.run(replace_while_counting())
+
+
 def test_a_million_flows_do_not_block_the_event_loop(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """Once a time slice has ended, other tasks get a turn after each small part of the table."""
     end_slices_at_once(monkeypatch)

@@ -8,16 +8,22 @@ import struct
 from collections import Counter
 from dataclasses import replace
 from ipaddress import ip_address
+from random import Random
+from socket import IPPROTO_TCP
 from typing import Any
 
 import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
-from gale.dataplane.settings import ListenerOption
+from gale.dataplane.settings import DataplaneSettings, ListenerOption
+from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import MTU, SETTINGS, Balancer, Outcome
-from tests.packet.fuzz.proxy import Conversation
-from tests.packet.oracle.proxy import NUMBERS, header
+from tests.packet.fuzz import frames
+from tests.packet.fuzz.proxy import Conversation, written
+from tests.packet.oracle.checksum import checksum_of
+from tests.packet.oracle.parse import ACK, SYN, Packet, parse
+from tests.packet.oracle.proxy import NUMBERS, Segment, header
 from tests.packet.packets import (
     CLIENT,
     HEADER,
@@ -26,6 +32,7 @@ from tests.packet.packets import (
     PRIVATE_MAC,
     PUBLIC_MAC,
     ROUTER_MAC,
+    SIX,
     SOURCE,
     SPORT,
     VIP,
@@ -35,23 +42,22 @@ from tests.packet.packets import (
 )
 
 FIRST = 10
-PROXIED = replace(
-    SETTINGS,
-    listeners=tuple(
-        replace(listener, options=ListenerOption.PROXY_PROTOCOL)
-        for listener in SETTINGS.listeners
-        if listener.protocol == "tcp"
-    ),
-)
+
+
+def proxied(version: int) -> DataplaneSettings:
+    """Return settings whose listeners send this version of the header."""
+    options = ListenerOption.PROXY_PROTOCOL | (ListenerOption.PROXY_TEXT if version == 1 else ListenerOption.NONE)
+    listeners = (listener for listener in SETTINGS.listeners if listener.protocol == "tcp")
+    return replace(SETTINGS, listeners=tuple(replace(listener, options=options) for listener in listeners))
 
 
 class Flow:
     """A Flow sends the frames of one proxied connection. `start` is the sequence number of the PROXY header."""
 
-    def __init__(self, balancer: Balancer, builder: FrameBuilder) -> None:
+    def __init__(self, balancer: Balancer, builder: FrameBuilder, version: int) -> None:
         self.balancer, self.builder = balancer, builder
         client, service = (ip_address(builder.address(who)).packed for who in (CLIENT, VIP))
-        self.header = header((client, SPORT), (service, WEB))
+        self.header = header((client, SPORT), (service, WEB), version)
         self.start = (FIRST - len(self.header)) % NUMBERS
         self.full = bytes(MTU - HEADER[builder.version] - 20)
 
@@ -77,10 +83,11 @@ class Flow:
         return "established" in self.balancer.flows.entries()[0].flags
 
 
-@pytest.fixture(params=[4, 6])
+@pytest.fixture(params=[(4, 1), (4, 2), (6, 1), (6, 2)], ids=lambda param: "IPv{} header {}".format(*param))
 def flow(balancer: Balancer, request: pytest.FixtureRequest) -> Flow:
-    balancer.begin(PROXIED)
-    return Flow(balancer, FrameBuilder(request.param))
+    ip_version, version = request.param
+    balancer.begin(proxied(version))
+    return Flow(balancer, FrameBuilder(ip_version), version)
 
 
 @pytest.mark.parametrize("data", [b"", b"odd"])
@@ -93,6 +100,15 @@ def test_the_handshake_carries_the_header_and_later_segments_stay(flow: Flow, da
     flow.client().must_be("forwarded", flow.builder.to_node(seq=FIRST))
     assert flow.client("S", FIRST - 1).packet[-7] == 0x10, "a late SYN becomes an ACK"
     assert flow.established
+
+
+def test_a_header_in_a_bare_ack_is_kept_for_retransmission_until_it_is_acknowledged(flow: Flow) -> None:
+    flow.answered()
+    flow.client()
+    ((_, pending),) = flow.balancer.table("pending_headers").entries()
+    assert bytes(pending.header)[: pending.size] == flow.header
+    flow.node("A", FIRST)
+    assert not flow.balancer.table("pending_headers").items()
 
 
 def test_the_duplicate_ack_for_a_full_segment_fetches_the_header(flow: Flow) -> None:
@@ -212,12 +228,58 @@ def test_an_error_quotes_the_syn_as_the_client_sent_it(flow: Flow) -> None:
     outcome.must_be("error_returned", builder.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), sent[:cut], kind, ttl=63))
 
 
+def sent_to_node(balancer: Balancer, client: frames.End, data: bytes, damage: int = 0) -> tuple[bytes, int]:
+    """Open a connection from a client, and return the data that the node gets and the error of its checksum."""
+    builder = FrameBuilder(4 if len(client[0]) == 4 else 6)
+    service = ip_address(builder.address(VIP)).packed, WEB
+
+    def run(program: int | None, macs: bytes, *ends: frames.End, segment: Segment) -> tuple[Packet, bytes]:
+        payload = bytearray(written(segment, *ends, 0))
+        payload[-1] ^= damage if segment.data else 0
+        frame = frames.ethernet(macs, frames.ip(ends[0][0], ends[1][0], IPPROTO_TCP, bytes(payload)))
+        sent = run_program(program or 0, frame).packet
+        packet = parse(sent, True)
+        assert isinstance(packet, Packet)
+        return packet, sent[packet.transport : packet.end]
+
+    public = balancer.program.public_fd, bytes(builder.from_client("S"))[:12], client, service
+    syn, _ = run(*public, segment=Segment(SYN, FIRST - 1, 0))
+    back = (syn.destination, syn.destination_port), (syn.source, syn.source_port)
+    macs = bytes(builder.from_node("SA"))[:12]
+    run(balancer.program.private_fd, macs, *back, segment=Segment(SYN | ACK, 0, syn.sequence + 1))
+    packet, body = run(*public, segment=Segment(ACK, FIRST, 1, data))
+    assert (packet.sequence + len(body) - 20) % NUMBERS == FIRST + len(data)
+    return body[20:], checksum_of(frames.pseudo(packet.source, packet.destination, IPPROTO_TCP, len(body)) + body)
+
+
+def test_a_text_header_spells_every_address_and_port_in_its_shortest_form(balancer: Balancer) -> None:
+    """The IPv6 clients have every pattern of groups that are zero. The headers have both odd and even sizes."""
+    balancer.begin(proxied(1))
+    rng = Random(1)
+    groups, octets = (1, 0xA, 0x10, 0xF0, 0x100, 0x9AF, 0x1000, 0xFEDC), (0, 9, 10, 99, 100, 255)
+    clients = [bytes((rng.choice((1, 10, 203)), *rng.choices(octets, k=3))) for _ in range(40)]
+    for zeroes in range(255):
+        clients.append(b"".join((0 if zeroes >> group & 1 else rng.choice(groups)).to_bytes(2) for group in range(8)))
+    for address in dict.fromkeys(clients):
+        client, data = (address, rng.choice((1, 10, 999, 1_000, 10_000, 65_535))), rng.randbytes(rng.randrange(9))
+        service = ip_address(VIP if len(address) == 4 else SIX[VIP]).packed, WEB
+        assert sent_to_node(balancer, client, data) == (header(client, service, 1) + data, 0)
+
+
+@pytest.mark.parametrize("port", [1_000, 10_000])
+def test_a_wrong_checksum_stays_wrong_behind_a_text_header(balancer: Balancer, port: int) -> None:
+    balancer.begin(proxied(1))
+    _, error = sent_to_node(balancer, (ip_address(CLIENT).packed, port), b"data", damage=1)
+    assert error
+
+
+@pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.thorough("130,000 frames"))])
-def test_no_client_supplies_its_own_header(balancer: Balancer, count: int) -> None:
-    balancer.begin(PROXIED)
+def test_no_client_supplies_its_own_header(balancer: Balancer, count: int, version: int) -> None:
+    balancer.begin(proxied(version))
     seen = Counter[str]()
-    for port in range(1024, 1024 + count):
-        Conversation(balancer, port, seen).run()
+    for port in range(10_000 - count // 2, 10_000 + count // 2):  # One more digit makes an even text header odd.
+        Conversation(balancer, port, seen, version).run()
         if not port % 100:
             balancer.forget_flows()
     assert seen["right header"] > count

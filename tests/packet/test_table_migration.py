@@ -175,7 +175,7 @@ def test_changes_between_the_two_passes_are_migrated_too(tables: tuple[Tables, T
     migrations.run()
     old.drop(0)
     old.put(1, "established", 2)
-    old.put(2, "used", 3)  # Only the timestamp differs, which does not count as a change.
+    old.put(2, "used", 3)  # Only the timestamp differs, which the copy gets in place.
     old.put(6, "used")
     new.put(3, "ended", 9)  # The new programs have seen this flow meanwhile.
     new.put(4, "ended", 9)
@@ -183,7 +183,7 @@ def test_changes_between_the_two_passes_are_migrated_too(tables: tuple[Tables, T
     migrations.run()
     assert new.clients(new.flows) == {
         1: (state_of("established"), 2),
-        2: (state_of("used"), 1),
+        2: (state_of("used"), 3),
         3: (state_of("ended"), 9),
         4: (state_of("ended established"), 9),
         5: (state_of("used"), 1),

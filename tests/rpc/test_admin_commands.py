@@ -142,7 +142,7 @@ async def test_following_events_survives_a_failing_load_balancer(
 ) -> None:
     monkeypatch.setattr(events, "FOLLOW_S", 0.01)
     async with asyncio.timeout(WAIT_S), operator_link(box.api) as link:
-        stream = follow_events(Session(link, 3), 1)
+        stream = follow_events(Session(link, 3), await fetch(Session(link, 3), 0, 1))
         assert (await anext(stream))["after"] == "routing"
         coming = asyncio.ensure_future(anext(stream))
         state = box.consensus.state

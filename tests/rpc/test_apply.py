@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
-from gale.core.commands import Barrier, Configure
+from gale.core.commands import Announce, Barrier, Configure
 from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
@@ -63,6 +63,23 @@ async def test_an_unchanged_apply_at_the_present_revision_adds_no_entry(box):
     with mock.patch.object(box.consensus, "propose", wraps=box.consensus.propose) as propose:
         assert not (await applied(box, tables=tables, if_revision=revision)).differences
     assert not [call for call in propose.call_args_list if isinstance(call.args[0], Barrier | Configure)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "shown"),
+    [("--set balance=round_robin", "round_robin"), ("--set proxy_protocol=true --set proxy_version=1", "v1")],
+)
+async def test_round_robin_and_the_text_header_wait_for_the_last_upgrade(box, keys, shown):
+    async def announce(version):
+        shared = box.consensus.state.shared
+        await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", version, shared, False, False))
+
+    await announce("0.4.0")
+    await ctl(box, "service set web --port 443 --set balance=least_connections --set proxy_protocol=true")
+    assert "runs gale 0.4.0, which does not know" in await ctl(box, f"service set db --port 5432 {keys}", code=1)
+    await announce("0.5.0")
+    await ctl(box, f"service set db --port 5432 {keys}")
+    assert shown in await ctl(box, "service show db", code=1)
 
 
 async def test_a_service_is_set_changed_removed_and_brought_back(box):

@@ -22,9 +22,10 @@ from gale.core.services.listed_node import ListedNode
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.rpc.client import ask
+from gale.rpc.management.dataplane import explanation_message
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.v1 import api_pb2 as pb
-from gale.types import Flow
+from gale.types import Explanation, Flow, Header, PacketQuery
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.test_top import OWN_TERMINAL, Terminal
 from tests.timeouts import WAIT_S, eventually
@@ -79,6 +80,29 @@ def undo_in(output):
     return last.removeprefix("to undo: gale-ctl ")
 
 
+async def test_priorities_and_timeouts_change_at_run_time_and_are_shown(box):
+    await ctl(box, f"member add api {A} --priority 3")
+    await ctl(box, f"member add api {B} --priority 2")
+    await ctl(box, "service change api idle_timeout=3d on_recovery=reset")
+    assert serving(box, "api") == {B}
+    shown = json.loads(await ctl(box, "service show api --output json"))
+    assert (shown["idle_timeout_ms"], shown["on_recovery"]) == (3 * 86_400_000, "reset")
+    assert [(share["priority"], share["backup"]) for share in shown["shares"]] == [(3, True), (2, True)]
+    text = await ctl(box, "service show api")
+    assert all(word in text for word in ("idle_timeout", "3d", "on_recovery", "priority"))
+
+    state = box.consensus.state
+    opened = Explanation(
+        "opened", "redirect", "", service="api", node=state.nodes[B].number, headers=(Header("tcp", {}),)
+    )
+    meaning = explanation_message(ADDRESS, PacketQuery(C, 1, A, 8000, "tcp"), opened, state).meaning
+    assert f"{B} is a backup with priority 2; on_recovery ends" in meaning
+    assert "idle_timeout resets the connection after 3d" in meaning
+
+    await ctl(box, f"member add api {A} --no-backup")
+    assert serving(box, "api") == {A}
+
+
 async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(box):
     before = box.consensus.state.shared
     await ctl(box, f"member add default {C} --why growth")
@@ -97,6 +121,13 @@ async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(bo
     history = json.loads(await ctl(box, "config history -o json"))
     assert (history[2]["owner"], history[2]["why"]) == (FILE, "growth")
     assert "growth" in await ctl(box, "events")
+    events = json.loads(await ctl(box, "events --last 0 -o json"))
+    for since in {event["time"] for event in (events[0], events[-1])}:
+        assert json.loads(await ctl(box, f"events --since {since} -o json")) == [
+            event for event in events if event["time"] >= since
+        ]
+    assert await ctl(box, "events --since 2999-01-01 -o json") == "[]\n"
+    assert "is not a time" in await ctl(box, "events --since noon", code=2)
 
 
 async def test_members_and_keys_change_without_the_rest_of_the_service(box):
@@ -185,7 +216,7 @@ API = f'[[service]]\nname = "api"\nport = 8000\ntarget_port = 8080\nnodes = ["{A
         ("service set vip --port 81 --address 192.0.2.50", "", "only if your routers send"),
         ("service remove api", "", "service api is removed"),
         ("config undo", "", "service api is removed"),
-        ("member add api web1.example.internal", "", "does not resolve host names"),
+        ("member add api web1.example.internal", "", "or dns+web1.example.internal for a host name"),
         (f"member drain default {A} {B}", "", "no member left"),
         ("apply FILE", "", "service api is removed"),
         ("apply FILE", API + FLOATING, "service api moves to other addresses"),

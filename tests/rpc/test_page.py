@@ -14,9 +14,10 @@ from gale.web.page_data import NODES_MAX, NodeFilter, PageData, Snapshot
 from gale.web.site import Site
 from tests.browser import CHROMIUM
 from tests.rpc.certificates import Folder
-from tests.rpc.page import HOSTILE, ME, OPERATOR, SECOND, THIRD, cluster, forward, shown, text
+from tests.rpc.page import HOSTILE, ME, OPERATOR, SECOND, THIRD, cluster, connect, forward, many_services, shown, text
 from tests.rpc.web import OTHER
 from tests.rpc.web import shown as web
+from tests.timeouts import eventually
 from tests.unit.statuses import many_nodes
 
 AT_ANY_SPEED = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
@@ -66,6 +67,35 @@ async def test_the_page_data_describes_the_cluster() -> None:
     assert [row["sequence"] for row in data["events"]] == sorted(
         (event["sequence"] for event in data["events"]), reverse=True
     )
+
+
+async def test_open_connections_are_on_the_page_and_in_the_metrics() -> None:
+    async with cluster() as box:
+        connect(box, "web", "web-1", 7)
+        connect(box, "web", "web-2", 2, "opening")
+        connect(box, "web", "web-2", 50, "ended")
+        connect(box, "dns", "web-1", 3)  # In l3, only the few connections in moved slots are known.
+
+        async def counted() -> bool:
+            return bool((await box.operator.open_connections()).services)
+
+        await eventually(counted)
+        site = Site(box.operator, {})
+        data = json.loads(b"".join((await site.answer(Request("GET", "/page.json", {"service": "web"}))).pieces))
+        metrics = b"".join((await site.answer(Request("GET", "/metrics"))).pieces).decode().splitlines()
+    assert [(row["name"], row["open"]) for row in data["services"]] == [("web", 9), ("dns", None)]
+    assert [(row["name"], row["state"], row["open"]) for row in data["details"]["members"]] == [
+        ("web-4", "failed", 0),
+        ("web-1", "healthy", 7),
+        ("web-2", "healthy", 2),
+        ("web-3", "healthy", 0),
+    ]
+    assert [line for line in metrics if "open_connections{" in line] == [
+        'gale_service_open_connections{service="web"} 9.0',
+        'gale_member_open_connections{member="web-1",service="web"} 7.0',
+        'gale_member_open_connections{member="web-2",service="web"} 2.0',
+        'gale_member_open_connections{member="web-3",service="web"} 0.0',
+    ]
 
 
 async def test_ten_thousand_nodes_are_limited_to_one_page_and_can_be_searched() -> None:
@@ -150,7 +180,7 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
     async with shown(tmp_path, rights=False) as (box, page, url):
         await page.open(url, 1180, 900)
         await page.until(f"{text('#age')} === 'live'")
-        await page.until(f"{text('#services')}.includes('bit/s')")
+        await page.until(f"{text('#service-rows')}.includes('bit/s')")
         assert THIRD in await page.value(text("#wrong"))
         assert HOSTILE in await page.value(text("#node-rows"))
         assert await page.value("document.images.length") == 0
@@ -193,9 +223,9 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         await page.press("Tab")
         assert await page.value("document.activeElement.ariaLabel") == "Drain web-2"
         await page.press("Enter")
-        await page.until("document.querySelector('dialog').open")
+        await page.until("document.querySelector('#ask').open")
         await page.press("Escape")
-        await page.until("!document.querySelector('dialog').open")
+        await page.until("!document.querySelector('#ask').open")
         assert await page.value("document.activeElement.ariaLabel") == "Drain web-2"
         await page.press("Enter")
         assert await page.value("document.activeElement.id") == "why"
@@ -207,4 +237,48 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         assert str(box.phase("web-2")) == "draining"
         await page.until(f"{text('#event-rows tr')}.includes('new disk')")
         assert await page.value("document.activeElement.ariaLabel") == "Undrain web-2"
+        assert page.complaints == []
+
+
+@needs_chromium
+@pytest.mark.thorough("a browser with a thousand services")
+@pytest.mark.timeout(300)
+async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(tmp_path: Path) -> None:
+    names = "[...document.querySelectorAll('#service-rows th')].map((cell) => cell.textContent)"
+    fits = "document.documentElement.scrollWidth <= 360 && details.scrollWidth <= details.clientWidth"
+
+    async def enter(field: str, value: str, event: str) -> list[str]:
+        await page.value(f"$('{field}').value = '{value}'; $('{field}').dispatchEvent(new Event('{event}'))")
+        return list(await page.value(names))
+
+    async with shown(tmp_path, rights=False, shared=many_services(1_000)) as (box, page, url):
+        connect(box, "shop-500", "web-2", 1_234)
+        await page.open(url, 360, 740, phone=True)
+        await page.until(f"{text('#totals')}.includes('1,234') && {text('#service-rows')}.includes('bit/s')")
+        assert await page.value(text("#matching")) == "1,000 services, 25 shown"
+        assert (await page.value(names))[:4] == ["only-on-web-4", "x" * 64, "with-backup", "shop-3"]
+        down = f"Services {'x' * 64}, only-on-web-4 have no healthy member"
+        await page.until(f"{text('#wrong li')}.startsWith('{down}')")
+        failure = f"Member web-4 has failed in only-on-web-4, with-backup: GET / says 503 {HOSTILE}"
+        await page.until(f"{text('#wrong')}.includes('{failure}')")
+        await page.value("$('more-services').click()")
+        assert len(await page.value(names)) == 50
+        assert (await enter("sort", "open", "change"))[0] == "shop-500"
+        await enter("sort", "traffic", "change")
+        await page.until(f"{names}[0] === 'shop-999'")
+        assert await page.value("document.querySelector('#service-rows polyline').points.length") > 0
+        await enter("sort", "name", "change")
+        assert await enter("search", "SHOP 203.0.113.199:", "input") == [f"shop-{n}" for n in range(198, 1_000, 199)]
+        assert await enter("search", "8050", "input") == ["x" * 64]
+        assert await page.value(fits)
+        assert await enter("search", "backup", "input") == ["with-backup"]
+        assert "1 healthy1 failed1 on standby" in await page.value(text("#service-rows"))
+        await page.value("document.querySelector('#service-rows button').focus()")
+        await page.press("Enter")
+        await page.until(f"{text('#member-rows')}.includes('standby')")
+        assert HOSTILE in await page.value(text("#member-rows tr"))
+        assert "balanceleast_connections" in await page.value(text("#settings"))
+        assert await page.value(f"{fits} && document.images.length === 0")
+        await page.press("Escape")
+        await page.until("!details.open && document.activeElement.textContent === 'with-backup'")
         assert page.complaints == []

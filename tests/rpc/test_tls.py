@@ -23,7 +23,8 @@ from tests.timeouts import WAIT_S
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
 NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
-ADMIN_ONLY = ("SetDrain", "KillFlows", "Explain", "VerifyDataplane", "AddedTomorrow")  # New methods start out closed.
+# New methods start out closed.
+ADMIN_ONLY = ("SetDrain", "KillFlows", "GetFlowHistory", "Explain", "VerifyDataplane", "AddedTomorrow")
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 

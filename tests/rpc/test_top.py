@@ -1,9 +1,11 @@
 """Tests what gale-ctl top shows on a real terminal, and how it quits."""
 
 import asyncio
+import codecs
 import fcntl
 import os
 import pty
+import re
 import struct
 import sys
 import termios
@@ -16,7 +18,7 @@ import pytest
 from gale.cli.subcommands.top import amount, busiest
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import Phase
-from gale.types import Counters, Traffic
+from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
 from tests.timeouts import WAIT_S, eventually
 
@@ -30,13 +32,22 @@ class Terminal:
 
     def __init__(self, columns: int) -> None:
         self.master, self.slave = pty.openpty()
-        fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", 40, columns, 0, 0))
+        self.resize(columns, 40)
+        self._decoder = codecs.getincrementaldecoder("utf-8")()
         self.before = termios.tcgetattr(self.slave)
         self.text = ""
         asyncio.get_running_loop().add_reader(self.master, self._read)
 
     def _read(self) -> None:
-        self.text += os.read(self.master, 1 << 16).decode()
+        self.text += self._decoder.decode(os.read(self.master, 1 << 16))
+
+    def resize(self, columns: int, lines: int) -> None:
+        fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
+
+    def screen(self) -> list[str]:
+        """Return the lines of the last picture that was drawn to its end, without colours."""
+        pictures = [part for part in self.text.split("\x1b[H")[-3:] if "press q to quit" in part]
+        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", pictures[-1]).split("\r\n") if pictures else []
 
     def close(self) -> None:
         asyncio.get_running_loop().remove_reader(self.master)
@@ -45,17 +56,19 @@ class Terminal:
 
 
 @asynccontextmanager
-async def running(box: Box, columns: int = 140) -> AsyncIterator[tuple[Terminal, asyncio.subprocess.Process]]:
+async def running(
+    box: Box, columns: int = 140, interval_s: float = 0.2
+) -> AsyncIterator[tuple[Terminal, asyncio.subprocess.Process]]:
     terminal = Terminal(columns)
-    elsewhere = {name: value for name, value in os.environ.items() if name not in ("COLUMNS", "LINES")}  # of pytest's
-    command = [sys.executable, "-m", "gale.cli.ctl", "top", "--interval", "0.2", "--server", str(box.api)]
+    command = [sys.executable, "-m", "gale.cli.ctl", "top", "--interval", str(interval_s), "--server", str(box.api)]
+    command += ["--timeout", str(WAIT_S)]
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", OWN_TERMINAL, *command),
         stdin=terminal.slave,
         stdout=terminal.slave,
         stderr=terminal.slave,
         start_new_session=True,
-        env={**elsewhere, "TERM": "xterm"},
+        env={**os.environ, "TERM": "xterm", "COLUMNS": "50", "LINES": "10"},  # The size in the variables is stale.
     )
     try:
         yield terminal, program
@@ -80,6 +93,9 @@ async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) 
     async with running(box) as (terminal, program):
         words = ("1 of 1 nodes route", ADDRESS, "web", "routing", "new flows/s", "forwarded", "4,242", "no connection")
         await eventually(lambda: all(word in terminal.text for word in words))
+        box.dataplane.flows.all = [Flow("198.51.100.7", 1, "tcp", "default", "", 80, 1, 1, "established", 0)] * 37
+        for row in (r" default +37 ", r" web +routing +37 "):
+            await eventually(lambda row=row: any(re.match(row, line) for line in terminal.screen()))
         box.dataplane.counted = Counters({"forwarded": 1_000_000}, {}, {})
         await eventually(lambda: "1,000,000" in terminal.text)
         os.write(terminal.master, b"x")  # means nothing
@@ -99,14 +115,23 @@ async def test_top_says_when_the_load_balancer_stops_answering(box: Box) -> None
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
 
 
-async def test_services_fill_the_terminal_and_idle_ones_are_counted() -> None:
+async def test_services_fill_the_terminal_also_after_it_is_resized() -> None:
     shared = SharedConfig(services=tuple(Service(f"s{number:02}", 100 + number, 80) for number in range(52)))
     async with load_balancer(shared=shared) as box:
         await eventually(lambda: box.consensus.state.shared == shared)
         box.dataplane.counted = Counters({"forwarded": 7}, {"s51": Traffic(1, 2)}, {})
-        async with running(box) as (terminal, _):
-            await eventually(lambda: "press q to quit" in terminal.text)  # The last line fits too.
-            assert all(word in terminal.text for word in ("service (30 of 52)", "s51", "s28"))
+        async with running(box, interval_s=3_600) as (terminal, _):  # Only a resize makes it draw again.
+            for columns, lines in ((140, 40), (80, 24), (220, 55), (70, 12)):
+                terminal.resize(columns, lines)
+                await eventually(lambda size=[columns] * lines: list(map(len, terminal.screen())) == size)
+                screen = terminal.screen()
+                assert all(line.strip() for line in screen), screen
+                assert screen[-1].startswith("press q to quit")
+                assert "forwarded" in screen[-2]
+                heading = next(number for number, line in enumerate(screen) if line.startswith(" service"))
+                assert f"service ({lines - 8} of 52)" in screen[heading]
+                assert screen[heading + 1].startswith(" s51")
+                assert len(screen[heading].rstrip()) > 0.7 * columns
 
 
 async def test_without_a_terminal_it_says_what_to_do(box: Box) -> None:

@@ -40,6 +40,7 @@ from gale.raft.append_entries import Log, Message, PeerProgress
 from gale.raft.bootstrap import Bootstrap
 from gale.raft.consensus import RaftConsensus
 from gale.raft.journal import Journal
+from gale.raft.peers import Contacts
 from gale.raft.replica import Replica
 from gale.raft.transport import Peer, PeerTransport
 from tests.sim.cluster import FLOATING, HEALTH, ROSTERS, Setting
@@ -74,6 +75,11 @@ def votes_of_non_voters() -> Patches:
         return all(2 * len(peers) > len(voters) for voters in replica._voter_lists())
 
     yield mock.patch.object(Replica, "decide_without_me", decide_without_me)
+
+
+def hellos_without_lists() -> Patches:
+    """Ignore the list of load balancers in a peer's hello, so that only the log names new peers."""
+    yield mock.patch.object(Contacts, "take_hello")
 
 
 def late_answers() -> Patches:
@@ -435,6 +441,7 @@ LEADERS = {"isolate": 4, "cut": 2, "kill": 1}
 BUSY = Setting(
     LEADERS, seconds=5.0, faults_a_second=3.0, append_bytes=300, flood=60, latency_max_s=0.02, bytes_a_second=5e4
 )
+MISSED_JOIN = replace(ROSTERS, weights={"missed_join": 1, "join": 0}, seconds=5.0)
 
 
 def lent(**weights: float) -> Setting:
@@ -480,6 +487,7 @@ MUTANTS: dict[str, Mutant] = {
         ),
         Mutant("a roster counts only once it is applied", applied_roster_only, ROSTERS, 3),
         Mutant("votes of non-voters count", votes_of_non_voters, ROSTERS, 3),
+        Mutant("lists in hellos are ignored", hellos_without_lists, MISSED_JOIN, 5),
         Mutant("time read in apply", clock_in_apply, Setting({"jump_clock": 1}, seconds=2.0), 3),
         Mutant("slot tables in the order of a set", slots_in_set_order, Setting(NETWORK, seconds=2.0), 3),
         Mutant(

@@ -18,7 +18,7 @@ from tests.sim.trace import Trace
 from tests.sim.workload import submit_burst
 
 HOLDERS = ("wakes_alone", "leader_goes", "slow_commit", "inherit")
-SCENARIOS = ("squeeze", "tail", "forget", "late_answers", "roll", "apart", "grow", *HOLDERS)
+SCENARIOS = ("squeeze", "tail", "forget", "late_answers", "roll", "apart", "grow", "missed_join", *HOLDERS)
 LISTS = {"relist", "roll", "apart", "grow"}
 """These faults change the list of load balancers (membership.py)."""
 Weights = Mapping[str, float]

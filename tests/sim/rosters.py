@@ -73,6 +73,22 @@ class RosterChanges(Nemesis):
         self._trace_fault("remove", machine)
         self._order(lambda state: removing(state.roster, machine.address, working))
 
+    async def _missed_join(self) -> None:
+        """Keep a voter down while the others join and one of those becomes the leader, which it has never heard of."""
+        while len(self._newest().roster.voters) < 3:
+            await self._join()
+        known = self._newest().roster.addresses
+        absent = self._rng.choice([machine for machine in self.listed if machine is not self._leader()])
+        self._trace_fault("misses the joins", absent)
+        absent.kill()
+        while len(self._newest().roster.voters) < len(self._machines) - 1:
+            await self._join()
+        while True:  # The end of all faults cancels this, and starts the absent one again.
+            if (leader := self._leader()) and leader.address in known:
+                self._trace_fault("stop", leader)
+                leader.stop()
+            await asyncio.sleep(0.5)
+
     def _start(self, machine: Machine) -> None:
         machine.kill()
         machine.members = self._newest().roster.addresses

@@ -75,7 +75,9 @@ class Rig:
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
 
-    async def probe(self, check: Check, timeout_s: float, address: str, source: SourcePorts, proxied: bool) -> Result:
+    async def probe(
+        self, check: Check, timeout_s: float, address: str, source: SourcePorts, proxy_version: int
+    ) -> Result:
         self.asked[address] += 1
         await asyncio.sleep(self.takes_s)
         if (result := self.answer(address, check)) is SILENT:

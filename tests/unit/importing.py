@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from ipaddress import IPv4Network
 
 from gale.core.services.check import Check
-from gale.importers import ImportContext, read
+from gale.importers import ImportContext, InputFile, read
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Imported
 from gale.importers.plan import ImportPlan, plan
@@ -28,7 +28,7 @@ def imported(
         name = pattern.replace("/", "_").replace(".", "_").replace("*", "all")
         return [(pattern, files[name])] if name in files else []
 
-    return read(file, text, kind, ImportContext(environment or {}, "main", included))
+    return read([InputFile(file, text, kind)], ImportContext(environment or {}, "main", included))[0]
 
 
 def planned(kind: str, text: str, environment: Mapping[str, str] | None = None, **files: str) -> ImportPlan:

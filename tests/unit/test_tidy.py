@@ -33,6 +33,10 @@ def test_every_bpf_file_has_its_licence(texts: dict[str, str]) -> None:
     assert not [name for name, text in sources.items() if "SPDX-License-Identifier" not in text.splitlines()[0]]
 
 
+def test_the_package_names_the_libraries_inside_re2(texts: dict[str, str]) -> None:
+    assert ("google-re2" in texts["pyproject.toml"]) == ("Abseil" in texts["debian/copyright"])
+
+
 def test_nothing_is_left_for_later(texts: dict[str, str]) -> None:
     assert not [f"{name}: {match[0]}" for name, text in texts.items() if (match := UNFINISHED_MARKER.search(text))]
 

@@ -37,6 +37,7 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
     def lines() -> Iterable[str]:
         if answer["removed"]:
             yield f"load balancer {answer['load_balancer']}: removed, and its certificate is revoked"
+            yield "it still has the authority's key, which can issue new certificates: delete /etc/gale/tls/lb there"
         else:
             yield (
                 f"load balancer {answer['load_balancer']}: no longer votes, but is not removed until another one has"

@@ -102,9 +102,9 @@ async def counters(session: Session, interval: float) -> CommandResult:
     )
 
 
-async def read_counters(session: Session) -> Parts:
+async def read_counters(session: Session, with_open: bool = False) -> Parts:
     """Return the counters of every load balancer. Raises RemoteError if none of them answers."""
-    answer = await session.ask("GetCounters", pb.GetCountersRequest())
+    answer = await session.ask("GetCounters", pb.GetCountersRequest(with_open=with_open))
     parts = parts_to_dicts(answer)
     require_answer(parts)
     return parts

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -11,11 +12,13 @@ from rich.table import Column, Table
 
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
+from gale.cli.times import TIME_FORMS, time_ms
 from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 FOLLOW_S = 0.5
+LAST = 20
 
 
 @click.command()
@@ -23,26 +26,41 @@ FOLLOW_S = 0.5
 @click.option(
     "--last",
     type=click.IntRange(0, 1_000),
-    default=20,
-    show_default=True,
-    help="Number of recent events to show; 0 shows all that are kept.",
+    help=f"Number of recent events to show; 0 shows all that are kept.  [default: {LAST}, or 0 with --since]",
+)
+@click.option(
+    "--since", "since_ms", metavar="TIME", callback=time_ms, help=f"Show events from this time: {TIME_FORMS}."
 )
 @query(watch=False)
-async def events(session: Session, follow: bool, last: int) -> CommandResult:
+async def events(session: Session, follow: bool, last: int | None, since_ms: int | None) -> CommandResult:
     """Show recent state changes and operator commands.
 
     Each event has its time, its cause and its author. An operator is named by certificate, or without TLS by user name
     and address. The cluster keeps the last 1000 events. With --follow, each event is one line, also in JSON.
+    A time without a zone is in this machine's zone.
 
     \b
-    Example:
+    Examples:
       gale-ctl events --last 50 --follow
+      gale-ctl events --since 03:12
     """
+    if last is None:
+        last = LAST if since_ms is None else 0
+    fetched = await fetch(session, 0, last)
+    if since_ms is not None and not last and fetched and fetched[0]["sequence"] > 1 and _ms(fetched[0]) > since_ms:
+        click.echo(
+            f"gale-ctl: the cluster keeps the last thousand events, and none before {fetched[0]['time']}", err=True
+        )
     if follow:
-        async for event in follow_events(session, last):
-            session.print(CommandResult(event, partial(lines, event)))
-    latest = await fetch(session, 0, last)
+        async for event in follow_events(session, fetched):
+            if _ms(event) >= (since_ms or 0):
+                session.print(CommandResult(event, partial(lines, event)))
+    latest = [event for event in fetched if _ms(event) >= (since_ms or 0)]
     return CommandResult(latest, lambda: [event_table(latest)])
+
+
+def _ms(event: dict[str, Any]) -> int:
+    return round(datetime.fromisoformat(event["time"]).timestamp() * 1_000)
 
 
 async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]:
@@ -51,9 +69,8 @@ async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]
     return [to_dict(event) for event in answer.events]
 
 
-async def follow_events(session: Session, last: int) -> AsyncIterator[dict[str, Any]]:
-    """Yield the `last` events, and then each new one. Only the first call raises RemoteError; others are retried."""
-    new = await fetch(session, 0, last)
+async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:
+    """Yield these latest events, and then each new one. Calls that fail are retried."""
     printed_error = ""
     after = 0
     while True:

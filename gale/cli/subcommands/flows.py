@@ -1,5 +1,6 @@
-"""Implements `gale-ctl flows`, which lists, counts and kills flows, and explains past resets."""
+"""Implements `gale-ctl flows`, which lists, counts and kills flows, and shows their resets and their history."""
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -12,12 +13,15 @@ from rich.table import Column, Table
 from gale.cli.command import Session, action, complete_node, complete_service, error_lines, query, require_answer
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
+from gale.cli.times import TIME_FORMS, time_ms
 from gale.rpc.management.flows import FLOWS_MAX, STATES, parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 
 WITHIN_S = 30.0
 GONE = "gone"
+NOTHING = "no logged connection matches; only services with log = true are logged"
+RESUMED = "* was already open at that time, so its duration and its bytes are incomplete"
 
 Part = Mapping[str, Any]
 
@@ -28,6 +32,15 @@ def _client(context: click.Context, parameter: click.Parameter, value: str) -> s
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     return value
+
+
+def _span_ms(context: click.Context, parameter: click.Parameter, value: str | None) -> tuple[int, int] | None:
+    """Return the first and the last millisecond of the minute or the second that the value names."""
+    first_ms = time_ms(context, parameter, value)
+    if value is None or first_ms is None:
+        return None
+    names_minute = re.search(r"(^|[T ])\d?\d:\d\d($|[Z+-])", value.strip())
+    return first_ms, first_ms + (59_999 if names_minute else 999)
 
 
 FILTERS = (
@@ -166,6 +179,69 @@ async def flows_resets(session: Session, limit: int, **choice: str) -> CommandRe
     return CommandResult({"load_balancers": parts}, shown)
 
 
+@flows.command("history")
+@click.option(
+    "--at",
+    "span_ms",
+    metavar="TIME",
+    callback=_span_ms,
+    help=f"Only connections that were open in this minute, or in this second if it has one: {TIME_FORMS}.",
+)
+@click.option("--since", "since_ms", metavar="TIME", callback=time_ms, help="Only those open at or after this time.")
+@click.option("--until", "until_ms", metavar="TIME", callback=time_ms, help="Only those open at or before this time.")
+@limit_option
+@filtered_without_state
+@query(timeout_s=WITHIN_S)
+async def flows_history(
+    session: Session,
+    span_ms: tuple[int, int] | None,
+    since_ms: int | None,
+    until_ms: int | None,
+    limit: int,
+    **choice: str,
+) -> CommandResult:
+    """Search the connection log of all load balancers.
+
+    It lists the connections of services with log = true, both ended and open ones, with the latest start first. "in"
+    is the payload from the client in bytes, and "out" is that to the client. Times are shown in UTC. Only operators
+    may read the log.
+
+    Lines below the table say what may be missing. Exit code 1 means that a load balancer did not answer, or could not
+    search its whole log.
+
+    \b
+    Examples:
+      gale-ctl flows history --at 03:12
+      gale-ctl flows history --since 2h --client 198.51.100.7
+    """
+    if span_ms:
+        if since_ms is not None or until_ms is not None:
+            raise click.UsageError("--at cannot be combined with --since or --until")
+        since_ms, until_ms = span_ms
+    if until_ms is not None and (since_ms or 0) > until_ms:
+        raise click.UsageError("--since is later than --until")
+    request = pb.GetFlowHistoryRequest(
+        choice=pb.FlowChoice(**choice),
+        limit=limit,
+        since_ms=since_ms or 0,
+        until_ms=0 if until_ms is None else max(1, until_ms),  # In the request, 0 means no bound.
+    )
+    parts = parts_to_dicts(await session.ask("GetFlowHistory", request))
+    require_answer(parts)
+
+    def shown() -> Iterable[RenderableType]:
+        connections = [connection for part in parts for connection in part["connections"]]
+        yield history_table(parts) if connections else NOTHING
+        if any(connection["resumed"] for connection in connections):
+            yield RESUMED
+        for part in parts:
+            yield from (escape(f"{part['address']}: {gap}") for gap in _gaps(part))
+        yield from (escape(f"{line}; its connections are missing") for line in error_lines(parts))
+
+    incomplete = any(part["error"] or part["problems"] for part in parts)
+    return CommandResult({"load_balancers": parts}, shown, failed=incomplete)
+
+
 @flows.command("kill")
 @filtered
 @click.option("--all", "every", is_flag=True, help="Kill all flows. This cannot be combined with filters.")
@@ -231,6 +307,39 @@ def reset_table(parts: Sequence[Part]) -> Table:
             *(escape(reset[name]) for name in ("service", "node", "reason", "cause")),
         )
     return table
+
+
+def history_table(parts: Sequence[Part]) -> Table:
+    """Lay out the connections of all load balancers together, with the latest start first."""
+    duration, bytes_in, bytes_out = (Column(name, justify="right") for name in ("duration", "in", "out"))
+    table = Table(
+        "start", duration, "client", "service", "member", bytes_in, bytes_out, "ended by", "load balancer", box=None
+    )
+    rows = [(part["address"], connection) for part in parts for connection in part["connections"]]
+    for address, connection in sorted(rows, key=lambda row: row[1]["start"], reverse=True):
+        table.add_row(
+            connection["start"] + ("*" if connection["resumed"] else ""),
+            f"{connection['duration_ms'] / 1_000:.3f} s",
+            _endpoint(connection["client"], connection["client_port"]),
+            escape(f"{connection['service']}/{connection['protocol']}"),
+            escape(f"{connection['member']}:{connection['member_port']}"),
+            str(connection["bytes_in"]),
+            str(connection["bytes_out"]),
+            escape(connection["ended_by"]),
+            address,
+        )
+    return table
+
+
+def _gaps(part: Part) -> Iterable[str]:
+    """Yield each reason why a load balancer's answer may be incomplete."""
+    if part["more"]:
+        yield f"there are more: narrow the search, or raise --limit up to {FLOWS_MAX}"
+    if part["dropped"]:
+        yield f"{part['dropped']} records were dropped up to {part['last_dropped']}, and some of them may match"
+    if part["deleted_before"]:
+        yield f"connections that ended before {part['deleted_before']} were deleted: see connection_log.max_size"
+    yield from part["problems"]
 
 
 def count_table(parts: Sequence[Part]) -> Table:

@@ -20,11 +20,12 @@ from gale.config import load_lb
 from gale.config.text import decode, printable
 from gale.errors import ConfigError
 from gale.files import read_bounded
-from gale.importers import KINDS, ImportContext, read, recognise
+from gale.importers import KINDS, ImportContext, InputFile, read, recognise
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
-from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Imported, Note, spans
+from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
+from gale.importers.remarks import remarks
 from gale.linux.netlink.interfaces import local_addresses
 
 STDIN = "-"
@@ -61,7 +62,8 @@ def import_(
     """Convert an HAProxy, keepalived or IPVS configuration to lb.toml.
 
     Each FILE is a haproxy.cfg, a keepalived.conf or the output of `ipvsadm -S -n`, of up to 4 MiB; "-" reads standard
-    input. Several files are merged, such as a haproxy.cfg and the keepalived.conf that moves its addresses.
+    input. Several files are merged, such as a haproxy.cfg and the keepalived.conf that moves its addresses. Files of
+    HAProxy are read in order as one configuration, and a directory stands for its *.cfg files, as with `haproxy -f`.
 
     The lb.toml goes to standard output. Every line that gale has no equivalent for is listed on standard error, with
     advice on what to do instead. docs/MIGRATING.md explains what is converted.
@@ -72,9 +74,11 @@ def import_(
     Example:
       gale-ctl import /etc/haproxy/haproxy.cfg > lb.toml
     """
-    imported = [_imported(file, kind) for file in files]
+    texts = [_text(file) for path in files for file in _files_in(path)]
+    context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
+    imported = read([InputFile(name, text, kind or recognise(name, text)) for name, text in texts], context)
     addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
-    machine = Machine(cache(_address_of), addresses, list(_routes()))
+    machine = Machine(cache(_address_of), addresses, list(_routes()), "127.0.0.1")
     planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
     _print_notes(planned.notes)
     if not planned.services:
@@ -87,17 +91,21 @@ def import_(
         sys.exit(1)
     text = lb_toml(planned)
     _require_valid(text)
-    click.echo(
-        "for all services: this machine's firewall does not protect them: copy its rules into allow and deny",
-        err=True,
-    )
+    for advice in remarks(planned):
+        click.echo(f"for all services: {advice}", err=True)
+    if planned.opens_control_plane:
+        click.echo(
+            f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale at port"
+            " 5555: filter that port, or use TLS (docs/SECURITY.md)",
+            err=True,
+        )
     click.echo(text.encode(), nl=False)
 
 
-def _imported(file: str, kind: str | None) -> Imported:
-    name, text = _text(file)
-    context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
-    return read(name, text, kind or recognise(name, text), context)
+def _files_in(path: str) -> list[str]:
+    """Return the files that an argument stands for. HAProxy reads the *.cfg files of a directory by their names."""
+    in_directory = sorted(glob.glob(f"{glob.escape(path)}/*.cfg")) if path != STDIN else []
+    return in_directory or [path]
 
 
 def _text(file: str) -> tuple[str, str]:

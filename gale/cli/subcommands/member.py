@@ -13,7 +13,7 @@ from gale.cli.subcommands.config_changes import change, checked_members, commit_
 from gale.cli.subcommands.node import wait_drained, wait_options
 from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.services.keys import keys_of
-from gale.core.services.service import Service
+from gale.core.services.service import PRIORITY_MAX, Service
 from gale.rpc.v1 import api_pb2 as pb
 
 service_argument = click.argument("service", shell_complete=complete_service)
@@ -23,9 +23,9 @@ service_argument = click.argument("service", shell_complete=complete_service)
 def member() -> None:
     """Add, remove and drain the members (backends) of a service.
 
-    Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name or a
-    server's IPv4 address. The rest of the service is not changed. If two operators change a service at the same time,
-    both changes take effect. `config undo` reverts a change.
+    Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name, a
+    server's IPv4 address, or dns+HOST for all addresses of a host name. The rest of the service is not changed. If two
+    operators change a service at the same time, both changes take effect. `config undo` reverts a change.
 
     These commands work whoever owns the service. If it comes from lb.toml, the change survives restarts and reloads,
     but the file is not modified; with enforce_single_configuration the command is refused. If it has another owner, the
@@ -55,6 +55,11 @@ def member_arguments(command: Command) -> ClickFunction:
 )
 @click.option("--backup/--no-backup", default=None, help="A backup gets traffic only while no other member is healthy.")
 @click.option(
+    "--priority",
+    type=click.IntRange(0, PRIORITY_MAX),
+    help="Only the healthy members with the lowest number get traffic. Default: 0, or 1 for a backup.",
+)
+@click.option(
     "--set",
     "others",
     metavar="KEY=VALUE",
@@ -64,18 +69,30 @@ def member_arguments(command: Command) -> ClickFunction:
 )
 @member_arguments
 async def add(
-    session: Session, weight: int | None, backup: bool | None, others: dict[str, Any], **request: Any
+    session: Session,
+    weight: int | None,
+    backup: bool | None,
+    priority: int | None,
+    others: dict[str, Any],
+    **request: Any,
 ) -> CommandResult:
     """Add members to a service.
 
-    NODE is a node's name or a server's IPv4 address. New members get traffic once they have passed their health checks.
-    If the service already has the member, only the keys that you give are changed.
+    NODE is a node's name, a server's IPv4 address, or dns+HOST for all addresses of a host name. New members get
+    traffic once they have passed their health checks. If the service already has the member, only the keys that you
+    give are changed.
 
     \b
     Example:
       gale-ctl member add web 10.0.0.7 10.0.0.8:8081
     """
-    keys = {name: value for name, value in (("weight", weight), ("backup", backup)) if value is not None}
+    # Both options set the member's rank, so either one replaces what the other has set before.
+    if backup is not None and priority is None:
+        priority = 0
+    elif priority is not None and backup is None:
+        backup = False
+    options = {"weight": weight, "backup": backup, "priority": priority}
+    keys = {name: value for name, value in options.items() if value is not None}
     return await _edit(session, "add", keys=json.dumps(others | keys, default=str), **request)
 
 

@@ -12,6 +12,8 @@ from gale.cli.command import Session, complete_service, error_lines, node_argume
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
 from gale.cli.tables import in_colour, weight_text
+from gale.core.services.keys import duration_text
+from gale.core.services.service import RESET
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -73,6 +75,8 @@ async def service_show(session: Session, name: str) -> CommandResult:
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
         yield endpoint_table(service["load_balancers"])
+        if service["check_summary"]:
+            yield escape(f" check: {service['check_summary']}")
         yield share_table("node", service["shares"], {name: service["slots"]})
 
     return CommandResult(service, shown, failed=not service["routing"])
@@ -124,9 +128,15 @@ def _mode(service: Plain) -> str:
     if service["tunnel"]:
         text += f" in {service['tunnel']}"
     if service["proxy_protocol"]:
-        text += ", proxy_protocol"
-    if service["balance"] == "least_connections":
-        text += ", least_connections"
+        text += ", proxy_protocol v1" if service["proxy_version"] == 1 else ", proxy_protocol"
+    if service["balance"] not in ("", "hash"):
+        text += f", {service['balance']}"
+    if service["idle_timeout_ms"]:
+        text += f", idle_timeout {duration_text(service['idle_timeout_ms'])}"
+    if service["on_recovery"] == RESET:
+        text += ", on_recovery reset"
+    if service["log"]:
+        text += ", log"
     return text
 
 

@@ -6,14 +6,17 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import click
+from rich.bar import Bar
 from rich.console import Console, Group, RenderableType
+from rich.layout import Layout
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Column, Table
 from rich.text import Text
 
@@ -24,13 +27,26 @@ from gale.cli.tables import in_colour, load_balancer_table, problem_lines, summa
 from gale.errors import RemoteError
 from gale.rpc.v1 import api_pb2 as pb
 
-TRAFFIC = {"in_packets": "packets in/s", "in_bytes": "bytes in/s", "out_packets": "out/s", "out_bytes": "bytes out/s"}
-TRAFFIC["flows"] = "new flows/s"
+TRAFFIC = {"flows": "new flows/s", "in_bytes": "bytes in/s", "out_bytes": "bytes out/s"}
+PACKET_RATES = {"in_packets": "packets in/s", "out_packets": "packets out/s"}
 QUIT_KEYS = b"qQ"
-_OVERHEAD_LINES = 8  # These screen lines are not rows: the table headings, the summary and the last line.
-_ROWS_MIN = 3
+_OVERHEAD_LINES = 6  # These screen lines are not rows: the four headings, the summary and the last line.
+_PACKET_RATES_FROM = 110  # A terminal needs this many columns to have space for PACKET_RATES.
+_BARS_FROM = 130  # From this many columns on, each row ends in a bar with its share of the packets.
+_BAR_SHARE = 0.6  # The bar takes this share of the columns beyond _PACKET_RATES_FROM, and the name takes the rest.
 
 Rows = Mapping[str, Mapping[str, Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A Reading is everything that the screen shows."""
+
+    status: dict[str, Any]
+    counted: Parts
+    services: Sequence[str]  # The counters leave out the services that have had no traffic.
+    previous: Parts = field(default_factory=list)
+    error: str = ""  # This says why the last attempt to replace this reading failed.
 
 
 @click.command()
@@ -46,45 +62,56 @@ async def top(session: Session, interval: float) -> None:
     """Show a live view of the cluster and its traffic.
 
     The view has load balancers, services, nodes and verdicts. The busiest come first, and as many are shown as fit on
-    the terminal. Problems are listed below the first line. Press q or Ctrl-C to quit.
+    the terminal. A wide one also shows packet rates and bars. Problems are listed below the first line. Open
+    connections are counted in mode l4 only. Press q or Ctrl-C to quit.
 
     This needs a terminal. For files and pipes, use `gale-ctl counters --watch`.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise click.UsageError("top needs a terminal: use gale-ctl counters --watch for files and pipes")
-    status, counted = await asyncio.gather(session.cluster_status(), read_counters(session))
-    services = await service_names(session)
-    listed_at = status["generation"]
+    reading = await read(session, None)
     console = Console(emoji=False)
-    parts = with_rates([], counted)
-    poll_error = ""
-    with quit_event() as left, Live(console=console, screen=True, auto_refresh=False) as live:
+
+    def draw() -> None:
+        with suppress(OSError):  # the terminal is gone
+            columns, lines = os.get_terminal_size()  # Rich would prefer $COLUMNS and $LINES, which miss a resize.
+            console.size = columns or 80, lines or 24
+            live.update(screen(reading, console.width, console.height), refresh=True)
+
+    async def follow() -> None:
+        nonlocal reading
         while True:
-            live.update(screen(status, parts, console.height, poll_error, services), refresh=True)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(left.wait(), interval)
-                return
+            draw()
+            await asyncio.sleep(interval)
             try:
-                status, now = await asyncio.gather(session.cluster_status(), read_counters(session))
-                if status["generation"] != listed_at:
-                    services = await service_names(session)
-                    listed_at = status["generation"]
+                reading = await read(session, reading)
             except RemoteError as error:
-                poll_error = f"not up to date: {error}"
-                continue
-            parts = with_rates(counted, now)
-            counted = now
-            poll_error = ""
+                reading = replace(reading, error=f"not up to date: {error}")
+
+    with terminal_events(draw) as left, Live(console=console, screen=True, auto_refresh=False) as live:
+        following = asyncio.create_task(follow())
+        following.add_done_callback(lambda _: left.set())
+        await left.wait()
+        if not following.cancel():
+            following.result()  # This raises the error that has ended it.
 
 
-async def service_names(session: Session) -> list[str]:
-    """Return all services. The counters leave out those that have had no traffic."""
-    return [service.name for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
+async def read(session: Session, last: Reading | None) -> Reading:
+    """Return the next reading. Raises RemoteError."""
+    status, counted = await asyncio.gather(session.cluster_status(), read_counters(session, with_open=True))
+    if last and last.status["generation"] == status["generation"]:
+        services = last.services
+    else:
+        services = [service.name for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
+    return Reading(status, counted, services, last.counted if last else [])
 
 
 @contextmanager
-def quit_event() -> Iterator[asyncio.Event]:
-    """Yield an event that is set when the user presses q or Ctrl-C. The terminal does not echo keys meanwhile."""
+def terminal_events(resized: Callable[[], None]) -> Iterator[asyncio.Event]:
+    """Yield an event that is set when the user presses q or Ctrl-C, and call `resized` when the window changes.
+
+    The terminal does not echo keys meanwhile.
+    """
     loop = asyncio.get_running_loop()
     keyboard = sys.stdin.fileno()
     left = asyncio.Event()
@@ -101,10 +128,12 @@ def quit_event() -> Iterator[asyncio.Event]:
     mode = termios.tcgetattr(keyboard)
     # Otherwise Ctrl-C would discard a key that `pressed` is about to read, and that read would block.
     mode[tty.LFLAG] |= termios.NOFLSH
+    mode[tty.CC][termios.VSUSP] = b"\0"  # Ctrl-Z would leave the shell on this screen, without a cursor.
     termios.tcsetattr(keyboard, termios.TCSANOW, mode)
     loop.add_reader(keyboard, pressed)
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         loop.add_signal_handler(number, left.set)
+    loop.add_signal_handler(signal.SIGWINCH, lambda: None if left.is_set() else resized())
     try:
         yield left
     finally:
@@ -112,35 +141,44 @@ def quit_event() -> Iterator[asyncio.Event]:
         termios.tcsetattr(keyboard, termios.TCSADRAIN, before)
 
 
-def screen(
-    status: dict[str, Any], parts: Parts, height: int, poll_error: str = "", names: Sequence[str] = ()
-) -> RenderableType:
-    """Build the whole screen for a terminal of `height` lines. `names` are the names of all services."""
+def screen(reading: Reading, width: int, height: int) -> RenderableType:
+    """Build the whole screen. Every problem and row takes one line, so that the lines can be shared out exactly."""
+    status, parts = reading.status, with_rates(reading.previous, reading.counted)
     answered = [part for part in parts if not part["error"]]
-    services = {**{name: {} for name in names}, **summed(answered, "services")}
-    verdicts = summed(answered, "verdicts")
+    services = {**{name: {} for name in reading.services}, **summed(answered, "services")}
+    verdicts = {name: row for name, row in summed(answered, "verdicts").items() if row[PACKETS]}
     phases = {node["id"]: node["phase"] for node in status["nodes"]}
     nodes = {**{name: {} for name in phases}, **summed(answered, "nodes")}
-    wrong = all_problems(status, parts, poll_error)
-    used = _OVERHEAD_LINES + len(wrong) + len(status["load_balancers"])
-    seen = sum(1 for counted in verdicts.values() if counted[PACKETS])
-    of_services, of_nodes, of_verdicts = allocate_rows((len(services), len(nodes), seen), height - used)
-    return Group(
-        Text(summary(status), no_wrap=True, overflow="ellipsis"),
-        *(Text(line, style="red") for line in wrong),
-        load_balancer_table(status, in_brief=True),
-        traffic("service", services, {}, of_services),
-        traffic("node", nodes, phases, of_nodes),
-        verdict_rates(verdicts, of_verdicts),
-        Text("press q to quit", style="dim"),
+    wrong = all_problems(status, parts, reading.error)
+    wanted = len(wrong), len(services), len(nodes), len(verdicts)
+    of_problems, of_services, of_nodes, of_verdicts = allocate_rows(
+        wanted, height - _OVERHEAD_LINES - len(status["load_balancers"])
     )
+    hidden = (
+        f"{len(wrong) - of_problems} more problems: see gale-ctl cluster status; " if len(wrong) > of_problems else ""
+    )
+    load_balancers = load_balancer_table(status, in_brief=True)
+    load_balancers.expand = True
+    for column in load_balancers.columns:
+        column.no_wrap = True
+    tables = Group(
+        _line(summary(status)),
+        *(_line(line, "red") for line in wrong[:of_problems]),
+        load_balancers,
+        traffic("service", services, open_connections(reading.counted, "service"), {}, of_services, width),
+        traffic("node", nodes, open_connections(reading.counted, "node"), phases, of_nodes, width),
+        verdict_rates(verdicts, of_verdicts, width),
+    )
+    layout = Layout()
+    layout.split_column(Layout(tables), Layout(_line(f"{hidden}press q to quit", "red" if hidden else "dim"), size=1))
+    return layout
 
 
 def allocate_rows(wanted: Sequence[int], lines: int) -> list[int]:
     """Share the screen's lines equally among tables. The lines that a short table does not need go to the others."""
     given = list(wanted)
     for done, table in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        given[table] = min(wanted[table], max(_ROWS_MIN, lines // (len(wanted) - done)))
+        given[table] = min(wanted[table], max(1, lines // (len(wanted) - done)))
         lines -= given[table]
     return given
 
@@ -153,27 +191,62 @@ def all_problems(status: dict[str, Any], parts: Parts, poll_error: str) -> list[
     return [*filter(None, [poll_error]), *reason_lines, *problem_lines(status), *error_lines(others)]
 
 
-def traffic(kind: str, rows: Rows, phases: Mapping[str, str], most: int) -> Table:
+def open_connections(parts: Parts, kind: str) -> Mapping[str, int]:
+    """Sum the open connections of each service or node. There is no sum while one load balancer has no count."""
+    answered = [part for part in parts if not part["error"]]
+    total = Counter[str]()
+    if all(part["open_by_service"] for part in answered):
+        for part in answered:
+            total.update(part[f"open_by_{kind}"])
+    return total
+
+
+def traffic(
+    kind: str, rows: Rows, opened: Mapping[str, int], phases: Mapping[str, str], most: int, width: int
+) -> Table:
     """Lay out the `most` busiest services or nodes, with their rates summed over all load balancers."""
-    phase = ["phase"] if phases else []
-    right = (Column(name, justify="right") for name in TRAFFIC.values())
-    table = Table(_titled(kind, len(rows), most), *phase, *right, box=None)
-    for name in busiest(rows, "in_packets")[:most]:
+    columns = TRAFFIC | PACKET_RATES if width >= _PACKET_RATES_FROM else TRAFFIC
+    table = _table(_titled(kind, len(rows), most), [*(["phase"] if phases else []), "open", *columns.values()], width)
+    names = busiest(rows, "in_packets")[:most]
+    for name, bar in zip(names, _bars(rows, names, "in_packets", width), strict=True):
         rates = rows[name].get("per_s") or {}
-        cells = (amount(rates[key]) if key in rates else "" for key in TRAFFIC)
-        table.add_row(escape(name), *([in_colour(phases.get(name, "gone"))] if phases else []), *cells)
+        phase = [in_colour(phases.get(name, "gone"))] if phases else []
+        cells = (amount(rates[key]) if key in rates else "" for key in columns)
+        table.add_row(_line(name), *phase, amount(opened[name]) if name in opened else "", *cells, *bar)
     return table
 
 
-def verdict_rates(rows: Rows, most: int) -> Table:
+def verdict_rates(rows: Rows, most: int, width: int) -> Table:
     """Lay out the `most` busiest verdicts."""
-    counted = {name: row for name, row in rows.items() if row[PACKETS]}
-    right = (Column(name, justify="right") for name in ("packets/s", "packets total"))
-    table = Table(_titled("verdict", len(counted), most), *right, box=None)
-    for name in busiest(counted, PACKETS)[:most]:
-        rates = counted[name]["per_s"]
-        table.add_row(name, amount(rates[PACKETS]) if rates else "", f"{counted[name][PACKETS]:,}")
+    table = _table(_titled("verdict", len(rows), most), ["packets/s", "packets total"], width)
+    names = busiest(rows, PACKETS)[:most]
+    for name, bar in zip(names, _bars(rows, names, PACKETS, width), strict=True):
+        rates = rows[name]["per_s"]
+        table.add_row(name, amount(rates[PACKETS]) if rates else "", f"{rows[name][PACKETS]:,}", *bar)
     return table
+
+
+def _table(title: str, headings: Sequence[str], width: int) -> Table:
+    """Return a table as wide as the terminal, whose first column takes the space that the others leave."""
+    table = Table(Column(title, no_wrap=True, ratio=1), box=None, expand=True, header_style="reverse")
+    for heading in headings:
+        table.add_column(heading, justify="right", no_wrap=True, min_width=5)
+    if width >= _BARS_FROM:
+        table.add_column(
+            "share of packets", no_wrap=True, width=max(16, int(_BAR_SHARE * (width - _PACKET_RATES_FROM)))
+        )
+    return table
+
+
+def _bars(rows: Rows, names: Sequence[str], key: str, width: int) -> list[list[Bar]]:
+    """Return the last cell of each row, or no cell if the terminal is too narrow for bars."""
+    rates = {name: (row.get("per_s") or {}).get(key, 0.0) for name, row in rows.items()}
+    total = sum(rates.values()) or 1.0
+    return [[Bar(total, 0, rates[name], color="cyan")] if width >= _BARS_FROM else [] for name in names]
+
+
+def _line(text: str, style: str = "") -> Text:
+    return Text(" ".join(text.split()), style, no_wrap=True, overflow="ellipsis")
 
 
 def busiest(rows: Rows, key: str) -> Sequence[str]:

@@ -215,7 +215,7 @@ def _checked_node(
     proxy_ports = shared.proxy_ports(name, info.address, info.services)
 
     def target(check: Check) -> CheckTarget:
-        return CheckTarget(info.address, check, proxied=check.sends_data_to(proxy_ports))
+        return CheckTarget(info.address, check, proxy_version=check.header_version(proxy_ports))
 
     checks: dict[str, tuple[CheckTarget, ...]] = {key: (target(check),) for key, check in wanted.members.items()}
     if wanted.machine:

@@ -96,7 +96,7 @@ class ClosedPorts:
             closed = [(address, port) for address, port in wanted if port in known]
             wanted = closed[:1] or [(node.info.address, known[0])]
         checked = target.address, target.check.probed_port
-        causes = {checked: cause} if checked in wanted and (target.check.tcp or cause == REFUSED) else {}
+        causes = {checked: cause} if checked in wanted and (target.check.is_bare or cause == REFUSED) else {}
         return causes, [endpoint for endpoint in wanted if endpoint not in causes]
 
     def record_after_check(self, subject: Subject, target: CheckTarget, causes: Mapping[Endpoint, str]) -> None:

@@ -11,6 +11,8 @@ from gale.core.checks.check_plan import CheckPlan
 from gale.core.checks.tally import Subject
 from gale.core.state import ClusterState, Node, Phase
 
+LOOKUP_WAIT_MS = 15_000  # With host names, a node waits this much longer for its successors, which DNS has to name.
+
 
 class Retirement:
     """Retirement follows the delisted nodes until they have left."""
@@ -29,14 +31,16 @@ class Retirement:
     ) -> list[str]:
         """Add the nodes that should begin to drain now to `draining`, and return them.
 
-        A node waits for the joining nodes for at most `timeout_ms`, unless one of them has its address.
+        A node waits for joining nodes and new host names for at most `timeout_ms`, unless such a node has its address.
         """
         waiting = [node.info for node in retiring_nodes(state, plan) if node.info.id not in self.draining]
         successors = _joining_addresses(state, plan, failing) if waiting else set()
+        awaits_dns = bool(waiting and state.unanswered_hostnames)
+        timeout_ms += LOOKUP_WAIT_MS if state.shared.written.hostnames else 0
         started = []
         for info in waiting:
             overdue = now_ms - self._delisted_ms[info.id] > timeout_ms
-            if not successors or (overdue and info.address not in successors):
+            if not (successors or awaits_dns) or (overdue and info.address not in successors):
                 started.append(info.id)
         self.draining.update(started)
         return started

@@ -34,7 +34,7 @@ class CheckTarget(NamedTuple):
     source: str = ""  # It is set only for a data path (data_paths.py). Checks use this load balancer's IPv4 address.
     mode: str = "l4"
     service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
-    proxied: bool = False  # The server expects a PROXY header.
+    proxy_version: int = 0  # The server expects a PROXY header of this version, or none if it is 0.
 
     @property
     def is_data_path(self) -> bool:

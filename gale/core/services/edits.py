@@ -102,8 +102,10 @@ def find_node(state: ClusterState, node: str) -> NodeInfo | None:
     listed = next(
         (entry for entry in state.shared.nodes if entry.address and node in (entry.name, entry.address)), None
     )
-    if listed:
-        return NodeInfo(listed.name, listed.address, services=listed.services, named_only=listed.named_only)
+    if listed := listed or state.shared.written.by_hostname.get(node):
+        return NodeInfo(
+            listed.name, listed.address or listed.name, services=listed.services, named_only=listed.named_only
+        )
     known = state.nodes.get(node)
     if known is None or known.phase is Phase.LEFT:
         known = state.node_at(node) or known
@@ -114,6 +116,8 @@ def find_members(state: ClusterState, service: str, name: str) -> list[MemberSta
     """Return the members of a service that "NODE" or "NODE:PORT" stands for."""
     node, _, port = name.partition(":")
     names, configured = names_of(state, node), state.shared.by_name.get(service)
+    if answer := state.answers.get(state.shared.hostname_of(node)):
+        names = names.union(*(names_of(state, server.address) for server in answer.servers))
     members = state.members_of(configured) if configured else []
     on_node = (
         candidate
@@ -160,6 +164,9 @@ def _added(state: ClusterState, service: Service, member: Member, keys: Mapping[
 
 def _removed(state: ClusterState, service: Service, member: Member) -> Service:
     """Remove a member. Without a port, all members on that node go."""
+    if hostname := _resolved_from(state, service, member):
+        rule = f"it is an address of {hostname}: change that in DNS, drain the member, or remove the whole name"
+        raise InvalidKeyError("member", member.name, rule)
     service = _without(service, names_of(state, member.node), member.port)
     info = find_node(state, member.node)
     if info and member.port in (0, service.target_port) and _is_implicit_member(state, service, member.node):
@@ -172,8 +179,10 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
     names = names_of(state, member.node)
     info = find_node(state, member.node)
     named = _named(service, names, member.port)
-    on_target = member.port in (0, service.target_port)
-    unnamed = on_target and _is_implicit_member(state, service, member.node)
+    # An address from DNS has no entry that could be marked, so it is drained at all of its ports in the service.
+    is_resolved = bool(_resolved_from(state, service, member))
+    on_target = is_resolved or member.port in (0, service.target_port)
+    unnamed = is_resolved or (on_target and _is_implicit_member(state, service, member.node))
     if not (named or unnamed or (not on and names & {*service.drained_nodes})):
         members = join_some([entry.name for entry in state.members_of(state.shared.by_name[service.name])])
         raise InvalidKeyError("member", member.name, f"service {service.name} has no such member: it has {members}")
@@ -183,13 +192,25 @@ def _drained(state: ClusterState, service: Service, member: Member, on: bool) ->
     return replace(service, drained_nodes=_others(service.drained_nodes, names)) if on_target and not on else service
 
 
+def _resolved_from(state: ClusterState, service: Service, member: Member) -> str:
+    """Return the host name through which the service lists this member, or an empty string if there is none."""
+    info = find_node(state, member.node)
+    if info is None or _named(service, names_of(state, member.node), member.port):
+        return ""
+    hostnames = state.shared.hostnames_by_address.get(info.address, ())
+    on_port = (entry for entry in service.members if member.port in (0, entry.port or service.target_port))
+    return next((name for entry in on_port if (name := state.shared.hostname_of(entry.node)) in hostnames), "")
+
+
 def _is_implicit_member(state: ClusterState, service: Service, node: str) -> bool:
     """Return whether a node is a member of this version of the service without an entry of its own."""
     info, owner = find_node(state, node), owner_of(state, label(service))
-    private = [listed for listed in state.owners[owner].nodes if listed.address] if owner != FILE else []
+    private = [listed for listed in state.owners[owner].nodes if listed.agentless] if owner != FILE else []
     private = [listed for listed in private if not listed.services or service.name in listed.services]
     if info and private:  # The owner's own nodes take the place of all others.
-        return any(listed.name == info.id for listed in private) and service.takes_implicitly(info.id, info.address)
+        hostnames = state.shared.hostnames_by_address.get(info.address, ())
+        is_private = any(listed.name == info.id or listed.hostname in hostnames for listed in private)
+        return is_private and service.takes_implicitly(info.id, info.address)
     return info is not None and info.takes_implicitly(service)
 
 

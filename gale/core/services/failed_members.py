@@ -4,13 +4,14 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from gale.core.checks.causes import cause_of
-from gale.core.listed_nodes import nodes_to_show
+from gale.core.listed_nodes import info_of, nodes_to_show
 from gale.core.services.on_failure import MACHINE
 from gale.core.services.service import is_address
 from gale.core.state import DOWN, ClusterState, Node, Phase
 
 SILENT = "its gale-node is silent"
 ABSENT = "no gale-node of this name has checked in"
+UNRESOLVED = "its host name has no address"
 ELSEWHERE = "it fails the checks of other load balancers"
 
 
@@ -32,7 +33,8 @@ class FailedMember(NamedTuple):
     @property
     def cause(self) -> str:
         """Summarise the reason in a few fixed words."""
-        return {SILENT: "no heartbeat from gale-node", ABSENT: "no such node"}.get(self.reason) or cause_of(self.reason)
+        fixed = {SILENT: "no heartbeat from gale-node", ABSENT: "no such node", UNRESOLVED: "no address in DNS"}
+        return fixed.get(self.reason) or cause_of(self.reason)
 
 
 def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
@@ -72,11 +74,19 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
 
 
 def absent_members(state: ClusterState) -> Iterator[FailedMember]:
-    """Yield the members that name a node which nobody knows, as after a typing error."""
-    listed = state.shared.listed
-    for service in state.shared.services:
+    """Yield the members that name a node which nobody knows, as after a typing error, or a host name without
+    address."""
+    listed, written = state.shared.listed, state.shared.written
+    unresolved = {name for name in written.hostnames if name not in state.answers or not state.answers[name].servers}
+    for node in (entry for entry in written.by_hostname.values() if entry.hostname in unresolved):
+        served = (service for service in written.implicit_member_services if info_of(node, 0).takes_implicitly(service))
+        yield from (FailedMember(service.name, node.name, node.name, UNRESOLVED) for service in served)
+    for service in written.services:
         for name, members in service.by_node.items():
-            if name not in state.nodes and not (listed[name].address if name in listed else is_address(name)):
+            if hostname := written.hostname_of(name):
+                if hostname in unresolved:
+                    yield from (FailedMember(service.name, member.name, name, UNRESOLVED) for member in members)
+            elif name not in state.nodes and not (listed[name].address if name in listed else is_address(name)):
                 yield from (FailedMember(service.name, member.name, name, ABSENT) for member in members)
 
 

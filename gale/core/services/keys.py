@@ -249,6 +249,12 @@ def duration(value: object) -> int:
     return int(match[1]) * _UNITS_MS[match[2]]
 
 
+def duration_text(milliseconds: int) -> str:
+    """Write a duration in the largest unit that loses nothing, such as "90s" or "2h"."""
+    unit = max((unit for unit, size in _UNITS_MS.items() if milliseconds % size == 0), key=_UNITS_MS.__getitem__)
+    return f"{milliseconds // _UNITS_MS[unit]}{unit}"
+
+
 @lru_cache(maxsize=1_024)
 def _address(text: str) -> IPv4Address | IPv6Address | None:
     try:

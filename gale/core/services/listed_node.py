@@ -10,7 +10,9 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv6Address
 from typing import ClassVar
 
+from gale.core.names import is_name
 from gale.core.services.check import TCP, Check
+from gale.core.services.hostnames import host_name
 from gale.core.services.keys import (
     boolean,
     identifier,
@@ -33,6 +35,8 @@ PORT_ELSEWHERE = (
 def _address(value: object) -> str:
     if isinstance(value, str) and re.fullmatch(r"[^:]+:[0-9]+", value):
         raise ValueError(f"write the address alone, because {PORT_ELSEWHERE}")
+    if isinstance(value, str) and re.fullmatch(r"[\w.-]*[A-Za-z][\w.-]*", value):
+        raise ValueError('not an IPv4 address; write e.g. "192.168.1.2", or use the key hostname for a name')
     return node_address(value)
 
 
@@ -57,7 +61,7 @@ class ListedNode:
     ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
 
     name: str = key(identifier, "")
-    # If this is empty, the node runs gale-node, which supplies the rest. Both checks must then pass.
+    # Without this and `hostname`, the node runs gale-node, which supplies the rest. Both checks must then pass.
     address: str = key(_address, "")
     weight: int = key(number(1, 1_000), 1)
     services: tuple[str, ...] = key(list_of(identifier, 64), ())  # If this is empty, the node serves all services.
@@ -65,6 +69,13 @@ class ListedNode:
     address6: str = key(own_address6, "")
     backup: bool = key(boolean, False)
     named_only: bool = False  # It takes part only in services that list it in their `nodes`.
+    # The entry stands for one node at each address of this name (core/dns/).
+    hostname: str = key(host_name, "", since=(0, 5))
+
+    @property
+    def agentless(self) -> bool:
+        """Return whether the entry describes servers, and does not just add a check to a node with gale-node."""
+        return bool(self.address or self.hostname)
 
     @property
     def member_check(self) -> Check | None:
@@ -77,6 +88,12 @@ class ListedNode:
         return check if self.address and (check.needs_port or check.drain_status) else None
 
     def validated(self) -> "ListedNode":
+        if self.hostname:
+            for name, value in (("address", self.address), ("address6", self.address6)):
+                require(not value, name, value, "with hostname, the addresses come from DNS: leave one of them out")
+            rule = "missing: this host name is not a valid name for a node, so the entry needs one of its own"
+            require(self.name or is_name(self.hostname), "name", None, rule)
+            return replace(self, name=self.name or self.hostname)
         if not self.address:
             rule = "write the node's address; only a node with gale-node needs none, and has a name and a check"
             require(self.name and self.check, "address", None, f"missing: {rule}")
@@ -87,8 +104,8 @@ class ListedNode:
 
     def __str__(self) -> str:
         """Describe the node for `gale-ctl config`."""
-        if not self.address:
+        if not self.agentless:
             return f"with gale-node; check {self.check}"
-        addresses = " ".join(filter(None, (self.address, self.address6)))
+        addresses = " ".join(filter(None, (self.hostname, self.address, self.address6)))
         weight = f"{self.weight}, backup" if self.backup else str(self.weight)
         return f"{addresses}; weight {weight}; services {','.join(self.services) or 'all'}; check {self.check or TCP}"

@@ -80,7 +80,8 @@ def _addressed_as(service: Service, before: Service) -> Service:
     """Return the service with the former addressing, as far as that suits what clients connect to now."""
     if service.mode == before.mode == "l4":
         with_header = before.proxy_protocol and "udp" not in service.protocols
-        return replace(service, target_port=before.target_port, proxy_protocol=with_header)
+        version = before.proxy_version if with_header else 0
+        return replace(service, target_port=before.target_port, proxy_protocol=with_header, proxy_version=version)
     listens_alike = (before.port, before.ports, before.protocols) == (service.port, service.ports, service.protocols)
     if not listens_alike or before.addresses not in ((), service.addresses):
         return service

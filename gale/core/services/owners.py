@@ -14,6 +14,7 @@ from typing import Any
 from gale.core.access.networks import network_batches, networks
 from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Configure
+from gale.core.dns.expansion import expanded, in_use
 from gale.core.legacy import NO_CONFIG_YET
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, Revision, joined
@@ -125,7 +126,7 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
     if after.health != before.health:
         changed[HEALTH] = _describe_change(before.health, after.health)
         undo = replace(undo, health=before.health)
-    return Preview(owners, shared, changed, undo)
+    return Preview(owners, expanded(shared, state.answers, state.shared), changed, undo)
 
 
 def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
@@ -233,7 +234,7 @@ def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]
     """
     default_addresses = shared.default_addresses or file.default_addresses
     services: list[Service] = []
-    owners_nodes = [node for node in shared.nodes if node.address] if shared is not file else []
+    owners_nodes = [node for node in shared.nodes if node.agentless] if shared is not file else []
     for service in shared.services:
         nodes = service.nodes
         own = [] if nodes else [node for node in owners_nodes if not node.services or service.name in node.services]
@@ -247,7 +248,7 @@ def _resolved(shared: SharedConfig, file: SharedConfig) -> Iterator[SharedEntry]
     yield from shared.floating
     resolved = SharedConfig(services=tuple(services))
     for node in shared.nodes:
-        if shared is file or not node.address:
+        if shared is file or not node.agentless:
             yield node
         else:
             names = tuple(dict.fromkeys(service.name for service in resolved.services_naming(node.name, node.address)))
@@ -316,6 +317,7 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
         if len(lines) > EVENTS_MAX:
             draft.record("configuration", "configured", "changed", f"{cause}; {len(lines) - EVENTS_MAX} more entries")
     draft.owners = preview.owners
+    draft.answers = in_use(preview.shared, state.answers)
     draft.history = tuple(history)
     # The Reference is the configuration in force.
     draft.put_reference(Reference(preview.shared, state.enforced))

@@ -15,9 +15,11 @@ from typing import NamedTuple
 from gale.core.access.networks import AccessList, allowed_networks, networks, summary
 from gale.core.services.address_ranges import RANGES_MAX, address_range, bounds, extent
 from gale.core.services.check import TCP, Check
+from gale.core.services.hostnames import DNS_PREFIX, host_name
 from gale.core.services.keys import (
     boolean,
     duration,
+    duration_text,
     from_table,
     identifier,
     ipv4_address,
@@ -27,6 +29,7 @@ from gale.core.services.keys import (
     number,
     one_of,
     port_number,
+    read_key,
     require,
     service_address,
     string,
@@ -38,7 +41,10 @@ from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 
 NODES_MAX = 1_000  # One service may list this many nodes.
 OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
-KEEP, RESET = "keep", "reset"  # values of `on_failure`
+KEEP, RESET = "keep", "reset"  # values of `on_failure` and `on_recovery`
+PRIORITY_MAX = 1_000
+# At 1,000 ticks a second, this is just below half of the range of a flow's 32-bit timestamp.
+IDLE_TIMEOUT_MAX_MS = 24 * 86_400_000
 read_check = table(Check)
 
 
@@ -52,6 +58,8 @@ def is_address(node: str) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _node_name(text: str) -> str:
+    if text.startswith(DNS_PREFIX):
+        return DNS_PREFIX + host_name(text.removeprefix(DNS_PREFIX))
     return node_address(text) if is_address(text) else identifier(text)
 
 
@@ -59,12 +67,14 @@ def _node_name(text: str) -> str:
 class Member:
     """A Member is a node's part in one service."""
 
-    node: str = key(lambda value: _node_name(string(value)))  # its name, or its IPv4 address
+    node: str = key(lambda value: _node_name(string(value)))  # a name, an IPv4 address, or "dns+HOST"
     port: int = key(port_number, 0)  # 0 stands for the service's target port.
     weight: int = key(number(1, 1_000), 0)  # 0 stands for the node's weight.
     backup: bool = key(boolean, False)
     check: Check | None = key(read_check, None)  # This replaces the service's check.
     drain: bool = key(boolean, False)  # The member gets no new flows.
+    # The healthy members with the lowest number get all new flows. If this is 0, a backup has priority 1.
+    priority: int = key(number(0, PRIORITY_MAX), 0, since=(0, 5))
 
     @property
     def name(self) -> str:
@@ -77,7 +87,8 @@ class Member:
         """Describe the member for hashes and differences. See Check.text for `unredacted`."""
         weight = self.weight and f"weight {self.weight}"
         check = self.check and f"check {check_text(self.check, unredacted)}"
-        words = self.name or "[]", weight, self.backup and "backup", self.drain and "drain", check
+        priority = self.priority and f"priority {self.priority}"
+        words = self.name or "[]", weight, self.backup and "backup", priority, self.drain and "drain", check
         return " ".join(str(word) for word in words if word)
 
 
@@ -85,7 +96,14 @@ NO_MEMBERS = (Member(""),)  # This stands for `nodes = []`, because an empty tup
 
 
 def read_member(written: object) -> Member:
-    """Read a member, which is written as a table, as "NODE" or as "NODE:PORT"."""
+    """Read a member, which is written as a table, as "NODE" or as "NODE:PORT".
+
+    In a table, `hostname = "HOST"` is another way to write `node = "dns+HOST"`.
+    """
+    if isinstance(written, dict) and "hostname" in written:
+        require("node" not in written, "hostname", written["hostname"], "write either node or hostname")
+        others = {name: value for name, value in written.items() if name != "hostname"}
+        written = {"node": DNS_PREFIX + read_key("hostname", host_name, written["hostname"]), **others}
     if not isinstance(written, str):
         return from_table(Member, written)
     node, colon, port = written.partition(":")
@@ -156,13 +174,19 @@ class Service:
     # If this is empty, every node that serves the service is a member.
     nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
     check: Check | None = key(read_check, None, since=(0, 4))  # This is the check of each member.
-    balance: str = key(one_of("hash", "least_connections"), "hash", since=(0, 4))
+    balance: str = key(one_of("hash", "least_connections", "round_robin"), "hash", since=(0, 4))
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
+    log: bool = key(boolean, False, since=(0, 5))  # Each connection leaves a record in the connection log.
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
+    proxy_version: int = key(number(1, 2), 0, since=(0, 5))  # 0 stands for version 2.
     # This says what a failed check does to open connections. If it is empty, they are reset, unless the member's port
     # merely refuses new connections.
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
+    # With "reset", a backup's connections end as soon as a member with a better priority gets the new ones.
+    on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
+    # A flow ends after this long without a packet. With 0, the timeouts of bpf/flow_timeout.h apply.
+    idle_timeout_ms: int = key(duration, 0, since=(0, 5))
     # These three make exceptions for single nodes, so that a service without `nodes` still takes every new node.
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
     except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
@@ -181,6 +205,7 @@ class Service:
         at_once = 'write "1s" to "1h", or "0s" to give nodes their whole share at once'
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
         self._require_l4()
+        self._require_flows()
         port, ports = self._ports()
         self._require_members(self.target_port or port, bool(ports))
         return replace(
@@ -190,18 +215,33 @@ class Service:
             target_port=self.target_port or port,
             addresses=tuple(sorted(self.addresses)),
             protocols=tuple(sorted(protocols)),
+            proxy_version=0 if self.proxy_version == 2 else self.proxy_version,
         )
 
     def _require_l4(self) -> None:
         """Refuse the keys that work only in mode l4, or only without certain other keys."""
         if self.balance != "hash":
-            require(self.mode == "l4", "balance", self.balance, f"{self.mode} does not count connections: use mode l4")
+            require(self.mode == "l4", "balance", self.balance, f"{self.mode} keeps no table of flows: use mode l4")
             rule = 'affinity = "client" picks the node by itself: leave one of them out'
             require(self.affinity == "none", "balance", self.balance, rule)
+        rule = "has no effect without proxy_protocol = true: set that too, or leave this out"
+        require(self.proxy_protocol or self.proxy_version != 1, "proxy_version", 1, rule)
         if self.proxy_protocol:
             rule = f"in {self.mode} nodes see the client's address already: leave it out, or use mode l4"
             require(self.mode == "l4", "proxy_protocol", True, rule)
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
+        if self.log:
+            require(self.mode == "l4", "log", True, f"{self.mode} does not track connections: use mode l4")
+
+    def _require_flows(self) -> None:
+        """Check the keys that end flows, which only mode l4 keeps."""
+        rule = f"{self.mode} does not track connections: leave it out, or use mode l4"
+        require(self.on_recovery == KEEP or self.mode == "l4", "on_recovery", self.on_recovery, rule)
+        if idle_ms := self.idle_timeout_ms:
+            written = duration_text(idle_ms)
+            require(self.mode == "l4", "idle_timeout", written, rule)
+            is_valid = idle_ms % 1_000 == 0 and idle_ms <= IDLE_TIMEOUT_MAX_MS
+            require(is_valid, "idle_timeout", written, 'write whole seconds from "1s" to "24d"')
 
     def _ports(self) -> tuple[int, tuple[str, ...]]:
         """Return the main port, which may have a target port, and the other ports.
@@ -235,7 +275,12 @@ class Service:
     @property
     def addressing(self) -> tuple[object, ...]:
         """Return the keys that say how packets reach a member, and that its server has to be set up for."""
-        return self.mode, self.tunnel, self.target_port, self.proxy_protocol
+        return self.mode, self.tunnel, self.target_port, self.header_version
+
+    @property
+    def header_version(self) -> int:
+        """Return the version of the PROXY header that connections begin with, or 0 if they have none."""
+        return (self.proxy_version or 2) if self.proxy_protocol else 0
 
     def own_port(self, member: Member) -> int:
         """Return a member's own port, or 0 if it serves on the target port."""
@@ -248,7 +293,8 @@ class Service:
         connections.
         """
         check = member.check or self.check
-        if not check and ("tcp" in self.protocols or (default_check and not default_check.needs_port)):
+        suits_udp = default_check and (default_check.udp or not default_check.needs_port)
+        if not check and ("tcp" in self.protocols or suits_udp):
             check = default_check or (TCP if self.own_port(member) else None)
         return _check_on_port(check, member.port or self.target_port) if check else None
 

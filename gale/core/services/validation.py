@@ -5,12 +5,13 @@ lb.toml, the API and the log all apply these rules.
 
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 
 from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.address_ranges import RANGED_MAX, overlap
 from gale.core.services.change import SERVICES_MAX
+from gale.core.services.hostnames import DNS_PREFIX, HOSTNAMES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.ports import ranges
@@ -52,7 +53,9 @@ def validate_config(
     def is_changed(entry: SharedEntry) -> bool:
         return label(entry) in changed
 
+    shared = shared.written
     for kind, count, maximum in (
+        ("hostname", len(shared.hostnames), HOSTNAMES_MAX),
         ("service", len(shared.services), SERVICES_MAX),
         ("floating_address", len(shared.floating), FLOATING_MAX),
         ("node", len(shared.listed), MAX_NODES),
@@ -74,15 +77,17 @@ def validate_config(
             taken.update(dict.fromkeys(_claim_endpoints(service, taken, reserved, routed), user))
             for name in () if reserved.agents else service.by_node:
                 rule = (
-                    "no [[node]] has this name, and gale does not resolve host names: write the server's IPv4 address;"
-                    " nodes with gale-node need the table [private_interface]"
+                    f"no [[node]] has this name: write the server's IPv4 address, or {DNS_PREFIX}{name} for a host"
+                    " name; nodes with gale-node need the table [private_interface]"
                 )
-                require(name in shared.listed or is_address(name), "nodes", name, rule)
+                require(name in shared.listed or is_address(name) or shared.hostname_of(name), "nodes", name, rule)
         _ = service.unredacted_pairs  # Fill the cache in this step, so that computing the hash later is quick.
         yield
     seen: dict[tuple[str, str], ListedNode] = {}
     numbers = len(shared.listed)
     implied = [node for node in shared.listed.values() if label(node) not in shared.entries]
+    stand_ins = _with_stand_ins(shared)
+    implied += [node for node in stand_ins.nodes if node.name.startswith(DNS_PREFIX)]
     for node in (*sorted(shared.nodes, key=is_changed), *implied):
         declared = label(node) in shared.entries
         with within(describe(node if declared else shared.services_naming(node.name, node.address)[0])):
@@ -91,10 +96,20 @@ def validate_config(
                     raise InvalidKeyError(
                         key, value, f"{describe(duplicate).rstrip(': ')} has it too: list each node once"
                     )
-            numbers += _validate_node(shared, node)
+            numbers += _validate_node(stand_ins, stand_ins.listed[node.name] if node.hostname else node)
         yield
     rule = f"there are {numbers} nodes and members with their own port, and the limit is {MAX_NODES}"
     require(numbers <= MAX_NODES, "node", None, rule)
+
+
+def _with_stand_ins(shared: SharedConfig) -> SharedConfig:
+    """Return the configuration with one node for each use of a host name, to which the rules of nodes apply."""
+    if not shared.hostnames:
+        return shared
+    nodes = [replace(node, hostname="", address=f"+{node.name}") if node.hostname else node for node in shared.nodes]
+    members = (DNS_PREFIX + name for name in shared.hostnames)
+    nodes += (ListedNode(name, name, named_only=True) for name in members if shared.services_naming(name, name))
+    return replace(shared, nodes=tuple(nodes))
 
 
 def _validate_node(shared: SharedConfig, node: ListedNode) -> int:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from gale.core.hosts import Host, fixed_addresses, unassigned_address_warning
 from gale.core.listed_nodes import info_of
 from gale.core.services.edits import join_some
+from gale.core.services.hostnames import DNS_PREFIX
 from gale.core.services.ports import ranges
 from gale.core.services.service import Service, is_address
 from gale.core.shared_config import SharedConfig, table_of
@@ -55,10 +56,10 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
     for new in after.services:
         known = before.by_name[new.name].by_node if new.name in before.by_name else {}
         for name in (name for name in new.by_node if name not in known and not is_address(name)):
-            if name not in new_nodes.by_name and name not in state.nodes:
+            if name not in new_nodes.by_name and name not in state.nodes and not after.hostname_of(name):
                 lines.append(
-                    f"service {new.name}: no node is called {name}, and gale does not resolve host names: write the"
-                    " server's IPv4 address, unless a gale-node with this name will check in"
+                    f"service {new.name}: no node is called {name}: write the server's IPv4 address, or"
+                    f" {DNS_PREFIX}{name} for a host name, unless a gale-node with this name will check in"
                 )
         yield
     kept = {address for floating in after.floating for address in floating.identifying_addresses}

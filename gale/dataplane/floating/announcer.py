@@ -307,8 +307,9 @@ def active_addresses(returns: BpfMap, directory: Directory) -> Iterator[list[str
         addresses = []
         for index in indexes:
             word, number = words[index], listeners[index]
-            is_flow = number in not_found and flags_of(word) & used_flag
-            if is_flow and not is_port_reusable(word, PROTOCOLS[entries[number].protocol], now):
+            if number not in not_found or not flags_of(word) & used_flag:
+                continue
+            if not is_port_reusable(word, PROTOCOLS[entries[number].protocol], now, entries[number].idle_timeout_s):
                 not_found.remove(number)
                 addresses.append(entries[number].address)
         yield addresses

@@ -7,21 +7,25 @@ them. In l2 and l3 only the connections in moved slots are known, and they are o
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from typing import TypeVar
 
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
+from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.runner import PAUSE_S, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
+
+T = TypeVar("T")
 
 _NO_L4 = "no service uses mode l4: flows of l2 and l3 cannot be listed, because nodes reply to clients directly"
 
@@ -35,6 +39,7 @@ class FlowAdmin:
         self.tables = tables
         self._pinned = pinned
         self.ender = FlowEnder(tables)
+        self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False
@@ -108,7 +113,7 @@ class FlowAdmin:
         """Count the chosen flows of all modes by service, protocol, node and state."""
         counts = Counter[Row]()
         async with self._reading:
-            async for batch in in_slices(self._pinned.count(choice, jiffies.now()), PAUSE_S):
+            async for batch in self._read(self._pinned.count(choice, jiffies.now())):
                 counts += batch
             if self.tables.has_l4:
                 counts += await self._count_l4(choice)
@@ -145,8 +150,21 @@ class FlowAdmin:
         wanted = flow_filter(choice, tables.maps.directory, tables.generation)
         listeners = wanted.listeners & tables.own_listeners(choice.held)
         wanted = replace(wanted, listeners=listeners, sources=tables.own_sources(choice.held))
-        async for part in in_slices(table_slices(tables.program.maps["returns"]), PAUSE_S):
+        async for part in self._read(table_slices(tables.program.maps["returns"])):
             yield part, matching_flows(part, wanted, now)
+
+    def _read(self, parts: Iterator[T]) -> AsyncIterator[T]:
+        """Read a table in time slices. Raises DataplaneError once newer programs have replaced these tables."""
+
+        def while_current() -> Iterator[T]:
+            while not self._has_successor:
+                part = next(parts, None)
+                if part is None:
+                    return
+                yield part
+            raise DataplaneError("the programs were replaced while their flows were being read: try again")
+
+        return in_slices(while_current(), PAUSE_S)
 
     def _current_node(self) -> Callable[[int, int], int | None]:
         """Return a function that maps a node's number and generation to that number, or to None if the node is gone."""

@@ -120,7 +120,12 @@ class FlowClassifier:
         if has_changes:
             self._explain_departures(rules)
         self._decisions.clear()
-        if has_changes or rules.newly_failed(before) or rules.may_move_udp(before, self._staying):
+        if (
+            has_changes
+            or rules.newly_failed(before)
+            or rules.may_end_backups(before)
+            or rules.may_move_udp(before, self._staying)
+        ):
             self._staying.clear()  # The scan finds them again.
             return True
         return False
@@ -161,7 +166,8 @@ class FlowClassifier:
     def service(self, listener: int) -> str:
         """Name the service of a listener, even if it was removed."""
         directory = self._tables.maps.directory
-        return directory.service_of(directory.entries[listener]) or self._former_services.get(listener, "")
+        entry = directory.entries.get(listener)
+        return (entry and directory.service_of(entry)) or self._former_services.get(listener, "")
 
     def endings(self, part: TableSlice, now: int, checks_clients: bool) -> dict[int, EndCause]:
         """Return the index of each flow that must end, with the cause.

@@ -9,14 +9,15 @@ at that moment, so one scan serves all requests that have come since the last on
 
 Every load balancer does this by itself, so the copies of a floating address's flows are removed too. The holder of the
 address resets and records them. The others also send the client a late reset, because the address may have no holder at
-that moment.
+that moment. Only the holder can see that a connection is idle (idle.py), so it tells the others about those.
 """
 
 import asyncio
 import socket
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -28,6 +29,7 @@ from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.client_resets import ClientResets, Destination
 from gale.dataplane.flows.entry_state import flags, flags_of, generation_of
+from gale.dataplane.flows.idle import IdleSearch, tcp_timeouts_s
 from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
 from gale.dataplane.flows.server_resets import Server, ServerResets
 from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
@@ -82,6 +84,10 @@ class FlowEnder:
         self.servers = ServerResets(self._holds_source)
         self._kills: list[_Kill] = []
         self.scans = Job(self._scan, retry_s=RETRY_S)
+        self.idle_scans = Job(self._scan_idle, retry_s=RETRY_S)
+        self._idle_directory: Directory | None = None  # The idle scans are planned for these listeners.
+        self._idle_timeouts_s: Mapping[int, int] = {}
+        self._is_swapping = False
         self._late_scan_s: float | None = None  # when the extra scan for late copies is due
         self._clients_until_s: float | None = None  # Scans look up clients until one of them has begun after this time.
         self._log_limiter = LogRateLimiter("further ended flows were not logged: see gale-ctl flows resets")
@@ -101,8 +107,13 @@ class FlowEnder:
         for number, node in left_behind.items():
             self._classifier.node_changed(number, node)
 
+    @property
+    def classifier(self) -> FlowClassifier:
+        return self._classifier
+
     def close(self) -> None:
         self.scans.stop()
+        self.idle_scans.stop()
         self._clients.close()
         self.servers.close()
 
@@ -135,6 +146,27 @@ class FlowEnder:
             self._request(after_s=max(0.0, self.scans.ended_s + BAN_SCAN_PAUSE_S - now_s))
         self._log_limiter.settle(int(time.monotonic() * 1_000))
         self.scans.start()
+        self._plan_idle_scans()
+
+    def _plan_idle_scans(self) -> None:
+        """Ask for a scan if an `idle_timeout` has changed. Each scan then asks for the next one."""
+        directory = self._tables.maps.directory
+        if self._is_started and directory is not self._idle_directory:
+            self._idle_directory = directory
+            before, self._idle_timeouts_s = self._idle_timeouts_s, tcp_timeouts_s(directory)
+            if self._idle_timeouts_s != before:
+                self.idle_scans.request()
+        self.idle_scans.start()
+
+    @contextmanager
+    def swapping(self) -> Iterator[None]:
+        """End no idle connections while new programs take over, because their packets may not update these tables."""
+        self._is_swapping = True
+        try:
+            yield
+        finally:
+            self._is_swapping = False
+            self.idle_scans.request()
 
     async def kill(self, choice: FlowChoice, cause: str) -> int:
         """End the flows that an operator has chosen, and return their number. Raises DataplaneError."""
@@ -198,6 +230,27 @@ class FlowEnder:
             self._clients_until_s = None
         self._classifier.scanned(began_s)
 
+    def _scan_idle(self) -> WaitingSteps[None]:
+        """Go through the table once, and end the TCP connections whose `idle_timeout` has passed."""
+        tables, timeouts_s = self._tables, self._idle_timeouts_s
+        if not timeouts_s or not tables.has_l4:
+            return
+        search, scan = IdleSearch(tables, timeouts_s), _Scan([], checks_clients=False)
+        try:
+            for part in table_slices(tables.program.maps["returns"]):
+                self._plan_idle_scans()
+                if self._is_swapping:
+                    return
+                if tables is not self._tables or timeouts_s != self._idle_timeouts_s:
+                    self.idle_scans.request()
+                    return
+                if endings := search.endings(part):
+                    yield from self._end(tables, part, endings, {}, scan)
+                yield None
+        finally:
+            self._log(scan)
+        self.idle_scans.request(after_s=search.pause_s())
+
     def _end_slice(self, part: TableSlice, scan: _Scan) -> WaitingSteps[None]:
         """End the flows in one slice that the classifier or an operator has chosen."""
         tables, now = self._tables, jiffies.now()
@@ -207,10 +260,23 @@ class FlowEnder:
             for index, _ in matching_flows(part, wanted, now):
                 endings[index] = EndCause(Reason.OPERATOR, kill.cause)
                 requests[index] = kill
-        indexes = list(endings)
+        if endings:
+            yield from self._end(tables, part, endings, requests, scan)
+
+    def _end(
+        self,
+        tables: FlowTables,
+        part: TableSlice,
+        endings: Mapping[int, EndCause],
+        requests: Mapping[int, _Kill],
+        scan: _Scan,
+    ) -> WaitingSteps[None]:
+        """End these flows of a slice. `requests` has the operator's request for those that one has chosen."""
+        indexes, now = list(endings), jiffies.now()
         is_own = cache(tables.is_own)
         for first in range(0, len(indexes), KILLED_AT_ONCE):
-            for index in tables.kill(part, indexes[first : first + KILLED_AT_ONCE]):
+            reasons = {index: endings[index].reason for index in indexes[first : first + KILLED_AT_ONCE]}
+            for index in tables.kill(part, reasons):
                 own = self._finish(part.entry(index), endings[index], is_own, now, scan)
                 if own and index in requests:
                     requests[index].count += 1
@@ -227,8 +293,10 @@ class FlowEnder:
         source_number = getattr(entry, "source", 0)
         own = is_own(entry.listener, source_number)
         node = classifier.node(entry.number, generation_of(entry.word))
-        state = state_of(entry.word, entry.protocol, now)
-        is_connected = _is_connected(entry, now)
+        state = state_of(entry.word, entry.protocol, now, listener.idle_timeout_s)
+        is_connected = _is_connected(entry, state)
+        if ending.reason is Reason.IDLE_TIMEOUT and tables.share_kill and listener.floating and node.address:
+            tables.share_kill(entry, node.address)
         if is_connected:
             address = node.address6 if ":" in listener.address else node.address
             if address and (source := tables.source(listener, source_number)):
@@ -260,7 +328,7 @@ class FlowEnder:
                 log.info("flows ended", reason=str(reason), service=service, node=node, flows=count, cause=cause)
 
 
-def _is_connected(entry: Any, now: int) -> bool:
+def _is_connected(entry: Any, state: str) -> bool:
     """Decide whether either end may still have a TCP connection for this flow.
 
     That includes an established flow that has timed out, because it continues with its next packet.
@@ -268,5 +336,5 @@ def _is_connected(entry: Any, now: int) -> bool:
     bits, flag = flags_of(entry.word), flags()
     if entry.protocol != PROTOCOL_TCP or bits & flag["ended"]:
         return False
-    is_answered = bits & flag["answered"] and state_of(entry.word, entry.protocol, now) == "opening"
+    is_answered = bits & flag["answered"] and state == "opening"
     return bool(bits & flag["established"] or is_answered)

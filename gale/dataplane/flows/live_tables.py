@@ -4,12 +4,16 @@ With floating addresses the tables also hold copies of other load balancers' flo
 which flows are this load balancer's own.
 """
 
+import math
 import struct
 import time
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
+from gale.core.connection_log import ENDING_NUMBERS
+from gale.core.flow_rules import Reason
 from gale.core.view import View
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.sources import numbered_sources
@@ -24,8 +28,8 @@ from gale.linux.bpf.test_run import run_program
 
 KILLED_AT_ONCE = 16
 """One run of the program removes at most this many flows. It is KILLS_PER_FRAME of bpf/kill.c."""
-_CHOICE = struct.Struct("=QII")
-"""This names one flow for bpf/kill.c: its state word, its index, and a field for the result."""
+_CHOICE = struct.Struct("=QIHH")
+"""This names one flow for bpf/kill.c: its state word, its index, its ending, and a field for the result."""
 _FRAME_HEAD = bytes(14)
 _ADDRESS = 16  # bytes
 _GRACE_NS = 2_000_000_000
@@ -53,6 +57,8 @@ class FlowTables:
     maps: Maps
     settings: DataplaneSettings
     view: Callable[[], View] = View
+    share_kill: Callable[[Any, str], None] | None = None
+    """With floating addresses, this is FlowTransfer.share_kill."""
 
     @property
     def has_l4(self) -> bool:
@@ -99,6 +105,15 @@ class FlowTables:
             not source or self._forwards(self.program.maps["sources"][source].floating)
         )
 
+    def held_s(self, listener: int, source: int) -> float:
+        """Return for how long a flow's replies have been coming to this load balancer, or 0 if they go to another."""
+        floating = self.program.maps["sources"][source].floating if source else 0
+        floating = floating or self.maps.directory.entries[listener].floating
+        if floating in (0, ROUTED):
+            return math.inf
+        lease, now_ns = self.program.maps["leases"][floating], time.monotonic_ns()
+        return float((now_ns - lease.since) / 1e9 if now_ns < lease.until else 0)
+
     def source(self, listener: ListenerEntry, number: int) -> str:
         """Return the address that the node of a flow sees as its client's, or an empty text if it is unknown.
 
@@ -115,14 +130,17 @@ class FlowTables:
         """Tell whether replies to this source address come to this load balancer."""
         return receives_traffic(self._floating_of_source.get(packed(address), 0), self.program.maps.get("leases"))
 
-    def kill(self, part: TableSlice, indexes: list[int]) -> list[int]:
-        """Remove these flows of a slice from both tables, and return the indexes of those that were still there."""
-        request = b"".join(_CHOICE.pack(part.words[index], part.first + index, 0) for index in indexes)
+    def kill(self, part: TableSlice, reasons: Mapping[int, Reason]) -> list[int]:
+        """Remove the flows with these indexes in a slice from both tables, and return those that were still there."""
+        request = b"".join(
+            _CHOICE.pack(part.words[index], part.first + index, ENDING_NUMBERS[reason], 0)
+            for index, reason in reasons.items()
+        )
         try:
             result = run_program(self.program.fds[KILL_PROGRAM], _FRAME_HEAD + request).packet[len(_FRAME_HEAD) :]
         except OSError as error:
             raise DataplaneError(f"{KILL_PROGRAM} cannot be run: {error.strerror}") from error
-        return [index for index, (*_, killed) in zip(indexes, _CHOICE.iter_unpack(result), strict=True) if killed]
+        return [index for index, (*_, killed) in zip(reasons, _CHOICE.iter_unpack(result), strict=True) if killed]
 
     def _numbers_of(self, addresses: Set[str]) -> set[int]:
         return {number for number, address in enumerate(self.settings.floating, start=1) if address.name in addresses}

@@ -116,8 +116,19 @@ class EntryConverter:
 class TableMigration:
     """A TableMigration copies one table, `flows` or `returns`, in one or more runs."""
 
-    def __init__(self, old: BpfMap, new: BpfMap, program: Program, changes: FingerprintChanges | None = None) -> None:
-        """`program` is the new packet path. `changes` is None if it has the same secrets as the old one."""
+    def __init__(
+        self,
+        old: BpfMap,
+        new: BpfMap,
+        program: Program,
+        changes: FingerprintChanges | None = None,
+        idle_timeouts_s: Mapping[int, int] | None = None,
+    ) -> None:
+        """`program` is the new packet path. `changes` is None if it has the same secrets as the old one.
+
+        `idle_timeouts_s` has the `idle_timeout` of each listener that has one.
+        """
+        self._idle_timeouts_s = idle_timeouts_s or {}
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
         self._converter = EntryConverter(old.Leaf, new.Leaf)
@@ -179,7 +190,7 @@ class TableMigration:
             if current == before:
                 continue
             self._snapshot[start] = current
-            changed = list(self._changed(before, current))
+            changed = list(self._changed(start, before, current))
             converted = self._converter.array(current, size) if len(changed) > _MANY else None
             for index in changed:
                 self._withdraw(start + index, before, index)
@@ -188,8 +199,11 @@ class TableMigration:
                 else:
                     yield start + index, self._convert(current, index)
 
-    def _changed(self, before: bytes, current: bytes) -> Iterator[int]:
-        """Yield the indexes of the entries of a slice that have changed in more than the time of their last packet."""
+    def _changed(self, first: int, before: bytes, current: bytes) -> Iterator[int]:
+        """Yield the indexes of the entries of a slice that have changed in more than the time of their last packet.
+
+        The copies of the other entries get that time here. `first` is the index at which the slice begins.
+        """
         size = self._old.size
         for block in range(0, len(current), _BLOCK_ENTRIES * size):
             block_end = min(block + _BLOCK_ENTRIES * size, len(current))
@@ -197,8 +211,22 @@ class TableMigration:
                 continue
             for start in range(block, block_end, size):
                 entry, previous = current[start : start + size], before[start : start + size]
-                if entry != previous and self._without_timestamp(entry) != self._without_timestamp(previous):
+                if entry == previous:
+                    continue
+                if self._without_timestamp(entry) != self._without_timestamp(previous):
                     yield start // size
+                elif (copy := self._copied.get(first + start // size)) is not None:
+                    self._carry_timestamp(copy, previous, entry)
+
+    def _carry_timestamp(self, copy: int, previous: bytes, entry: bytes) -> None:
+        """Give a copy the time of its old entry's last packet, unless the new programs have seen a packet since.
+
+        Otherwise an active flow would seem to have been idle since the first run, and `idle_timeout` could end it.
+        """
+        old, new = self._old.leaf.word.offset, self._new.leaf.word.offset
+        stamp = self._new.raw(copy)[new : new + WORD // 2]
+        if stamp == previous[old : old + WORD // 2]:
+            stamp[:] = entry[old : old + WORD // 2]
 
     def _without_timestamp(self, entry: bytes) -> bytes:
         """Return an entry without the time of its last packet, which is the lower half of the state word."""
@@ -222,7 +250,8 @@ class TableMigration:
         gone, must not take that entry from a live flow.
         """
         has_node = not is_ipv6(bytes(path.client)) or (path.number, generation_of(path.word)) in (self._changes or {})
-        return has_node and not is_port_reusable(path.word, path.protocol, now)
+        idle_timeout_s = self._idle_timeouts_s.get(path.listener, 0)
+        return has_node and not is_port_reusable(path.word, path.protocol, now, idle_timeout_s)
 
     def _first_indexes(self, entries: Sequence[tuple[int, Any]]) -> list[int]:
         """Return the first index that each entry may have in the new table."""

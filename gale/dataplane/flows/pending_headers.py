@@ -63,7 +63,7 @@ def _send(pending: Any, path: Any) -> None:
     tcp, header = bytearray(pending.tcp), bytes(pending.header)
     struct.pack_into("=HH", tcp, 0, path.source_port, path.node_port)
     tcp[16:18] = bytes(2)  # the checksum
-    segment = bytes(tcp[: 4 * (tcp[12] >> 4)]) + header[: 16 + int.from_bytes(header[14:16])]
+    segment = bytes(tcp[: 4 * (tcp[12] >> 4)]) + header[: pending.size]
     family = socket.AF_INET6 if ":" in node else socket.AF_INET
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as out:
         out.bind((source, 0))

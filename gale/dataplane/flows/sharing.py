@@ -10,12 +10,15 @@ receiver translates them.
 """
 
 import itertools
+import socket
 import struct
 import time
 import zlib
 from array import array
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
+from typing import Any
 
 from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.pinned_connections import PinnedConnections
@@ -42,6 +45,11 @@ FLOATING_NUMBERS = 128
 """This is FLOATING_ADDRESSES of bpf/abi.h."""
 _LISTENER_AT, _SOURCE_AT, _VARIANT_AT = 18, 29, 30
 """These are the offsets of the listener's number, the source's number and the variant in `struct shared_flow`."""
+_FLOW = struct.Struct("=16s4H4s2B2x")
+"""This is `struct shared_flow` without the route, and with an empty variant."""
+_KILLED_BY_HOLDER = 2
+_KILLS_MAX = 100_000
+"""At most this many killed flows wait to be sent. Copies of older ones stay until they expire."""
 
 Listeners = Mapping[int, tuple[str, int, str]]
 
@@ -63,10 +71,29 @@ class FlowTransfer:
         self._destinations = frozenset[tuple[str, int, str]]()
         self._sources = numbered_sources(program.maps.get("sources"))
         self._cookies = CookieTransfer(program)
+        self._kills = deque[bytes](maxlen=_KILLS_MAX)
+
+    def share_kill(self, path: Any, node_address: str) -> None:
+        """Have the other load balancers kill their copies of a return path, for a reason that they cannot see."""
+        self._kills.append(
+            _FLOW.pack(
+                bytes(path.client),
+                path.client_port,
+                path.listener,
+                path.number,
+                path.source_port,
+                socket.inet_aton(node_address),
+                _KILLED_BY_HOLDER,
+                getattr(path, "source", 0),
+            )
+        )
 
     def changes(self) -> Iterator[SharedFlows]:
         for part in self._read(everything=False):
             yield from self._cookies.changes()  # A flow must not arrive before the cookie of its handshake.
+            while self._kills:  # Nor may it arrive before the end of an earlier flow with the same ports.
+                kills = [self._kills.popleft() for _ in range(min(len(self._kills), _FLOWS_PER_FRAME))]
+                yield self._message(b"".join(kills), bytes(len(kills) * SHARED_ROUTE_SIZE))
             yield part
 
     def everything(self) -> Iterator[SharedFlows]:
@@ -130,15 +157,18 @@ class FlowTransfer:
         while index < size:
             head = (index, 0, int(everything), 0)
             index, count, records = self._run(EXPORT_PROGRAM, head, buffer, repeat=_RUNS_PER_STEP)
-            flows, routes = _split_routes(records[: count * _RECORD_SIZE])
-            numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
-            listeners = self._listeners() if count else {}
-            yield SharedFlows(
-                {number: listeners[number] for number in numbers if number in listeners},
-                _with_variants(flows, self._variants),
-                self._sources,
-                ways=routes,
-            )
+            yield self._message(*_split_routes(records[: count * _RECORD_SIZE]))
+
+    def _message(self, flows: bytes, routes: bytes) -> SharedFlows:
+        """Return these flows together with the meaning of their numbers."""
+        numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
+        listeners = self._listeners() if flows else {}
+        return SharedFlows(
+            {number: listeners[number] for number in numbers if number in listeners},
+            _with_variants(flows, self._variants),
+            self._sources,
+            ways=routes,
+        )
 
     def _listeners(self) -> Listeners:
         """Return the listeners at floating addresses by number, and keep what depends on them current."""
@@ -169,6 +199,7 @@ class CombinedTransfer:
     def __init__(self, flows: FlowTransfer | None, pinned: PinnedConnectionTransfer | None) -> None:
         self._flows = flows
         self._pinned = pinned
+        self.share_kill = flows.share_kill if flows else None
 
     def changes(self) -> Iterator[SharedFlows]:
         if self._pinned:
@@ -219,7 +250,8 @@ def translation(remote: Listeners, local: Listeners) -> dict[int, int]:
 def _variant(entry: ListenerEntry) -> int:
     """Return a number, never 0, that tells a listener from the previous ones at the same address and port."""
     settings = (entry.mode, entry.target_port, entry.source, ListenerOption.PROXY_PROTOCOL in entry.options)
-    return zlib.crc32(repr(settings).encode()) % 0xFFFF + 1
+    is_text = ListenerOption.PROXY_TEXT in entry.options
+    return zlib.crc32(repr((*settings, "text") if is_text else settings).encode()) % 0xFFFF + 1
 
 
 def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:

@@ -8,7 +8,7 @@ word shows whether it has changed since it was read. Every `now` in this module 
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
-from functools import cache
+from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
@@ -22,7 +22,7 @@ from gale.dataplane.flows.entry_state import (
     idle_timeouts_s,
     same_version,
 )
-from gale.dataplane.listeners import Directory, ListenerEntry
+from gale.dataplane.listeners import Directory, ListenerEntry, idle_jiffies
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
@@ -54,6 +54,8 @@ class FlowFilter:
     """A client's address must begin with these bits."""
     shift: int
     """This many bits follow the prefix."""
+    idle_timeouts_s: Mapping[int, int]
+    """This has the `idle_timeout` of each listener that has one."""
     sources: Set[int] | None = None
     """If only flows with certain source addresses are chosen, these are their numbers (sources.py)."""
 
@@ -68,7 +70,8 @@ def flow_filter(choice: FlowChoice, directory: Directory, generations: NodeGener
         and (choice.clients is None or choice.clients.version == version(listener.address))
     }
     numbers = () if choice.node is None else (choice.node, *choice.members)
-    return FlowFilter(choice, listeners, {number: generations(number) for number in numbers}, *_prefix(choice.clients))
+    current = {number: generations(number) for number in numbers}
+    return FlowFilter(choice, listeners, current, *_prefix(choice.clients), directory.idle_timeouts_s)
 
 
 class TableSlice:
@@ -108,6 +111,10 @@ class TableSlice:
         """Tell whether an entry of the live table is still the flow that it was when its word was read."""
         return same_version(self.words[index], self._live_words[index])
 
+    def has_had_no_packet(self, index: int) -> bool:
+        """Tell whether an entry of the live table still has the word that was read, including its timestamp."""
+        return self.words[index] == self._live_words[index]
+
     def empty(self, index: int) -> None:
         """Free an entry of the live table without its lock. This is only safe if no packet can find it any more."""
         self._live_words[index] = emptied(self._live_words[index])
@@ -141,11 +148,11 @@ def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple
         indexes = [index for index in indexes if part.client(index) >> wanted.shift == wanted.prefix]
     if not indexes:
         return []
-    protocols, states = part.column("protocol"), _states()
+    protocols, listeners, timeouts_s = part.column("protocol"), part.column("listener"), wanted.idle_timeouts_s
     flows = []
     for index in indexes:
         word = part.words[index]
-        state, timeout = states[protocols[index]][flags_of(word)]
+        state, timeout = _states(timeouts_s.get(listeners[index], 0))[protocols[index]][flags_of(word)]
         if _idle_jiffies(word, now) >= timeout:
             state = "ended"
         if choice.state in ("", state):
@@ -167,9 +174,9 @@ def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int
             yield len(indexes)
 
 
-def state_of(word: int, protocol: int, now: int) -> str:
-    """Return the state of a flow, by the state word of its return path."""
-    state, timeout = _states()[protocol][flags_of(word)]
+def state_of(word: int, protocol: int, now: int, idle_timeout_s: int) -> str:
+    """Return the state of a flow, by the state word of its return path and its listener's `idle_timeout`."""
+    state, timeout = _states(idle_timeout_s)[protocol][flags_of(word)]
     return "ended" if _idle_jiffies(word, now) >= timeout else state
 
 
@@ -200,28 +207,29 @@ def _idle_jiffies(word: int, now: int) -> int:
     return 0 if ticks > _STAMP - _LEAD else ticks
 
 
-def is_port_reusable(word: int, protocol: int, now: int) -> bool:
+def is_port_reusable(word: int, protocol: int, now: int, idle_timeout_s: int) -> bool:
     """Tell whether a flow has ended so long ago that another one may have its port."""
-    _, timeout = _states()[protocol][flags_of(word)]
+    _, timeout = _states(idle_timeout_s)[protocol][flags_of(word)]
     return _idle_jiffies(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
 
 
-@cache
-def _states() -> Mapping[int, list[tuple[str, int]]]:
+@lru_cache(maxsize=1_024)
+def _states(idle_timeout_s: int) -> Mapping[int, list[tuple[str, int]]]:
     """Return, for each protocol and combination of flags, the flow's state and the idle jiffies after which it ends.
 
     This is the same rule as is_expired() in bpf/flow_timeout.h.
     """
     flag, timeouts_s, ticks_per_s = flags(), idle_timeouts_s(), jiffies.per_second()
+    configured = idle_jiffies(idle_timeout_s)
 
     def state(protocol: str, bits: int) -> tuple[str, int]:
         if bits & flag["ended"]:
             return "ended", 0
         name = "established" if bits & flag["established"] else "opening"
-        timeout = name
         if protocol == "udp":
             timeout = "answered" if bits & (flag["established"] | flag["answered"]) else "unanswered"
-        return name, timeouts_s[timeout] * ticks_per_s
+            return name, configured or timeouts_s[timeout] * ticks_per_s
+        return name, timeouts_s[name] * ticks_per_s + (configured if name == "established" else 0)
 
     return {number: [state(protocol, bits) for bits in _ALL_FLAGS] for protocol, number in PROTOCOLS.items()}
 

@@ -16,7 +16,7 @@ from types import MappingProxyType
 
 from gale.dataplane.address import packed
 from gale.dataplane.programs.builds import packet_path_flags
-from gale.dataplane.settings import MODES, DataplaneSettings
+from gale.dataplane.settings import LOG, MODES, DataplaneSettings, required_features
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies, program_cache
 from gale.linux.bpf.bpf_map import BpfMap
@@ -39,6 +39,7 @@ IMPORT_COOKIE_PROGRAM = "gale_cookie"
 """These programs, from bpf/flow_sync.c, are not attached to any interface. gale-lb runs them itself."""
 COUNT_FLOWS_PROGRAM = "gale_count_flows"
 KILL_PROGRAM = "gale_kill"
+LOG_PROGRAM = "gale_log"
 
 FLOW_ENTRIES_PER_FLOW = 8
 RETURN_ENTRIES_PER_FLOW = 4
@@ -50,11 +51,21 @@ PINNED_CONNECTIONS = 1 << 17
 another number forgets the connections that the previous programs have pinned.
 """
 
+LOGGED_FLOWS_MAX = 1 << 22
+"""The connection log has room for at most this many open connections.
+
+One system call walks all buckets of a nearly empty hash map, and gale-lb's event loop waits for that every second.
+"""
+FINISHED_RECORDS = 1 << 18
+"""This many records of the connection log can wait for gale-lb after their flows have been replaced."""
+
 _SIZES = {
     "flows": "FLOW_ENTRIES",
     "returns": "RETURN_ENTRIES",
     "sequences": "RETURN_ENTRIES",
     "strays": "PINNED_CONNECTIONS",
+    "logged_flows": "LOGGED_FLOWS",
+    "finished": "FINISHED_RECORDS",
 }
 """These maps are SIZED_AT_LOAD (bpf/maps.h), each by the load-time constant that is named here."""
 
@@ -148,13 +159,16 @@ def load(
     - `extra` names more programs in that text, for benchmarks, each with its hook: "xdp" or "tc".
     - `adopt` holds maps of a previous start, which are reused if their layout is the same.
     - `secrets` are the hash keys of those maps.
-    - `modes` are the modes that flows of previous listeners still need, in addition to those in the settings.
+    - `modes` are the modes that flows of previous listeners still need, in addition to those in the settings. They
+      include LOG if the connection log has records left.
     """
     require_bpf()
-    all_modes = frozenset(modes) | {listener.mode for listener in settings.listeners}
+    all_modes = frozenset(modes) | required_features(settings.listeners)
     load_constants = load_time_constants(settings, secrets or Secrets.of(settings), all_modes)
     programs = programs_of(settings)
-    unused = () if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
+    unused = set() if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
+    if LOG in all_modes:
+        unused.discard(LOG_PROGRAM)
     return load_source(
         text or source(), compile_time_constants(settings), {**programs, **extra}, adopt, load_constants, unused
     )
@@ -180,6 +194,7 @@ def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     programs = {PUBLIC_PROGRAM: "xdp", HANDOVER_PROGRAM: "tc", PRIVATE_PROGRAM: "tc", RESET_PROGRAM: "tc"}
     programs[COUNT_FLOWS_PROGRAM] = "tc"
     programs[KILL_PROGRAM] = "xdp"
+    programs[LOG_PROGRAM] = "xdp"
     programs[HAIRPIN_PROGRAM] = "tc"
     if settings.floating:
         programs |= {EXPORT_PROGRAM: "tc", IMPORT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", IMPORT_COOKIE_PROGRAM: "tc"}
@@ -269,6 +284,8 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "FLOW_ENTRIES": FLOW_ENTRIES_PER_FLOW * flows,
         "RETURN_ENTRIES": RETURN_ENTRIES_PER_FLOW * flows,
         "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
+        "LOGGED_FLOWS": min(RETURN_ENTRIES_PER_FLOW * settings.flows, LOGGED_FLOWS_MAX) if LOG in modes else 1,
+        "FINISHED_RECORDS": FINISHED_RECORDS if LOG in modes else 1,
     }
 
 

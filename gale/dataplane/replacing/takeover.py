@@ -7,13 +7,14 @@
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 import structlog
 
 from gale.dataplane import directory_map, listeners
 from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
+from gale.dataplane.flows.records import copy_open_records
 from gale.dataplane.flows.sources import write_sources
 from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin.pair import is_far_end
@@ -22,7 +23,7 @@ from gale.dataplane.interface_lock import is_interface_locked
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets, load
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import LOG, DataplaneSettings
 from gale.dataplane.slot_tables import read_slot_tables
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
@@ -86,7 +87,9 @@ class HotRestart:
             for name in REUSED_MAPS
             if name in old_maps and not (self._new_secrets and name in TABLES)
         }
-        self.program = _loaded(settings, adopt, self.secrets, directory)
+        # The log keeps its room once it had some, because the previous programs may still add records.
+        had_log = "finished" in old_maps and old_maps["finished"].max_entries > 1
+        self.program = _loaded(settings, adopt, self.secrets, directory.modes | ({LOG} if had_log else set()))
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
         self.replaces = mode is not None
         """This is set if previous programs are forwarding until these ones are attached."""
@@ -113,6 +116,8 @@ class HotRestart:
         self._conversions = self._to_convert(old)
         self._fragments = None if "fragments" in self.adopted else old_maps.get("fragments")
         """This is the old map of fragments, for as long as entries have to be copied from it."""
+        self._open_records = old_maps["logged_flows"] if had_log and "logged_flows" not in self.adopted else None
+        """This is the old map of the connection log, if its records have to be copied to one of another size."""
         self._copy_learned_neighbours(old_maps)
         self._lost: set[FlowKey] = set()
         """These flows could not be copied to the new tables."""
@@ -266,6 +271,9 @@ class HotRestart:
         """Copy the flows that the old programs have opened or changed since `_convert_most`."""
         self._carry_fragments()
         self._fragments = None
+        if self._open_records is not None:
+            copy_open_records(self._open_records, self.program.maps)
+            self._open_records = None
         if self._conversions:
             for conversion in self._conversions.values():
                 conversion.run(self._lost)
@@ -313,14 +321,16 @@ class HotRestart:
             }
             changes = fingerprint_changes(nodes, old.secrets, self.program)
         return {
-            name: TableMigration(old.maps[name], self.program.maps[name], self.program, changes)
+            name: TableMigration(
+                old.maps[name], self.program.maps[name], self.program, changes, self.maps.directory.idle_timeouts_s
+            )
             for name in TABLES
             if name in old.maps and name not in self.adopted
         }
 
 
 def _loaded(
-    settings: DataplaneSettings, adopt: Mapping[str, BpfMap], secrets: Secrets, directory: listeners.Directory
+    settings: DataplaneSettings, adopt: Mapping[str, BpfMap], secrets: Secrets, modes: Iterable[str]
 ) -> Program:
     """Load the programs, and log how long that took and whether they had to be compiled."""
     started_s = time.monotonic()
@@ -328,7 +338,7 @@ def _loaded(
         settings,
         adopt=adopt,
         secrets=secrets,
-        modes=directory.modes,
+        modes=modes,
     )
     seconds = round(time.monotonic() - started_s, 2)
     if program.file is None:

@@ -44,7 +44,7 @@ class Prober:
             return await self._probe_service_address(target, timeout_s)
         source_ports = self._source_ports_at(self._source_for(target.address, target.source))
         sources_before = self._sources() if target.source else None
-        result = await probe(target.check, timeout_s, target.address, source_ports, target.proxied)
+        result = await probe(target.check, timeout_s, target.address, source_ports, target.proxy_version)
         if sources_before and sources_before != self._sources():
             return Result()  # A lease may have ended, and then no reply can arrive here.
         return result

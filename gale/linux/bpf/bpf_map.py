@@ -21,6 +21,7 @@ from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.bpf.syscall import (
     MAP_DELETE_ELEM,
+    MAP_LOOKUP_AND_DELETE_BATCH,
     MAP_LOOKUP_BATCH,
     MAP_LOOKUP_ELEM,
     MAP_UPDATE_BATCH,
@@ -187,11 +188,16 @@ class BpfMap:
         count = self.max_entries if count is None else count
         return StructArray(memoryview(self.mmap(first, count))[: count * self.stride], self.Leaf)
 
-    def batches(self, most: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of all entries, at most `most` at a time. Each batch takes one system call."""
-        yield from self._batches(0, None, most)
+    def batches(self, most: int, delete: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and values of all entries, at most `most` at a time. Each batch takes one system call.
 
-    def _batches(self, first: int, count: int | None, most: int | None = None) -> Iterator[tuple[bytes, bytes]]:
+        With `delete`, the same call removes those entries from a hash map.
+        """
+        yield from self._batches(0, None, most, MAP_LOOKUP_AND_DELETE_BATCH if delete else MAP_LOOKUP_BATCH)
+
+    def _batches(
+        self, first: int, count: int | None, most: int | None = None, command: int = MAP_LOOKUP_BATCH
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Yield blocks of keys and of values. `first` is only meaningful for arrays."""
         left = self.max_entries if count is None else count
         most = min(left, most or self._batch_size())
@@ -205,14 +211,16 @@ class BpfMap:
         in_position = out_position if first else 0
         pointers = ctypes.addressof(keys), ctypes.addressof(values)
         while True:
-            request = _BATCH.pack(in_position, out_position, *pointers, min(most, left), self.fd, 0, 0)
-            _, code, answer = try_bpf(MAP_LOOKUP_BATCH, request)
+            # A hash map returns whole buckets, and refuses a request that is smaller than the next one.
+            wanted = min(most, left) if self.is_array else most
+            request = _BATCH.pack(in_position, out_position, *pointers, wanted, self.fd, 0, 0)
+            _, code, answer = try_bpf(command, request)
             if code not in (0, errno.ENOENT):
                 raise self._refused("all", OSError(code, os.strerror(code)))
             count_read = _BATCH.unpack_from(answer)[4]
             yield keys.raw[: count_read * self.key_size], values.raw[: count_read * self.value_size]
             left -= count_read
-            if code or not left:  # ENOENT means that this batch held the last entry.
+            if code or left <= 0:  # ENOENT means that this batch held the last entry.
                 return
             in_position = out_position
 

@@ -30,6 +30,7 @@ MAP_GET_FD_BY_ID = 14
 OBJ_GET_INFO_BY_FD = 15
 BTF_LOAD = 18
 MAP_LOOKUP_BATCH = 24
+MAP_LOOKUP_AND_DELETE_BATCH = 25
 MAP_UPDATE_BATCH = 26
 PROG_BIND_MAP = 35
 
@@ -54,7 +55,7 @@ _INTERRUPTIONS_MAX = 4
 _NAME_MAX = 15
 _OBJECT = struct.Struct("=Q2I")
 """OBJ_PIN and OBJ_GET take a path, a file descriptor and flags."""
-_MAPS_MAX = 64
+_MAPS_MAX = 128
 """gale asks for at most this many map IDs of a program."""
 
 

@@ -1,10 +1,12 @@
 """Converts the data plane's counters and packet explanations to and from the messages of the API."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
 
 from gale.config.reading import ip_address
+from gale.core.services.keys import duration_text
+from gale.core.services.service import RESET, Service
 from gale.core.state import ClusterState
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -65,20 +67,45 @@ def explanation_message(
         nodes = (node.info for node in state.nodes.values() if answer.node in node.numbers)
         if info := next(nodes, None):
             message.node, message.node_address = info.id, info.address
+            if hostnames := state.shared.hostnames_by_address.get(info.address):
+                message.meaning += f"; {info.address} is an address of {hostnames[0]}"
         else:
             message.node = f"#{answer.node}"
     service = state.shared.by_name.get(answer.service)
-    balanced = service is not None and service.balance != "hash" and answer.verdict == "opened"
-    if balanced:
-        message.meaning += "; least_connections picks the node"
-    if answer.passed_over:
+    balance = service.balance if service and answer.verdict == "opened" else "hash"
+    if balance != "hash":
+        message.meaning += f"; {balance} picks the node"
+    if balance == "round_robin":
+        message.meaning += ", and it is this node's turn now"
+    elif answer.passed_over:
         names = (node.info.id for node in state.nodes.values() if answer.passed_over in node.numbers)
-        why = "has more connections, or takes none now" if balanced else "takes no connections now"
+        why = "has more connections, or takes none now" if balance != "hash" else "takes no connections now"
         message.meaning += f"; the slot's owner {next(names, f'#{answer.passed_over}')} {why}"
+    if service is not None and answer.headers:
+        message.meaning = "; ".join(
+            (message.meaning, *_lifetime_remarks(state, service, answer.node, question.protocol))
+        )
+    if service and service.check and (service.check.dialogue or service.check.body):
+        message.meaning += f"; the service's check is {service.check}"
+    if service is not None and service.log and answer.verdict in ("opened", "forwarded", "returned"):
+        message.meaning += "; the connection is logged"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)
     return message
+
+
+def _lifetime_remarks(state: ClusterState, service: Service, number: int | None, protocol: str) -> Iterator[str]:
+    """Say whether a flow's member is a backup, and what will end the flow."""
+    node = next((node for node in state.nodes.values() if number in node.numbers), None)
+    for member in state.members_of(service, node) if node else ():
+        if member.number == number and member.priority:
+            yield f"{member.name} is a backup with priority {member.priority}"
+            if service.on_recovery == RESET:
+                yield "on_recovery ends its flows when a better member returns"
+    if service.idle_timeout_ms:
+        end = "resets the connection" if protocol == "tcp" else "ends the flow"
+        yield f"idle_timeout {end} after {duration_text(service.idle_timeout_ms)} without a packet"
 
 
 def explanations_to_dicts(messages: Iterable[pb.Explanation]) -> list[dict[str, Any]]:

@@ -130,6 +130,10 @@ def _refusal(state: ClusterState, name: str) -> str:
     node = state.nodes.get(name)
     if (node or name in state.mesh) and (reason := state.why_unsupported(REMOVE_NODE_SINCE)):
         return reason
+    listed = state.shared.listed.get(name)
+    hostnames = state.shared.hostnames_by_address.get(listed.address) if listed else None
+    if hostnames and f"node {name}" not in state.shared.entries:
+        return f"node {name} is an address of {hostnames[0]}, and would join again: change that in DNS, or ban the node"
     if node and node.info.agentless and node.phase is not Phase.BANNED and name not in state.mesh:
         members = (member for service in state.shared.services for member in state.members_of(service, node))
         if node.drained or all(member.state in ("draining", "failed") for member in members):

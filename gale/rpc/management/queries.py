@@ -18,6 +18,7 @@ from gale.rpc.management.dataplane import counters_message, explanation_message,
 from gale.rpc.management.slot_shares import node_shares, service_statuses
 from gale.rpc.management.status import cluster_status, local_status, node_status
 from gale.rpc.v1 import api_pb2 as pb
+from gale.types import OpenConnections
 
 ASK_EXPLAIN_S = 30.0
 """This timeout is long, because the first call compiles the program that explains packets."""
@@ -53,8 +54,12 @@ class QueryMethods:
         self, request: pb.GetCountersRequest, context: grpc.aio.ServicerContext
     ) -> pb.GetCountersResponse:
         async def own(me: str) -> pb.Counters:
+            opened = await self._operator.open_connections() if request.with_open else OpenConnections()
             now_ms = round(1_000 * asyncio.get_running_loop().time())
-            return await counters_message(me, now_ms, await self._operator.counters(), self._operator.state)
+            message = await counters_message(me, now_ms, await self._operator.counters(), self._operator.state)
+            message.open_by_service.update(opened.services)
+            message.open_by_node.update(opened.nodes)
+            return message
 
         parts = await self._fanout.ask_all("GetCounters", request, own, pb.Counters)
         return pb.GetCountersResponse(load_balancers=parts)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 
 from gale.config import EffectiveConfig
-from gale.contracts import Backups, ConfigChanges, Operator
+from gale.contracts import Backups, ConfigChanges, ConnectionHistory, Operator
 from gale.core.hosts import Host
 from gale.net.joining import JoinPoint
 from gale.net.tls import Credentials
@@ -17,6 +17,7 @@ from gale.rpc.management.draining import DrainingMethods
 from gale.rpc.management.editing import EditingMethods
 from gale.rpc.management.flow_sharing import FlowSharingMethods
 from gale.rpc.management.flows import FlowMethods
+from gale.rpc.management.history import HistoryMethods
 from gale.rpc.management.hosts import HostMethods
 from gale.rpc.management.join_tokens import JoinTokenMethods
 from gale.rpc.management.pages import Pages
@@ -45,6 +46,7 @@ class ManagementApi(services.ManagementServiceServicer):
         unheld: Callable[[], Mapping[str, str]] = dict,
         backups: Backups | None = None,
         join_point: Callable[[], JoinPoint] | None = None,
+        history: ConnectionHistory | None = None,
     ) -> None:
         """Create the service.
 
@@ -69,6 +71,7 @@ class ManagementApi(services.ManagementServiceServicer):
             WireGuardMethods(operator, wireguard, node_port, fanout),
             changes and ConfigurationMethods(operator, changes, effective_config, self.hosts.hosts),
             changes and EditingMethods(operator, changes, self.hosts.hosts),
+            history and HistoryMethods(history, fanout),
             backups and BackupMethods(operator, backups),
         ):
             for name in dir(part):

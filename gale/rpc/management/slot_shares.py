@@ -43,6 +43,7 @@ async def _service(
         orphans=held[NO_NODE],
         routing=len(serving),
         failed=len(failed),
+        check_summary=service.check.text() if service.check else "",
         owner=owner_of(state, f"service {service.name}"),
     )
     if service.mode != "l3":
@@ -52,7 +53,7 @@ async def _service(
     known = {member.name for member in members}
     # The log does not know a listed node before it has passed a check.
     waiting = [name for name in failed if name not in known]
-    members += [MemberState(name, None, 0, service.target_port, 1, False, None, "unknown") for name in waiting]
+    members += [MemberState(name, None, 0, service.target_port, 1, 0, None, "unknown") for name in waiting]
     message.nodes = len(members) + len(replaced)
     if with_nodes:
         async for member in in_slices(sorted(members, key=lambda member: member.name)):
@@ -64,7 +65,7 @@ async def _service(
 def _replaced(state: ClusterState, service: Service, numbers: Set[int]) -> list[MemberState]:
     """Describe the former members that still serve under these numbers."""
     return [
-        MemberState(Member(name, port).name, node, number, port or service.target_port, 1, False, None, "routing")
+        MemberState(Member(name, port).name, node, number, port or service.target_port, 1, 0, None, "routing")
         for name, node in (sorted(state.nodes.items()) if numbers else ())
         for port, number in ((0, node.number), *node.ports.items())
         if number in numbers
@@ -104,6 +105,7 @@ def _share(member: MemberState, service: Service, held: Counter[int], reason: st
         counts=100 * steps.get(service.name, SLOW_START_STEPS) // SLOW_START_STEPS,
         member=member.name,
         port=member.port,
-        backup=member.backup,
+        backup=member.priority > 0,
+        priority=member.priority,
         check=str(member.check or ""),
     )

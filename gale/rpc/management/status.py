@@ -6,11 +6,11 @@ This needs no quorum. Load balancers that do not answer are listed as unreachabl
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
-from gale.core.listed_nodes import nodes_to_show
+from gale.core.listed_nodes import list_name, nodes_to_show
 from gale.core.roster import VOTER
 from gale.core.services.edits import join_some
 from gale.core.services.failed_members import Reasons, failed_on
-from gale.core.state import ClusterState, Node
+from gale.core.state import ClusterState, Node, Phase
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices
 from gale.types import LocalStatus
@@ -183,7 +183,8 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", also_pro
     reasons = (
         health,
         "open connections go on" if node.keeps_flows else "",
-        node.stop_reason,
+        node.stop_reason.replace("lb.toml", list_name(state.shared)),
+        _origin(node, state),
         node.info.why_not_in_all_services(state.shared.services),
         *(_service_exceptions(node, state, how) for how in ("drained in", "left out of")),
     )
@@ -204,6 +205,12 @@ def node_status(node: Node, state: ClusterState, not_serving: str = "", also_pro
         backup=node.info.backup,
         failed_in=services[:FAILED_IN_MAX],
     )
+
+
+def _origin(node: Node, state: ClusterState) -> str:
+    """Name the host names that have this node's address."""
+    hostnames = state.shared.hostnames_by_address.get(node.info.address)
+    return f"an address of {join_some(hostnames)}" if hostnames and node.phase is not Phase.LEFT else ""
 
 
 def _service_exceptions(node: Node, state: ClusterState, how: str) -> str:

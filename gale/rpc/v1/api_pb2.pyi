@@ -38,6 +38,7 @@ from gale.rpc.v1.flows_pb2 import FlowBatch as FlowBatch
 from gale.rpc.v1.flows_pb2 import FlowChoice as FlowChoice
 from gale.rpc.v1.flows_pb2 import FlowCount as FlowCount
 from gale.rpc.v1.flows_pb2 import FlowCounts as FlowCounts
+from gale.rpc.v1.flows_pb2 import FlowHistory as FlowHistory
 from gale.rpc.v1.flows_pb2 import FlowListener as FlowListener
 from gale.rpc.v1.flows_pb2 import FlowReset as FlowReset
 from gale.rpc.v1.flows_pb2 import FlowResets as FlowResets
@@ -45,12 +46,15 @@ from gale.rpc.v1.flows_pb2 import FlowThere as FlowThere
 from gale.rpc.v1.flows_pb2 import FlowsKilled as FlowsKilled
 from gale.rpc.v1.flows_pb2 import FlowsThere as FlowsThere
 from gale.rpc.v1.flows_pb2 import FollowFlowsRequest as FollowFlowsRequest
+from gale.rpc.v1.flows_pb2 import GetFlowHistoryRequest as GetFlowHistoryRequest
+from gale.rpc.v1.flows_pb2 import GetFlowHistoryResponse as GetFlowHistoryResponse
 from gale.rpc.v1.flows_pb2 import GetFlowResetsRequest as GetFlowResetsRequest
 from gale.rpc.v1.flows_pb2 import GetFlowResetsResponse as GetFlowResetsResponse
 from gale.rpc.v1.flows_pb2 import GetFlowsRequest as GetFlowsRequest
 from gale.rpc.v1.flows_pb2 import GetFlowsResponse as GetFlowsResponse
 from gale.rpc.v1.flows_pb2 import KillFlowsRequest as KillFlowsRequest
 from gale.rpc.v1.flows_pb2 import KillFlowsResponse as KillFlowsResponse
+from gale.rpc.v1.flows_pb2 import LoggedConnection as LoggedConnection
 from gale.rpc.v1.orders_pb2 import AddressStatus as AddressStatus
 from gale.rpc.v1.orders_pb2 import DrainLoadBalancerRequest as DrainLoadBalancerRequest
 from gale.rpc.v1.orders_pb2 import DrainLoadBalancerResponse as DrainLoadBalancerResponse
@@ -865,9 +869,12 @@ class GetCountersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HERE_FIELD_NUMBER: _builtins.int
+    WITH_OPEN_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
+    with_open: _builtins.bool
+    """This asks for the open connections too. Counting them reads the flow table."""
     page_size: _builtins.int
     """These request the response in pages, as ManagementService describes."""
     page_token: _builtins.str
@@ -875,12 +882,13 @@ class GetCountersRequest(_message.Message):
         self,
         *,
         here: _builtins.bool = ...,
+        with_open: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token", "with_open", b"with_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -976,12 +984,54 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OpenByServiceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class OpenByNodeEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     VERDICTS_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    OPEN_BY_SERVICE_FIELD_NUMBER: _builtins.int
+    OPEN_BY_NODE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -996,6 +1046,12 @@ class Counters(_message.Message):
     def nodes(self) -> _containers.MessageMap[_builtins.str, Global___Traffic]:
         """The keys are node names. A node that has been forgotten appears as "#" and its number."""
 
+    @_builtins.property
+    def open_by_service(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """With `with_open`, these have the open connections of mode l4 by name. A service that is missing has no count."""
+
+    @_builtins.property
+    def open_by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
         *,
@@ -1005,10 +1061,12 @@ class Counters(_message.Message):
         verdicts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         services: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
         nodes: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
+        open_by_service: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        open_by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "services", b"services", "time_ms", b"time_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1399,6 +1457,7 @@ class ServiceStatus(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    CHECK_SUMMARY_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
@@ -1406,6 +1465,10 @@ class ServiceStatus(_message.Message):
     AFFINITY_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    ON_RECOVERY_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    PROXY_VERSION_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -1421,11 +1484,23 @@ class ServiceStatus(_message.Message):
     routing: _builtins.int
     failed: _builtins.int
     """This counts the members whose check fails."""
+    check_summary: _builtins.str
+    """This describes the service's own check without its secrets. It is empty if the service has none."""
     affinity: _builtins.str
     """With "client", all connections from one client address reach the same node. Otherwise this is "none"."""
     balance: _builtins.str
     proxy_protocol: _builtins.bool
     """If set, connections start with a PROXY protocol header."""
+    on_recovery: _builtins.str
+    """With "reset", a backup's connections end when a member with a better priority gets the new ones. Otherwise this is
+    "keep".
+    """
+    idle_timeout_ms: _builtins.int
+    """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
+    proxy_version: _builtins.int
+    """This is 1 if that header has version 1, or 0 for version 2."""
+    log: _builtins.bool
+    """If set, each connection leaves a record in the connection log."""
     owner: _builtins.str
     """This is "lb.toml", "operator", or the owner name that the service was applied with."""
     @_builtins.property
@@ -1461,6 +1536,7 @@ class ServiceStatus(_message.Message):
         nodes: _builtins.int = ...,
         routing: _builtins.int = ...,
         failed: _builtins.int = ...,
+        check_summary: _builtins.str = ...,
         shares: _abc.Iterable[Global___Share] | None = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
@@ -1468,11 +1544,15 @@ class ServiceStatus(_message.Message):
         affinity: _builtins.str = ...,
         balance: _builtins.str = ...,
         proxy_protocol: _builtins.bool = ...,
+        on_recovery: _builtins.str = ...,
+        idle_timeout_ms: _builtins.int = ...,
+        proxy_version: _builtins.int = ...,
+        log: _builtins.bool = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "deny", b"deny", "failed", b"failed", "mode", b"mode", "name", b"name", "nodes", b"nodes", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1493,6 +1573,7 @@ class Share(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     node: _builtins.str
@@ -1506,6 +1587,8 @@ class Share(_message.Message):
     """This is "NODE", or "NODE:PORT" if the member has its own port. `phase` and `weight` refer to this member."""
     port: _builtins.int
     backup: _builtins.bool
+    priority: _builtins.int
+    """The healthy members with the lowest number get all new flows. It is 0 unless the member is a backup."""
     check: _builtins.str
     """This is the health check of this member alone, or empty."""
     reason: _builtins.str
@@ -1522,12 +1605,13 @@ class Share(_message.Message):
         member: _builtins.str = ...,
         port: _builtins.int = ...,
         backup: _builtins.bool = ...,
+        priority: _builtins.int = ...,
         check: _builtins.str = ...,
         reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

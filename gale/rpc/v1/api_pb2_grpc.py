@@ -98,6 +98,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.FromString,
                 _registered_method=True)
+        self.GetFlowHistory = channel.unary_unary(
+                '/gale.v1.ManagementService/GetFlowHistory',
+                request_serializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.FromString,
+                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/gale.v1.ManagementService/Explain',
                 request_serializer=gale_dot_v1_dot_api__pb2.ExplainRequest.SerializeToString,
@@ -340,6 +345,13 @@ class ManagementServiceServicer:
 
     def GetFlowResets(self, request, context):
         """Returns the flows that each load balancer has ended most recently, each with the reason.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetFlowHistory(self, request, context):
+        """Searches the connection log of every load balancer. Unlike other queries, it needs the role operator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -626,6 +638,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.GetFlowResets,
                     request_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.FromString,
                     response_serializer=gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.SerializeToString,
+            ),
+            'GetFlowHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetFlowHistory,
+                    request_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.SerializeToString,
             ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
@@ -1048,6 +1065,33 @@ class ManagementService:
             '/gale.v1.ManagementService/GetFlowResets',
             gale_dot_v1_dot_flows__pb2.GetFlowResetsRequest.SerializeToString,
             gale_dot_v1_dot_flows__pb2.GetFlowResetsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetFlowHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetFlowHistory',
+            gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.SerializeToString,
+            gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

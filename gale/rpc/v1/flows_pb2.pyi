@@ -517,6 +517,194 @@ class FlowReset(_message.Message):
 Global___FlowReset: _TypeAlias = FlowReset  # noqa: Y015
 
 @_typing.final
+class GetFlowHistoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHOICE_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    HERE_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """Each load balancer returns at most this many connections. 0 means the maximum, which is 10,000."""
+    here: _builtins.bool
+    since_ms: _builtins.int
+    """A connection matches if it was open at any moment between these two, in milliseconds since 1970. 0 means no bound."""
+    until_ms: _builtins.int
+    page_size: _builtins.int
+    """These request the response in pages, as ManagementService describes."""
+    page_token: _builtins.str
+    @_builtins.property
+    def choice(self) -> Global___FlowChoice:
+        """`state` is ignored. The node and the service need not exist any more."""
+
+    def __init__(
+        self,
+        *,
+        choice: Global___FlowChoice | None = ...,
+        limit: _builtins.int = ...,
+        here: _builtins.bool = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "here", b"here", "limit", b"limit", "page_size", b"page_size", "page_token", b"page_token", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetFlowHistoryRequest: _TypeAlias = GetFlowHistoryRequest  # noqa: Y015
+
+@_typing.final
+class GetFlowHistoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """This is empty on the last page."""
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___FlowHistory]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___FlowHistory] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetFlowHistoryResponse: _TypeAlias = GetFlowHistoryResponse  # noqa: Y015
+
+@_typing.final
+class FlowHistory(_message.Message):
+    """A FlowHistory is one load balancer's part of the connection log. All times are RFC 3339 in UTC, or empty."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
+    LAST_DROPPED_FIELD_NUMBER: _builtins.int
+    DELETED_BEFORE_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    error: _builtins.str
+    more: _builtins.bool
+    """This is true if more connections match than the limit allows."""
+    dropped: _builtins.int
+    """This counts the connections that got no record and may match. The last of them was noticed at `last_dropped`."""
+    last_dropped: _builtins.str
+    deleted_before: _builtins.str
+    """If this is set, matching connections that ended before this time have been deleted to keep the size limit."""
+    @_builtins.property
+    def connections(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedConnection]:
+        """The connection that started last comes first."""
+
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are further reasons why connections may be missing, such as a damaged file."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        error: _builtins.str = ...,
+        connections: _abc.Iterable[Global___LoggedConnection] | None = ...,
+        more: _builtins.bool = ...,
+        dropped: _builtins.int = ...,
+        last_dropped: _builtins.str = ...,
+        deleted_before: _builtins.str = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connections", b"connections", "deleted_before", b"deleted_before", "dropped", b"dropped", "error", b"error", "last_dropped", b"last_dropped", "more", b"more", "problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlowHistory: _TypeAlias = FlowHistory  # noqa: Y015
+
+@_typing.final
+class LoggedConnection(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    CLIENT_PORT_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    DESTINATION_PORT_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    MEMBER_ADDRESS_FIELD_NUMBER: _builtins.int
+    MEMBER_PORT_FIELD_NUMBER: _builtins.int
+    SOURCE_PORT_FIELD_NUMBER: _builtins.int
+    BYTES_IN_FIELD_NUMBER: _builtins.int
+    BYTES_OUT_FIELD_NUMBER: _builtins.int
+    ENDED_BY_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
+    start: _builtins.str
+    duration_ms: _builtins.int
+    client: _builtins.str
+    client_port: _builtins.int
+    protocol: _builtins.str
+    service: _builtins.str
+    destination: _builtins.str
+    """The client connected to this address and port."""
+    destination_port: _builtins.int
+    member: _builtins.str
+    """This is the node's name, or else its address."""
+    member_address: _builtins.str
+    member_port: _builtins.int
+    source_port: _builtins.int
+    """This is the source port that the member saw."""
+    bytes_in: _builtins.int
+    """These count the payload from the client, and to the client."""
+    bytes_out: _builtins.int
+    ended_by: _builtins.str
+    """This is "open", or a code such as client_closed or node_failed. docs/MONITORING.md lists them."""
+    resumed: _builtins.bool
+    """This is true if the connection was already open at `start`, for example on another load balancer."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
+        client: _builtins.str = ...,
+        client_port: _builtins.int = ...,
+        protocol: _builtins.str = ...,
+        service: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        destination_port: _builtins.int = ...,
+        member: _builtins.str = ...,
+        member_address: _builtins.str = ...,
+        member_port: _builtins.int = ...,
+        source_port: _builtins.int = ...,
+        bytes_in: _builtins.int = ...,
+        bytes_out: _builtins.int = ...,
+        ended_by: _builtins.str = ...,
+        resumed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_in", b"bytes_in", "bytes_out", b"bytes_out", "client", b"client", "client_port", b"client_port", "destination", b"destination", "destination_port", b"destination_port", "duration_ms", b"duration_ms", "ended_by", b"ended_by", "member", b"member", "member_address", b"member_address", "member_port", b"member_port", "protocol", b"protocol", "resumed", b"resumed", "service", b"service", "source_port", b"source_port", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoggedConnection: _TypeAlias = LoggedConnection  # noqa: Y015
+
+@_typing.final
 class FollowFlowsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

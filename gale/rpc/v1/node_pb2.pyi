@@ -249,6 +249,7 @@ class CheckReply(_message.Message):
     ACCEPTED_KEY_FIELD_NUMBER: _builtins.int
     RENEW_KEY_FIELD_NUMBER: _builtins.int
     PROXY_PORTS_FIELD_NUMBER: _builtins.int
+    PROXY_V1_PORTS_FIELD_NUMBER: _builtins.int
     phase: _builtins.str
     """This is joining, routing, draining, failed, banned or left, or "unknown" until the first check is committed."""
     refusal: _builtins.str
@@ -267,6 +268,10 @@ class CheckReply(_message.Message):
     def proxy_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The servers on these ports of the node expect a PROXY header. Each entry is like "443" or "10000-10100"."""
 
+    @_builtins.property
+    def proxy_v1_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the entries of `proxy_ports` that expect version 1 of the header. The others expect version 2."""
+
     def __init__(
         self,
         *,
@@ -277,10 +282,11 @@ class CheckReply(_message.Message):
         accepted_key: _builtins.str = ...,
         renew_key: _builtins.bool = ...,
         proxy_ports: _abc.Iterable[_builtins.str] | None = ...,
+        proxy_v1_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "flows", b"flows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "accepted_key", b"accepted_key", "flows", b"flows", "lacks", b"lacks", "phase", b"phase", "proxy_ports", b"proxy_ports", "refusal", b"refusal", "renew_key", b"renew_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "accepted_key", b"accepted_key", "flows", b"flows", "lacks", b"lacks", "phase", b"phase", "proxy_ports", b"proxy_ports", "proxy_v1_ports", b"proxy_v1_ports", "refusal", b"refusal", "renew_key", b"renew_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flows: _TypeAlias = _typing.Literal["flows"]  # noqa: Y015
     _WhichOneofArgType__flows: _TypeAlias = _typing.Literal["_flows", b"_flows"]  # noqa: Y015

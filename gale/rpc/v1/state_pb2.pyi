@@ -84,6 +84,7 @@ class Command(_message.Message):
     ADD_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     SET_ROSTER_FIELD_NUMBER: _builtins.int
+    RESOLVE_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -143,6 +144,8 @@ class Command(_message.Message):
     @_builtins.property
     def set_roster(self) -> Global___SetRoster: ...
     @_builtins.property
+    def resolve(self) -> Global___Resolve: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """For an admin command, this says who gave it and why."""
 
@@ -178,13 +181,14 @@ class Command(_message.Message):
         add_join_token: Global___AddJoinToken | None = ...,
         revoke_join_token: Global___RevokeJoinToken | None = ...,
         set_roster: Global___SetRoster | None = ...,
+        resolve: Global___Resolve | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "set_alive", b"set_alive", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -302,6 +306,97 @@ class Restore(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Restore: _TypeAlias = Restore  # noqa: Y015
+
+@_typing.final
+class Resolve(_message.Message):
+    """Resolve carries the new answers for some host names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Answer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Answer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]: ...
+    def __init__(
+        self,
+        *,
+        answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resolve: _TypeAlias = Resolve  # noqa: Y015
+
+@_typing.final
+class Answer(_message.Message):
+    """An Answer has the servers that a host name stands for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVERS_FIELD_NUMBER: _builtins.int
+    ROTATES_FIELD_NUMBER: _builtins.int
+    rotates: _builtins.bool
+    """Each reply of DNS has only some of them."""
+    @_builtins.property
+    def servers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Server]: ...
+    def __init__(
+        self,
+        *,
+        servers: _abc.Iterable[Global___Server] | None = ...,
+        rotates: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotates", b"rotates", "servers", b"servers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Answer: _TypeAlias = Answer  # noqa: Y015
+
+@_typing.final
+class Server(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ADDRESS6_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    address6: _builtins.str
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        address6: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Server: _TypeAlias = Server  # noqa: Y015
 
 @_typing.final
 class SetRoster(_message.Message):
@@ -777,9 +872,13 @@ class Service(_message.Message):
     CHECK_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    PROXY_VERSION_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
+    ON_RECOVERY_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     MORE_NODES_FIELD_NUMBER: _builtins.int
     EXCEPT_NODES_FIELD_NUMBER: _builtins.int
     DRAINED_NODES_FIELD_NUMBER: _builtins.int
@@ -793,12 +892,20 @@ class Service(_message.Message):
     """This is "client", or empty for no affinity."""
     slow_start_ms: _builtins.int
     balance: _builtins.str
-    """This is "least_connections", or empty for hashing."""
+    """This is "least_connections", "round_robin", or empty for hashing."""
     proxy_protocol: _builtins.bool
+    proxy_version: _builtins.int
+    """This is 1 for a PROXY header of version 1, or 0 for version 2."""
+    log: _builtins.bool
+    """If set, each connection leaves a record in the connection log."""
     on_failure: _builtins.str
     """This says what a failed check does to open connections: "keep" or "reset". If it is empty, they are reset, unless
     the service's port only refuses new ones.
     """
+    on_recovery: _builtins.str
+    """With "reset", a backup's connections end when a member with a better priority gets the new ones."""
+    idle_timeout_ms: _builtins.int
+    """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -848,16 +955,20 @@ class Service(_message.Message):
         check: Global___HealthCheck | None = ...,
         balance: _builtins.str = ...,
         proxy_protocol: _builtins.bool = ...,
+        proxy_version: _builtins.int = ...,
+        log: _builtins.bool = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
         on_failure: _builtins.str = ...,
+        on_recovery: _builtins.str = ...,
+        idle_timeout_ms: _builtins.int = ...,
         more_nodes: _abc.Iterable[Global___Member] | None = ...,
         except_nodes: _abc.Iterable[_builtins.str] | None = ...,
         drained_nodes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "slow_start_ms", b"slow_start_ms", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -865,7 +976,7 @@ Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):
-    """The fields of the next four messages are keys of lb.toml."""
+    """The fields of the next five messages are keys of lb.toml."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -875,11 +986,15 @@ class Member(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
+    """This is a name, an IPv4 address, or "dns+" and a host name."""
     port: _builtins.int
     weight: _builtins.int
     backup: _builtins.bool
     drain: _builtins.bool
+    priority: _builtins.int
+    """The healthy members with the lowest number get all new flows."""
     @_builtins.property
     def check(self) -> Global___HealthCheck: ...
     def __init__(
@@ -891,10 +1006,11 @@ class Member(_message.Message):
         backup: _builtins.bool = ...,
         check: Global___HealthCheck | None = ...,
         drain: _builtins.bool = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "priority", b"priority", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -920,8 +1036,16 @@ class HealthCheck(_message.Message):
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
     RISE_FIELD_NUMBER: _builtins.int
     FALL_FIELD_NUMBER: _builtins.int
+    UDP_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    QUERY_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
-    """In `tcp` and `tls`, the value 65536 means the member's own port."""
+    """In `tcp`, `tls` and `udp`, the value 65536 means the member's own port."""
     http: _builtins.str
     tls: _builtins.int
     ping: _builtins.bool
@@ -936,11 +1060,24 @@ class HealthCheck(_message.Message):
     """In the next three fields, 0 means the value from [node_health]."""
     rise: _builtins.int
     fall: _builtins.int
+    udp: _builtins.int
+    protocol: _builtins.str
+    """This selects ready-made steps, which the next four fields adjust."""
+    role: _builtins.str
+    user: _builtins.str
+    password: _builtins.str
+    query: _builtins.str
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each header is written as "Name: value"."""
+
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckStep]: ...
+    @_builtins.property
+    def body(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckStep]:
+        """These steps test the body of an HTTP response."""
 
     def __init__(
         self,
@@ -961,16 +1098,64 @@ class HealthCheck(_message.Message):
         interval_ms: _builtins.int = ...,
         rise: _builtins.int = ...,
         fall: _builtins.int = ...,
+        udp: _builtins.int = ...,
+        steps: _abc.Iterable[Global___CheckStep] | None = ...,
+        protocol: _builtins.str = ...,
+        role: _builtins.str = ...,
+        user: _builtins.str = ...,
+        password: _builtins.str = ...,
+        query: _builtins.str = ...,
+        body: _abc.Iterable[Global___CheckStep] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "verify", b"verify"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "command", b"command", "drain_status", b"drain_status", "fall", b"fall", "headers", b"headers", "host", b"host", "http", b"http", "interval_ms", b"interval_ms", "method", b"method", "ping", b"ping", "port", b"port", "rise", b"rise", "status", b"status", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_verify", b"_verify", "body", b"body", "command", b"command", "drain_status", b"drain_status", "fall", b"fall", "headers", b"headers", "host", b"host", "http", b"http", "interval_ms", b"interval_ms", "method", b"method", "password", b"password", "ping", b"ping", "port", b"port", "protocol", b"protocol", "query", b"query", "rise", b"rise", "role", b"role", "status", b"status", "steps", b"steps", "tcp", b"tcp", "timeout_ms", b"timeout_ms", "tls", b"tls", "udp", b"udp", "user", b"user", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__verify: _TypeAlias = _typing.Literal["verify"]  # noqa: Y015
     _WhichOneofArgType__verify: _TypeAlias = _typing.Literal["_verify", b"_verify"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__verify) -> _WhichOneofReturnType__verify | None: ...
 
 Global___HealthCheck: _TypeAlias = HealthCheck  # noqa: Y015
+
+@_typing.final
+class CheckStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEND_FIELD_NUMBER: _builtins.int
+    SEND_HEX_FIELD_NUMBER: _builtins.int
+    EXPECT_FIELD_NUMBER: _builtins.int
+    EXPECT_HEX_FIELD_NUMBER: _builtins.int
+    EXPECT_REGEX_FIELD_NUMBER: _builtins.int
+    INVERT_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    send: _builtins.str
+    send_hex: _builtins.str
+    expect: _builtins.str
+    expect_hex: _builtins.str
+    expect_regex: _builtins.str
+    invert: _builtins.bool
+    until: _builtins.str
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        send: _builtins.str = ...,
+        send_hex: _builtins.str = ...,
+        expect: _builtins.str = ...,
+        expect_hex: _builtins.str = ...,
+        expect_regex: _builtins.str = ...,
+        invert: _builtins.bool = ...,
+        until: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "expect", b"expect", "expect_hex", b"expect_hex", "expect_regex", b"expect_regex", "invert", b"invert", "send", b"send", "send_hex", b"send_hex", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckStep: _TypeAlias = CheckStep  # noqa: Y015
 
 @_typing.final
 class ListedNode(_message.Message):
@@ -984,12 +1169,14 @@ class ListedNode(_message.Message):
     ADDRESS6_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     NAMED_ONLY_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
     weight: _builtins.int
     address6: _builtins.str
     backup: _builtins.bool
     named_only: _builtins.bool
+    hostname: _builtins.str
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1005,10 +1192,11 @@ class ListedNode(_message.Message):
         address6: _builtins.str = ...,
         backup: _builtins.bool = ...,
         named_only: _builtins.bool = ...,
+        hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "backup", b"backup", "check", b"check", "name", b"name", "named_only", b"named_only", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "backup", b"backup", "check", b"check", "hostname", b"hostname", "name", b"name", "named_only", b"named_only", "services", b"services", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2272,6 +2460,27 @@ class SnapshotHead(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Answer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Answer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     BEFORE_LAST_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -2290,6 +2499,7 @@ class SnapshotHead(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     ROSTER_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     generation: _builtins.int
     forgotten_epoch: _builtins.int
@@ -2333,6 +2543,10 @@ class SnapshotHead(_message.Message):
     def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These are the hashes of the keys of load balancers that were removed."""
 
+    @_builtins.property
+    def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]:
+        """These are the addresses of each host name."""
+
     def __init__(
         self,
         *,
@@ -2354,10 +2568,11 @@ class SnapshotHead(_message.Message):
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         roster: Global___Roster | None = ...,
         revoked: _abc.Iterable[_builtins.str] | None = ...,
+        answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "last", b"last", "reference", b"reference", "roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "join_tokens", b"join_tokens", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reference", b"_reference", "answers", b"answers", "before_last", b"before_last", "birth", b"birth", "clock_ms", b"clock_ms", "drained", b"drained", "files", b"files", "floating", b"floating", "forgotten_epoch", b"forgotten_epoch", "generation", b"generation", "join_tokens", b"join_tokens", "last", b"last", "leader", b"leader", "members", b"members", "mesh", b"mesh", "proposers", b"proposers", "reference", b"reference", "revoked", b"revoked", "roster", b"roster", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reference: _TypeAlias = _typing.Literal["reference"]  # noqa: Y015
     _WhichOneofArgType__reference: _TypeAlias = _typing.Literal["_reference", b"_reference"]  # noqa: Y015

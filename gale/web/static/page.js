@@ -1,15 +1,19 @@
 // Polls /page.json every two seconds and renders it. Rates are computed from two consecutive responses.
+// The response has a summary of every service, so services are searched and sorted here. Nodes are searched by gale-lb.
 //
 // All data, above all the names of nodes, is inserted as text and never as markup. Table rows are identified by a key
 // and updated in place, so that the focus stays where it is, a screen reader does not announce everything again, and
 // text can be selected.
 "use strict";
 
-const EVERY_MS = 2000, LATE_MS = 8000, POINTS = 90, FAILING_MAX = 10;
+const EVERY_MS = 2000, LATE_MS = 8000, CHART_MIN_S = 10, CHART_S = 180;
+const PROBLEMS_SHOWN = 5, PROBLEMS_MAX = 200, SERVICES_STEP = 25, NAMES_SHOWN = 3;
 const $ = (id) => document.getElementById(id);
 let before = null, now = null, lastResponseMs = 0, timer = 0, request = null;
-const curves = new Map();
-const TONE = { routing: "good", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "" };
+let servicesShown = SERVICES_STEP, allProblems = false, chosen = "";
+let chartS = CHART_MIN_S; // The charts are this wide. They grow from the moment when the page was opened.
+let histories = new Map(); // For each service, this has the rates of the last CHART_S seconds, the oldest first.
+const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
 // ---- Formatting numbers
@@ -27,9 +31,12 @@ function rate(current, previous, name, seconds) {
   return grown >= 0 && seconds > 0 ? grown / seconds : null; // Counters may restart from zero with gale-lb.
 }
 
-const formatRate = (perSecond) => (perSecond === null ? "" : formatNumber(perSecond, "/s"));
-const formatTraffic = (packets, octets) => (packets === null ? "" : `${formatNumber(8 * octets, "bit/s")}, ${formatNumber(packets, " packets/s").replace("  ", " ")}`);
-const formatTime = (ms) => new Date(ms).toLocaleString(undefined, { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const formatCount = (count) => (count === null ? "" : count.toLocaleString("en"));
+const formatRate = (perSecond) => (perSecond === null ? "" : formatNumber(perSecond, "/s").replace(" ", ""));
+const formatBits = (octets) => (octets === null ? "" : formatNumber(8 * octets, "bit/s"));
+const counted = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
+const some = (names) => names.slice(0, NAMES_SHOWN).join(", ") + (names.length > NAMES_SHOWN ? ` and ${formatCount(names.length - NAMES_SHOWN)} more` : "");
+const formatTime = (ms) => new Date(ms).toLocaleString(undefined, { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 
 function formatDuration(ms) {
   const s = Math.max(0, Math.round(ms / 1000));
@@ -66,91 +73,256 @@ function rows(body, items, key, columns) {
   for (const row of kept.values()) row.remove();
 }
 
-// Fills a cell with a text, or with a pair of a text and a CSS class. Undefined means that the cell is already filled.
+// Fills a cell with a text, or with parts that each are a pair of a text and a CSS class. Empty parts are left out.
+// Undefined means that the cell is already filled.
 function setContent(cell, content) {
   if (content === undefined) return;
-  const [text, tone] = Array.isArray(content) ? content : [content, null];
-  if (tone === null) {
-    if (cell.textContent !== text) cell.textContent = text;
-    return;
-  }
-  const inner = cell.firstElementChild || cell.appendChild(document.createElement("span"));
-  if (inner.textContent !== text) inner.textContent = text;
-  inner.className = tone;
+  const parts = !Array.isArray(content) ? [[content, ""]] : Array.isArray(content[0]) ? content : [content];
+  const filled = parts.filter(([text]) => text);
+  while (cell.children.length > filled.length) cell.lastChild.remove();
+  filled.forEach(([text, tone], index) => {
+    const inner = cell.children[index] || cell.appendChild(document.createElement("span"));
+    if (inner.textContent !== text) inner.textContent = text;
+    inner.className = tone ?? "";
+  });
 }
 
-// Draws a service's recent inbound and outbound traffic as two lines.
-function curve(cell, name, inbound, outbound) {
-  const points = curves.get(name) || curves.set(name, { inbound: [], outbound: [] }).get(name);
-  for (const [line, value] of [[points.inbound, inbound], [points.outbound, outbound]]) {
-    if (value !== null && fresh) line.push(value);
-    if (line.length > POINTS) line.shift();
-  }
-  const most = Math.max(...points.inbound, ...points.outbound, 1);
-  let svg = cell.firstElementChild;
-  if (!svg) {
-    svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
-    svg.setAttribute("class", "curve");
-    svg.setAttribute("viewBox", `0 0 ${POINTS - 1} 30`);
-    svg.setAttribute("preserveAspectRatio", "none");
-    svg.setAttribute("role", "img");
-    for (let line = 0; line < 2; line++) svg.append(document.createElementNS(svg.namespaceURI, "polyline"));
-    cell.append(svg);
-  }
-  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${formatNumber(8 * most, "bit/s")}`);
-  [points.inbound, points.outbound].forEach((line, index) => svg.children[index].setAttribute("points",
-    line.map((value, at) => `${POINTS - line.length + at},${(29 - 28 * value / most).toFixed(1)}`).join(" ")));
+// Fills a description list with pairs of a name and a content.
+function facts(list, pairs) {
+  while (list.children.length > pairs.length) list.lastChild.remove();
+  pairs.forEach(([name, content], index) => {
+    let pair = list.children[index];
+    if (!pair) {
+      pair = list.appendChild(document.createElement("div"));
+      pair.append(document.createElement("dt"), document.createElement("dd"));
+    }
+    setContent(pair.firstChild, name);
+    setContent(pair.lastChild, content);
+  });
 }
 
-let fresh = false; // This is true if the last response had new counters.
+const byName = (items) => new Map((items ?? []).map((item) => [item.name, item]));
 
-// ---- Rendering
+// ---- Problems
 
+// Returns one sentence for each problem. Those that keep clients from being served come first.
 function listProblems(shown) {
   const cluster = shown.cluster, wrong = [];
   for (const reason of shown.unready) wrong.push(`This load balancer is not ready for traffic: ${reason}`);
+  for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
+  const down = shown.services.filter((service) => !service.nodes).map((service) => service.name);
+  if (down.length) wrong.push(`${down.length === 1 ? `Service ${down[0]} has` : `Services ${some(down)} have`} no healthy member, so new connections are refused.`);
   if (!cluster.quorum) wrong.push("No quorum: no changes can be committed. Forwarding continues with the last committed state, without the nodes that this load balancer cannot reach.");
   for (const [part, reason] of Object.entries(shown.troubles)) if (part !== "consensus") wrong.push(`${part}: ${reason}`);
   if (cluster.committed > cluster.generation && !shown.troubles.dataplane && isUnchanged(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
-  for (const service of shown.services) if (!service.nodes) wrong.push(`Service ${service.name} has no healthy node, so new connections are refused.`);
-  const failing = shown.services.filter((service) => service.failed);
-  for (const service of failing.slice(0, FAILING_MAX)) {
-    for (const failure of service.failures) wrong.push(`Member ${failure.member} of service ${service.name} has failed: ${failure.reason}`);
-    if (service.failed > service.failures.length) wrong.push(`Service ${service.name} has ${service.failed} failed members in total.`);
-  }
-  if (failing.length > FAILING_MAX) wrong.push(`In all, ${failing.length} services have failed members.`);
-  for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
   for (const lb of shown.load_balancers) {
-    if (lb.ignored) wrong.push(`${lb.address} is ignored: ${lb.ignored}`);
-    else if (lb.differs) wrong.push(`${lb.address} has a different configuration: ${lb.differs}`);
-    if (!lb.heard) wrong.push(`${lb.address} is unreachable.`);
+    if (lb.ignored) wrong.push(`Load balancer ${lb.address} is ignored: ${lb.ignored}`);
+    else if (lb.differs) wrong.push(`Load balancer ${lb.address} has a different configuration: ${lb.differs}`);
+    if (!lb.heard) wrong.push(`Load balancer ${lb.address} is unreachable.`);
   }
-  return wrong;
+  return [...wrong, ...listFailures(shown.services)];
+}
+
+// A member that fails in many services for the same reason is one problem.
+function listFailures(services) {
+  const failures = new Map(), many = [];
+  for (const service of services) {
+    if (service.failed > service.failures.length) many.push(`Service ${service.name} has ${counted(service.failed, "failed member")}.`);
+    for (const { member, reason } of service.failures) {
+      const key = `${member} ${reason}`;
+      if (!failures.has(key)) failures.set(key, { member, reason, names: [] });
+      failures.get(key).names.push(service.name);
+    }
+  }
+  return [...many, ...[...failures.values()].map(({ member, reason, names }) => `Member ${member} has failed in ${some(names)}: ${reason}`)];
+}
+
+function showProblems(shown) {
+  const wrong = listProblems(shown), list = $("wrong").querySelector("ul"), more = $("more-problems");
+  const listed = wrong.slice(0, allProblems ? PROBLEMS_MAX : PROBLEMS_SHOWN);
+  if (allProblems && wrong.length > listed.length) listed.push(`There are ${formatCount(wrong.length - listed.length)} more.`);
+  $("wrong").hidden = wrong.length === 0;
+  if (list.dataset.said !== listed.join("\n")) {
+    list.dataset.said = listed.join("\n");
+    list.replaceChildren(...listed.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
+  }
+  more.hidden = wrong.length <= PROBLEMS_SHOWN;
+  setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(wrong.length - PROBLEMS_SHOWN)} more`);
+  document.title = wrong.length ? `gale: ${counted(wrong.length, "problem")}` : "gale";
+  setContent($("standing"), shown.unready.length ? ["not ready", "bad"] : wrong.length ? ["forwarding, with problems", "warn"] : ["healthy", "good"]);
 }
 
 const isUnchanged = (shown) => before !== null && before.cluster.generation === shown.cluster.generation && before.cluster.committed === shown.cluster.committed;
 
-function show(shown) {
-  const seconds = before ? shown.clock_s - before.clock_s : 0;
-  const was = (list, name) => (before ? before[list].find((item) => item.name === name) : undefined);
-  const cluster = shown.cluster, wrong = listProblems(shown);
-  $("address").textContent = shown.address;
-  $("wrong").hidden = wrong.length === 0;
-  const list = $("wrong").querySelector("ul");
-  if (list.dataset.said !== wrong.join("\n")) {
-    list.dataset.said = wrong.join("\n");
-    list.replaceChildren(...wrong.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
-  }
-  document.title = wrong.length ? `gale: ${wrong.length} ${wrong.length === 1 ? "problem" : "problems"}` : "gale";
-  const ready = shown.unready.length === 0;
-  setContent($("standing"), [ready ? (wrong.length ? "forwarding, with problems" : "healthy") : "not ready", ready ? (wrong.length ? "warn" : "good") : "bad"]);
+// ---- Services
 
-  facts([
-    ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
-    ["generation", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
-    ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
-    ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${phase}`).join(", ") || "none"],
+const NO_RATES = { inbound: null, outbound: null, flows: null };
+const ratesOf = (service) => histories.get(service.name)?.at(-1) ?? NO_RATES;
+const trafficOf = (service) => ratesOf(service).inbound + ratesOf(service).outbound;
+const isDown = (service) => !service.nodes || service.unanswered !== "";
+const inOrder = new Intl.Collator("en", { numeric: true }).compare;
+const ORDERS = {
+  problems: (a, b) => isDown(b) - isDown(a) || b.failed - a.failed,
+  name: () => 0,
+  address: (a, b) => inOrder(endpoints(a)[0], endpoints(b)[0]),
+  open: (a, b) => (b.open ?? -1) - (a.open ?? -1),
+  flows: (a, b) => ratesOf(b).flows - ratesOf(a).flows,
+  traffic: (a, b) => trafficOf(b) - trafficOf(a),
+};
+
+// Adds the newest rates to the history of every service, including those that are not on the screen.
+function recordRates(shown) {
+  const previous = byName(before?.services), seconds = shown.clock_s - before?.clock_s;
+  histories = new Map(shown.services.map((service) => {
+    const history = (histories.get(service.name) ?? []).filter((point) => point.time > shown.clock_s - CHART_S && point.time < shown.clock_s);
+    const [inbound, outbound, flows] = ["in_bytes", "out_bytes", "flows"].map((name) => rate(service, previous.get(service.name), name, seconds));
+    return [service.name, inbound === null ? history : [...history, { time: shown.clock_s, inbound, outbound, flows }]];
+  }));
+  const oldest = [...histories.values()].reduce((time, history) => Math.min(time, history[0]?.time ?? time), shown.clock_s);
+  chartS = Math.max(CHART_MIN_S, shown.clock_s - oldest);
+}
+
+// Returns each address of a service together with its ports.
+function endpoints(service) {
+  const addresses = service.addresses.length ? service.addresses : now.own_addresses.length ? now.own_addresses : ["*"];
+  return addresses.map((address) => `${address.includes(":") ? `[${address}]` : address}:${[service.port, ...service.ports].join(",")}`);
+}
+
+// Every word must occur in what the service's row says, in the name of a failed member, or be a port in its ranges.
+function matches(service, words) {
+  const said = [service.name, ...endpoints(service), service.mode, ...service.protocols, ownerOf(service), ...service.failures.map((failure) => failure.member)].join(" ").toLowerCase();
+  const inRange = (port) => service.ports.map((range) => range.split("-").map(Number)).some(([first, last]) => first <= port && port <= last);
+  return words.every((word) => said.includes(word) || inRange(Number(word)));
+}
+
+const chartSpan = () => `last ${chartS < 100 ? `${Math.round(chartS)} s` : `${Math.round(chartS / 60)} min`}`;
+const ownerOf = (service) => (service.owner === "lb.toml" ? "" : service.owner);
+
+function showServices(shown) {
+  const all = shown.services, order = $("sort").value;
+  const sum = (value) => (all.some((service) => value(service) !== null) ? all.reduce((total, service) => total + value(service), 0) : null);
+  const down = all.filter(isDown).length, degraded = all.filter((service) => service.failed && !isDown(service)).length;
+  facts($("totals"), [
+    ["healthy", [formatCount(all.length - down - degraded), all.length > down + degraded ? "good" : ""]],
+    ["with failures", [formatCount(degraded), degraded ? "warn" : ""]],
+    ["down", [formatCount(down), down ? "bad" : ""]],
+    ["open connections", formatCount(sum((service) => service.open)) || "–"],
+    ["traffic in", formatBits(sum((service) => ratesOf(service).inbound)) || "–"],
+    ["traffic out", formatBits(sum((service) => (service.mode === "l4" ? ratesOf(service).outbound : null))) || "–"],
   ]);
+  const words = $("search").value.toLowerCase().split(" ").filter(Boolean);
+  const matching = all.filter((service) => !words.length || matches(service, words)).sort((a, b) => ORDERS[order](a, b) || inOrder(a.name, b.name));
+  const listed = matching.slice(0, servicesShown);
+  setContent($("matching"), `${words.length ? `${formatCount(matching.length)} of ` : ""}${counted(all.length, "service")}${matching.length > listed.length ? `, ${listed.length} shown` : ""}`);
+  $("chart-head").textContent = chartSpan();
+  $("more-services").hidden = matching.length === listed.length;
+  setContent($("more-services"), `Show ${formatCount(Math.min(matching.length - listed.length, servicesShown))} more`);
+  for (const head of document.querySelectorAll("[data-sort]")) head.ariaSort = head.dataset.sort !== order ? null : ["name", "address"].includes(order) ? "ascending" : "descending";
+  rows($("service-rows"), listed, (service) => service.name, [
+    (service, cell) => fillName(cell, service),
+    (service) => [[some(endpoints(service))], [[service.protocols.join(" and "), service.mode, ownerOf(service)].filter(Boolean).join(" · "), "faint"],
+      [service.held_by.length ? `traffic goes to ${service.held_by.join(", ")}` : "", "faint"]],
+    (service) => memberCounts(service),
+    (service) => (service.mode === "l4" ? formatCount(service.open) : ["not counted", "faint"]),
+    (service) => formatRate(ratesOf(service).flows),
+    (service) => trafficParts(service),
+    (service, cell) => void chart(cell, service),
+  ]);
+}
+
+function fillName(cell, service) {
+  cell.parentNode.className = isDown(service) ? "down" : service.failed ? "degraded" : "";
+  if (cell.firstChild) return;
+  cell.append(Object.assign(document.createElement("button"), { type: "button", className: "plain", textContent: service.name, onclick: () => choose(service.name) }));
+}
+
+function memberCounts(service) {
+  const waiting = service.out.filter((member) => !service.failures.some((failure) => member.startsWith(`${failure.member} `)));
+  return [
+    [`${formatCount(service.nodes)} healthy`, service.nodes ? "good" : "bad"],
+    [service.failed ? `${formatCount(service.failed)} failed` : "", "bad"],
+    [service.unanswered && `no answers: ${service.unanswered}`, "bad"],
+    [service.standby ? `${formatCount(service.standby)} on standby` : "", "faint"],
+    [waiting.slice(0, NAMES_SHOWN).join(", ") + (waiting.length > NAMES_SHOWN ? ", …" : ""), "faint"],
+  ];
+}
+
+function trafficParts(service) {
+  const { inbound, outbound } = ratesOf(service);
+  if (inbound === null) return "";
+  return [[`${formatBits(inbound)} in`, "in"], service.mode === "l4" ? [`${formatBits(outbound)} out`, "out"] : ["direct replies", "faint"]];
+}
+
+// Draws a service's inbound and outbound traffic, and returns the peak in bytes a second.
+function chart(cell, service) {
+  const history = histories.get(service.name) ?? [];
+  const peak = Math.max(0, ...history.flatMap((point) => [point.inbound, point.outbound]));
+  let svg = cell.firstElementChild;
+  if (!svg) {
+    svg = cell.appendChild(document.createElementNS("http://www.w3.org/2000/svg", "svg"));
+    for (const [name, value] of Object.entries({ class: "chart", viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img" })) svg.setAttribute(name, value);
+    for (const side of ["outbound", "inbound"]) {
+      for (const shape of ["polygon", "polyline"]) svg.appendChild(document.createElementNS(svg.namespaceURI, shape)).classList.add(side);
+    }
+  }
+  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${formatBits(peak)}`);
+  const x = (point) => (100 - (100 * (now.clock_s - point.time)) / chartS).toFixed(2);
+  for (const shape of svg.children) {
+    const side = shape.classList[0], drawn = side === "inbound" || service.mode === "l4" ? history : [];
+    const points = drawn.map((point) => `${x(point)},${(29.5 - (28 * point[side]) / (peak || 1)).toFixed(1)}`);
+    if (shape.tagName === "polygon" && drawn.length) points.push(`${x(drawn.at(-1))},30`, `${x(drawn[0])},30`);
+    shape.setAttribute("points", points.join(" "));
+  }
+  return peak;
+}
+
+function choose(name) {
+  chosen = name;
+  showDetails(now);
+  $("details").showModal();
+  poll();
+}
+
+function showDetails(shown) {
+  const service = shown.services.find((item) => item.name === chosen);
+  const details = service && shown.details?.name === chosen ? shown.details : { settings: {}, members: [], found: null };
+  setContent($("details-head"), chosen);
+  setContent($("details-state"), service ? memberCounts(service) : ["This service has been removed.", "bad"]);
+  facts($("settings"), service ? [["address", endpoints(service).join(", ")], ["protocols", service.protocols.join(", ")], ...Object.entries(details.settings), ["owner", service.owner]] : []);
+  $("details-chart").parentNode.hidden = !service;
+  if (service) setContent($("details-scale"), [[`${chartSpan()}, peak ${formatBits(chart($("details-chart"), service))}`], ...trafficParts(service)]);
+  setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
+  rows($("member-rows"), details.members, (member) => member.name, [
+    (member) => member.name,
+    (member) => [[member.address], [member.hostnames.join(", "), "faint"]],
+    (member) => [member.state, TONE[member.state] ?? "warn"],
+    (member) => formatCount(member.open),
+    (member) => String(member.weight),
+    (member) => [member.priority ? `backup with priority ${member.priority}` : "", member.reason].filter(Boolean).join("; "),
+  ]);
+}
+
+// ---- The whole page
+
+function show(shown) {
+  $("address").textContent = shown.address;
+  showProblems(shown);
+  showServices(shown);
+  if (chosen) showDetails(shown);
+  showNodes(shown);
+  showEvents(shown);
+  showPackets(shown);
+  showCluster(shown);
+}
+
+// Returns a function that gives the rate of a counter of an item in one of the response's lists.
+function rates(shown, list) {
+  const previous = byName(before?.[list]);
+  return (item, counter) => rate(item, previous.get(item.name), counter, shown.clock_s - before?.clock_s);
+}
+
+function showCluster(shown) {
+  const cluster = shown.cluster;
   rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
     (lb) => lb.address + (lb.here ? " (this one)" : ""),
     (lb) => (lb.ignored ? ["ignored", "bad"] : !lb.heard ? ["unreachable", "bad"] : [lb.leads ? "leader" : "follower", "good"]),
@@ -158,40 +330,50 @@ function show(shown) {
     (lb) => [lb.ignored || (lb.differs ? `different configuration: ${lb.differs}` : ""), lb.drained ? "drained" : "",
       lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
-  rows($("services"), shown.services, (service) => service.name, [
-    (service) => `${service.name} (${service.mode}, ${service.protocols.join(" and ")} ${[service.port, ...service.ports].join(", ")})${service.owner === "lb.toml" ? "" : `, of ${service.owner}`}`,
-    (service) => [[service.nodes, ...(service.out.length || !service.failed ? service.out : [`${service.failed} failed`])].join("; "), !service.nodes ? "bad" : service.failed ? "warn" : "good"],
-    (service) => formatRate(rate(service, was("services", service.name), "flows", seconds)),
-    (service) => formatTraffic(rate(service, was("services", service.name), "in_packets", seconds), rate(service, was("services", service.name), "in_bytes", seconds)),
-    (service) => (service.mode === "l4" ? formatTraffic(rate(service, was("services", service.name), "out_packets", seconds), rate(service, was("services", service.name), "out_bytes", seconds)) : "direct server return"),
-    (service, cell) => curve(cell, service.name, rate(service, was("services", service.name), "in_bytes", seconds), rate(service, was("services", service.name), "out_bytes", seconds)),
+  facts($("facts"), [
+    ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
+    ["generation", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
+    ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
+    ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${phase}`).join(", ") || "none"],
   ]);
+}
+
+function showPackets(shown) {
+  const rateOf = rates(shown, "verdicts");
   rows($("verdicts"), shown.verdicts, (verdict) => verdict.name, [
     (verdict) => verdict.name,
     (verdict) => [verdict.action, verdict.action === "drop" ? "warn" : ""],
-    (verdict) => formatRate(rate(verdict, was("verdicts", verdict.name), "packets", seconds)),
-    (verdict) => formatNumber(verdict.packets, ""),
+    (verdict) => formatRate(rateOf(verdict, "packets")),
+    (verdict) => formatCount(verdict.packets),
     (verdict) => verdict.meaning,
   ]);
+}
+
+function showNodes(shown) {
+  const rateOf = rates(shown, "nodes");
   phases(shown.phases);
-  $("found").textContent = shown.found > shown.nodes.length ? `${shown.found} nodes, ${shown.nodes.length} of them shown` : `${shown.found} nodes`;
+  $("found").textContent = counted(shown.found, "node") + (shown.found > shown.nodes.length ? `, ${shown.nodes.length} shown` : "");
   document.body.classList.toggle("watching", !shown.may_order);
   rows($("node-rows"), shown.nodes, (node) => node.name, [
-    (node) => `${node.name} ${node.addresses.join(" ")}`,
+    (node) => [[node.name], [[...node.addresses, ...node.hostnames].filter((address) => address !== node.name).join(" "), "faint"]],
     (node) => {
       const partly = node.phase === "routing" && node.failed_in.length > 0;
       const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", removed on this load balancer only" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
       return [node.phase + remarks, node.taken_away ? "bad" : partly ? "warn" : TONE[node.phase]];
     },
     (node) => formatDuration(Date.now() - node.since_ms),
-    (node) => formatRate(rate(node, was("nodes", node.name), "flows", seconds)),
-    (node) => formatTraffic(rate(node, was("nodes", node.name), "in_packets", seconds), rate(node, was("nodes", node.name), "in_bytes", seconds)),
+    (node) => formatCount(node.open),
+    (node) => formatRate(rateOf(node, "flows")),
+    (node) => formatBits(rateOf(node, "in_bytes")),
     (node) => String(node.weight),
-    (node) => [node.why, node.fails ? `${node.fails} fails` : "", node.banned_until_ms ? `until ${formatTime(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
+    (node) => [node.why, node.fails ? counted(node.fails, "failure") : "", node.banned_until_ms ? `until ${formatTime(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
     (node, cell) => fillDrainButton(cell, node, shown.may_order),
   ]);
   $("rights").textContent = shown.may_order ? `Commands are sent as ${shown.who}.`
     : "This page is read-only. To drain a node, run gale-ctl node drain NAME on any load balancer, or open this page over HTTPS with an operator's certificate (see [tls]).";
+}
+
+function showEvents(shown) {
   rows($("event-rows"), shown.events, (event) => event.sequence, [
     (event) => formatTime(event.time_ms),
     (event) => event.subject,
@@ -200,19 +382,6 @@ function show(shown) {
     (event) => event.who,
     (event) => String(event.index || ""),
   ]);
-}
-
-function facts(pairs) {
-  const list = $("facts");
-  pairs.forEach(([name, text], index) => {
-    let pair = list.children[index];
-    if (!pair) {
-      pair = list.appendChild(document.createElement("div"));
-      pair.append(document.createElement("dt"), document.createElement("dd"));
-    }
-    setContent(pair.firstChild, name);
-    setContent(pair.lastChild, text);
-  });
 }
 
 function phases(counts) {
@@ -264,13 +433,15 @@ async function poll() {
   const mine = (request = new AbortController());
   const late = setTimeout(() => mine.abort(), LATE_MS);
   try {
-    const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value });
+    const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value, service: chosen });
     const answer = await fetch(`/page.json?${wanted}`, { signal: mine.signal });
     if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
     const shown = await answer.json();
     lastResponseMs = Date.now();
-    fresh = !now || shown.clock_s !== now.clock_s;
-    if (fresh) before = now;
+    if (shown.clock_s !== now?.clock_s) { // Otherwise gale-lb has answered from the same counters again.
+      before = now;
+      recordRates(shown);
+    }
     now = shown;
     show(shown);
   } catch (error) {
@@ -288,11 +459,20 @@ function showAge() {
   document.body.classList.toggle("lost", lost);
   const text = !lastResponseMs ? "loading" : lost ? `gale-lb does not answer: this data is ${formatDuration(silent)} old` : "live";
   setContent($("age"), [text, lost ? "bad" : lastResponseMs ? "good" : ""]);
+  if (lost && lastResponseMs) setContent($("standing"), "");
 }
 
 for (const part of document.querySelectorAll("table, thead, tbody, thead tr")) part.setAttribute("role", ROLES[part.tagName]);
 for (const head of document.querySelectorAll("thead th")) head.setAttribute("role", "columnheader");
-$("look").addEventListener("submit", (event) => event.preventDefault());
+for (const form of document.querySelectorAll("[role=search]")) form.addEventListener("submit", (event) => event.preventDefault());
+const redraw = (change) => () => { change(); if (now) show(now); };
+const fromTheTop = redraw(() => (servicesShown = SERVICES_STEP));
+$("search").addEventListener("input", fromTheTop);
+$("sort").addEventListener("change", fromTheTop);
+for (const head of document.querySelectorAll("[data-sort]")) head.addEventListener("click", () => { $("sort").value = head.dataset.sort; fromTheTop(); });
+$("more-services").addEventListener("click", redraw(() => (servicesShown *= 2)));
+$("more-problems").addEventListener("click", redraw(() => (allProblems = !allProblems)));
+$("details").addEventListener("close", () => { if (!$("details").open) chosen = ""; });
 $("find").addEventListener("input", () => poll());
 $("phase").addEventListener("change", () => poll());
 document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : poll()));

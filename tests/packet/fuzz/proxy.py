@@ -19,19 +19,20 @@ _FLAGS = (*[ACK] * 14, SYN, SYN, RST, RST | ACK, FIN | ACK, SYN | ACK, SYN | FIN
 
 
 class Conversation:
-    """A Conversation is one random exchange from its own client port.
+    """A Conversation is one random exchange from its own client port, to a service with this `version` of the header.
 
     It raises AssertionError if the server reads a forged header, or if a program emits an invalid segment.
     """
 
-    def __init__(self, balancer: Balancer, port: int, seen: Counter[str]) -> None:
+    def __init__(self, balancer: Balancer, port: int, seen: Counter[str], version: int) -> None:
         self._balancer, self._seen, self._rng = balancer, seen, Random(port)
         builder = packets.FrameBuilder(self._rng.choice((4, 6)))
         client, service, other = (
             ip_address(builder.address(who)).packed for who in (packets.CLIENT, packets.VIP, packets.NEIGHBOUR)
         )
         self._ends = self._back = (client, port), (service, packets.WEB)
-        self._right, self._wrong = header(*self._ends), header((other, 1), (service, packets.WEB))
+        self._right = header(*self._ends, version)
+        self._wrong = header((other, 1), (service, packets.WEB), self._rng.choice((1, 2)))
         self._cookies = self._rng.random() < 0.3
         self._node, self._answers, self._log = Node(self._rng, self._cookies), deque[Segment](), list[object]()
         self._firsts, self._acks = [self._rng.choice((1, 9, self._rng.randrange(NUMBERS)))], [1]
@@ -70,7 +71,7 @@ class Conversation:
     def _from_client(self, segment: Segment) -> None:
         rng, ((client, _), (service, _)) = self._rng, self._ends
         self._log.append(("client", *segment[:3], len(segment.data)))
-        payload, longer = _written(segment, *self._ends, rng.choice((0, 12, 40))), rng.random() < 0.1
+        payload, longer = written(segment, *self._ends, rng.choice((0, 12, 40))), rng.random() < 0.1
         extensions = [frames.extension(DESTINATION_OPTIONS)] * longer
         sent = [frames.ip(client, service, TCP, payload, options=b"\1" * 4 * longer, extensions=extensions)]
         if len(payload) > 24 and rng.random() < 0.05:
@@ -95,7 +96,7 @@ class Conversation:
 
     def _from_node(self, segment: Segment) -> None:
         self._log.append(("node", *segment[:3]))
-        sent = frames.ip(self._back[0][0], self._back[1][0], TCP, _written(segment, *self._back, 0))
+        sent = frames.ip(self._back[0][0], self._back[1][0], TCP, written(segment, *self._back, 0))
         frame = frames.ethernet(_macs(packets.PRIVATE_MAC, packets.NODE_MACS[packets.NODE_A]), sent)
         run = run_program(self._balancer.program.private_fd or 0, frame)
         if run.returned != TC_REDIRECT:
@@ -113,7 +114,7 @@ def _macs(*macs: str) -> bytes:
     return bytes.fromhex("".join(macs).replace(":", ""))
 
 
-def _written(segment: Segment, source: frames.End, destination: frames.End, options: int) -> bytes:
+def written(segment: Segment, source: frames.End, destination: frames.End, options: int) -> bytes:
     numbers = segment.seq % NUMBERS, segment.ack % NUMBERS
     start = struct.pack("!HHIIBBH", source[1], destination[1], *numbers, 20 + options << 2, segment.flags, 1024)
     rest = bytes(2) + b"\1" * options + segment.data

@@ -5,6 +5,7 @@ overlap, the later bytes win.
 """
 
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from random import Random
 from typing import NamedTuple
 
@@ -14,8 +15,11 @@ NUMBERS, WINDOW, URG = 1 << 32, 1 << 16, 0x20
 SIGNATURES = b"\r\n\r\n\0\r\nQUIT\n", b"PROXY "
 
 
-def header(client: tuple[bytes, int], service: tuple[bytes, int]) -> bytes:
-    """Return the PROXY header, version 2, for a connection from a client to a service."""
+def header(client: tuple[bytes, int], service: tuple[bytes, int], version: int = 2) -> bytes:
+    """Return the PROXY header for a connection from a client to a service."""
+    if version == 1:
+        source, destination = ip_address(client[0]), ip_address(service[0])
+        return f"PROXY TCP{source.version} {source} {destination} {client[1]} {service[1]}\r\n".encode()
     ends = client[0] + service[0] + client[1].to_bytes(2) + service[1].to_bytes(2)
     return SIGNATURES[0] + bytes((0x21, 0x11 if len(client[0]) == 4 else 0x21)) + len(ends).to_bytes(2) + ends
 

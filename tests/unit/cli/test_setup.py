@@ -25,6 +25,11 @@ def test_the_first_file_is_short_and_has_no_service() -> None:
     assert len([line for line in FIRST.splitlines() if line and not line.startswith("#")]) <= 16
 
 
+def test_a_service_that_is_added_to_the_first_file_is_the_only_one() -> None:
+    config = parse_lb(LB.config, FIRST + '[[service]]\nname = "web"\nport = 80\n')
+    assert (list(config.shared.by_name), config.warnings) == (["web"], ())
+
+
 def test_a_new_load_balancer_gets_the_shared_tables_and_the_ports() -> None:
     more = '[[service]]\nname = "db"\nport = 5432\nnodes = ["192.168.1.21"]\ncheck = { command = ["ok", "a\\"b"] }\n'
     shared = parse_lb(LB.config, FIRST + more).shared

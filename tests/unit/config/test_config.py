@@ -69,6 +69,8 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
     tls = '[tls]\nca = "/ca.crt"\ncert = "/lb.crt"\nkey = "/lb.key"\n'
     lb = load_lb(written(tmp_path, LB + tls))
     assert dict(lb.own) == {
+        "connection_log.journal": "false",
+        "connection_log.max_size": "256MB",
         "forwarding.flows": "262144",
         "forwarding.learning_time": "60000ms",
         "load_balancer_quorum.addresses": "192.168.1.2:9090, 192.168.1.3:9090, 192.168.1.4:9090",

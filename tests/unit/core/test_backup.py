@@ -17,7 +17,7 @@ from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, change_of
 from gale.core.services.owners import undo
-from gale.core.state import ClusterState, Node, NodeInfo, Phase
+from gale.core.state import Answer, ClusterState, Node, NodeInfo, Phase, Server
 from gale.core.steps import at_once
 from tests.unit.strategies import LOAD_BALANCERS, proposed
 
@@ -59,6 +59,7 @@ def used() -> ClusterState:
     """Return a cluster with something in every field that a backup contains."""
     shop = {
         "service": [{"name": "shop", "port": 81, "check": {"http": "/up"}, "drained_nodes": ["plain"]}],
+        "node": [{"hostname": "shop.example.com"}],
         "floating_address": [{"public": ["203.0.113.10"], "source": ["10.0.0.110"]}],
     }
     return after(
@@ -67,6 +68,7 @@ def used() -> ClusterState:
         c.Configure(NOW_MS, change_of(shop, "team", True), audit=ANNA),
         c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), audit=ANNA),
         c.Configure(NOW_MS, Change(FILE), file="old file"),
+        c.Resolve(NOW_MS, {"shop.example.com": Answer((Server("10.9.0.1", "fd00::9"),), rotates=True)}),
         c.ShareSecret(NOW_MS, b"the secret of the flow tables..."),
         c.Drain(NOW_MS, "drained", True),
         c.Ban(NOW_MS, "banned", 60_000),

@@ -1,12 +1,15 @@
 """Tests which flows the cluster's state ends, and for which reason."""
 
+import math
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from gale.core.commands import Announce, Ban, Drain, Goodbye, NotServing, Passed, Report
-from gale.core.flow_rules import FlowRules, Reason
+from gale.core.flow_rules import COPY_AGE_MAX_S, FlowRules, Reason, idle_limit_s
+from gale.core.services.keys import first_version
+from gale.core.services.service import read_service
 from gale.core.state import NodeInfo
 from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
@@ -103,3 +106,108 @@ def test_the_reason_says_why_a_node_has_left_the_view() -> None:
     assert (reason, cause) == (Reason.NODE_BANNED, log.state.transitions[-1].cause)
     log.put(Report(0, A, (Passed(agent, 3), Goodbye("agent"))))
     assert rules(log).for_departure("agent", agent.address, "").reason is Reason.NODE_REMOVED
+
+
+RANKED = ["one", {"node": "two", "backup": True}, {"node": "two", "port": 54, "priority": 2}]
+
+
+def ranked(**keys: Any) -> Log:
+    """Return a cluster whose DNS has three healthy members, of which each has another priority."""
+    log = serving()
+    assert not log.set({**DNS, "nodes": [*RANKED[:2], {**RANKED[2], "check": {"http": "/last"}}], **keys})
+    log.report("two", "/last", "up")
+    return log
+
+
+def replaced(log: Log) -> list[str]:
+    """Return the members whose flows end because a better one serves. TCP and UDP must agree."""
+    endings = {
+        member.name: {rules(log).for_member("dns", member.number, protocol) for protocol in ("tcp", "udp")}
+        for member in log.state.members_of(log.state.shared.by_name["dns"])
+    }
+    return [name for name, both in endings.items() if {end and end.reason for end in both} == {Reason.BACKUP_REPLACED}]
+
+
+def test_backups_take_over_in_the_order_of_their_priority() -> None:
+    log = ranked()
+    steps = [("one", "down", TWO), ("two", "down", f"{TWO}:54"), ("two", "up", TWO), ("one", "up", ONE)]
+    assert log.serving("dns") == [ONE]
+    for node, result, expected in steps:
+        log.report(node, "/dns", result)
+        assert (log.serving("dns"), replaced(log)) == ([expected], [])
+    assert log.restored() == log.state
+
+
+def test_members_with_one_priority_share_the_flows_and_backup_means_priority_1() -> None:
+    log = serving()
+    log.set({**DNS, "nodes": [{"node": "one", "priority": 1}, {"node": "two", "backup": True}]})
+    assert log.serving("dns") == [ONE, TWO]
+    log.set({**DNS, "nodes": [{"node": "one", "priority": 2, "backup": True}, {"node": "two", "backup": True}]})
+    assert log.serving("dns") == [TWO]
+
+
+def test_on_recovery_ends_the_flows_of_every_member_behind_the_one_that_serves() -> None:
+    log = ranked(on_recovery="reset", on_failure="keep")
+    for node in ("one", "two"):
+        log.report(node, "/dns", "down")
+    assert replaced(log) == []
+    for node, expected in (("two", ["two:54"]), ("one", ["two", "two:54"])):
+        before = rules(log)
+        log.report(node, "/dns", "up")
+        assert replaced(log) == expected
+        assert rules(log).may_end_backups(before)
+    assert not rules(log).may_end_backups(rules(log))
+    log.put(Drain(0, "one", True))
+    assert replaced(log) == ["two:54"], "a drained member keeps its flows when a worse one takes over"
+
+
+@pytest.mark.parametrize(("result", "expected"), [("up", ["two"]), ("down", [])])
+def test_a_last_resort_replaces_a_draining_backup_only_once_it_is_healthy(result: str, expected: list[str]) -> None:
+    log = serving()
+    backup = {"node": "two", "backup": True, "check": DNS["check"]}
+    service = {key: value for key, value in DNS.items() if key != "check"} | {"on_recovery": "reset"}
+    assert not log.set({**service, "nodes": [backup]})
+    assert not log.set({**service, "nodes": [{"node": "one", "port": 54}, backup]})
+    assert log.serving("dns") == [TWO]
+    log.put(Drain(0, "two", True))
+    assert (log.serving("dns"), replaced(log)) == ([f"{ONE}:54"], [])
+    before = rules(log)
+    log.report("one", "54", result)
+    assert replaced(log) == expected
+    assert rules(log).may_end_backups(before) == bool(expected)
+
+
+def test_turning_on_recovery_on_ends_flows_although_no_slot_moves() -> None:
+    before, after = rules(ranked()), rules(ranked(on_recovery="reset"))
+    assert before.view.slots == after.view.slots
+    assert after.may_end_backups(before)
+
+
+@pytest.mark.parametrize(
+    ("keys", "refusal"),
+    [
+        ({"idle_timeout": "25d"}, 'idle_timeout = "25d": write whole seconds from "1s" to "24d"'),
+        ({"idle_timeout": "1500ms"}, 'idle_timeout = "1500ms": write whole seconds'),
+        ({"idle_timeout": "1h", "mode": "l2"}, 'idle_timeout = "1h": l2 does not track connections'),
+        ({"on_recovery": "reset", "mode": "l3"}, 'on_recovery = "reset": l3 does not track connections'),
+        ({"nodes": [{"node": "one", "priority": -1}]}, "priority = -1: must be a whole number from 0 to 1000"),
+    ],
+)
+def test_keys_that_cannot_work_are_refused(keys: dict[str, Any], refusal: str) -> None:
+    with pytest.raises(ValueError, match=refusal):
+        serving(**keys)
+
+
+@pytest.mark.parametrize(
+    "keys", [{"idle_timeout": "24d"}, {"on_recovery": "reset"}, {"nodes": [{"node": "one", "priority": 1}]}]
+)
+def test_the_keys_wait_for_the_upgrade_of_every_load_balancer(keys: dict[str, Any]) -> None:
+    assert first_version(read_service(DNS)) == (0, 4)
+    assert first_version(read_service({**DNS, **keys})) == (0, 5)
+
+
+def test_the_timestamp_of_a_copy_does_not_prove_that_a_connection_is_idle() -> None:
+    day_s = 86_400
+    assert idle_limit_s(50, held_s=49) == idle_limit_s(day_s, held_s=COPY_AGE_MAX_S - 1) == math.inf
+    assert idle_limit_s(50, held_s=50) == 50
+    assert idle_limit_s(day_s, held_s=COPY_AGE_MAX_S) == day_s + COPY_AGE_MAX_S

@@ -16,9 +16,12 @@ from gale.codec.changes import PART_BYTES
 from gale.config.lb import LbFile, load_lb
 from gale.config.node import NodeFile, load_node
 from gale.config.reading import SERVICES_MAX, Table
+from gale.core import connection_log
 from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services import change
+from gale.core.services.hostnames import HOSTNAMES_MAX
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import NODES_MAX, FloatingAddress, Service
@@ -282,6 +285,7 @@ LIMITS = {
     "combinations of address, port and protocol, in all services together": (LISTENERS_MAX,),
     "services": (change.SERVICES_MAX,),
     "members in the `nodes` of one service": (NODES_MAX, PART_BYTES // 1024),
+    "host names of servers": (HOSTNAMES_MAX, SERVERS_MAX, ALL_SERVERS_MAX),
     "services that one node can name": (SERVICES_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
@@ -304,6 +308,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     documented = {name: version for name, version, _ in rows(DOCS / "UPGRADING.md", "| file | version | since |")}
     magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
+    magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
 

@@ -95,9 +95,10 @@ listen a
  http-check expect status 200
  server one 10.0.0.1:80 weight 2 check-ssl port 8443
  server two 10.0.0.2:80 backup
+ server four 10.0.0.4:80
 listen b
  bind :53
- option ssl-hello-chk
+ option redis-check
  server three 10.0.0.3
 """)
     outcome = run(str(file))
@@ -107,8 +108,9 @@ listen b
     assert tables["forwarding"]["nodes"] == [
         {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
         {"node": "two", "backup": True, "check": asked},
+        {"node": "four", "check": asked},
     ]
-    assert tables["service"][0]["check"] == {"tls": True, **timing}
+    assert tables["service"][0]["check"] == {"tcp": True, "protocol": "redis", **timing}
     require_accepted(outcome.stdout, tmp_path)
 
 
@@ -122,9 +124,12 @@ def test_a_slow_start_is_written(tmp_path: Path) -> None:
 
 def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
-    file.write_text(SAMPLES["haproxy"]["sample"] + "listen local\n bind 127.0.0.1:1\n server a 10.0.0.1\n")
+    file.write_text(
+        SAMPLES["haproxy"]["sample"]
+        + "defaults\n timeout connect 1s\n timeout queue 2s\nlisten local\n bind 127.0.0.1:1\n server a 10.0.0.1\n"
+    )
     outcome = run(str(file)).stderr
-    assert f"  {file}:3-4: timeout client 30m, timeout server 30m: gale does not close idle" in outcome
+    assert f"  {file}:22-23: timeout connect 1s, timeout queue 2s: gale has no queue" in outcome
     assert outcome.index("not taken over:") < outcome.index("different with gale:") < outcome.index("not needed:")
 
 

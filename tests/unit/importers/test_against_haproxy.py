@@ -37,6 +37,19 @@ listen a
 USUAL = "option httpchk GET /usual\n http-check expect status 401"
 
 
+async def passes_in_haproxy(configuration: str, folder: Path) -> bool:
+    """Run HAProxy until it has logged the result of its first check."""
+    file = folder / "haproxy.cfg"
+    file.write_text(configuration)
+    haproxy = await asyncio.create_subprocess_exec("haproxy", "-f", file, cwd=folder, stdout=asyncio.subprocess.PIPE)
+    try:
+        await haproxy.stdout.readuntil(b"Health check for server a/a ")
+        return (await haproxy.stdout.readline()).startswith(b"succeeded")
+    finally:
+        haproxy.kill()
+        await haproxy.communicate()
+
+
 @pytest.mark.parametrize(
     ("defaults", "lines"),
     [
@@ -69,18 +82,9 @@ async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path:
             writer.write(b"HTTP/1.1 401 No\r\nContent-Length: 0\r\n\r\n")
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        port, file = server.sockets[0].getsockname()[1], tmp_path / "haproxy.cfg"
+        port = server.sockets[0].getsockname()[1]
         text = partial(CONFIGURATION.format, defaults=defaults, lines=lines)
-        file.write_text(text(bind="unix@socket", server=f"127.0.0.1:{port}"))
-        haproxy = await asyncio.create_subprocess_exec(
-            "haproxy", "-f", file, cwd=tmp_path, stdout=asyncio.subprocess.PIPE
-        )
-        try:
-            await haproxy.stdout.readuntil(b"Health check for server a/a ")
-            passed = (await haproxy.stdout.readline()).startswith(b"succeeded")
-        finally:
-            haproxy.kill()
-            await haproxy.communicate()
+        passed = await passes_in_haproxy(text(bind="unix@socket", server=f"127.0.0.1:{port}"), tmp_path)
         haproxy_requests, requests = requests, []
         (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
         result = await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")
@@ -135,3 +139,40 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
     assert [
         holds(service.allow or ("0.0.0.0/0",), client) and not holds(service.deny, client) for client in clients
     ] == by_haproxy
+
+
+CHUNKED = b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nma\r\n5\r\nster\n\r\n0\r\n\r\n"
+GET = "option httpchk GET /\n http-check expect"
+ASK = "option tcp-check\n tcp-check send-binary 00ff\n tcp-check expect"
+
+
+@pytest.mark.parametrize(
+    ("lines", "response", "healthy"),
+    [
+        (f"{GET} string master", CHUNKED, True),
+        (f"{GET} rstring ^master$", CHUNKED, True),
+        (f"{GET} ! string master", CHUNKED, False),
+        (f"{GET} string master\n http-check expect status 200", CHUNKED, False),
+        (f"{ASK} binary 00ff\n tcp-check expect rstring ^a", b"ab\0\xff", True),
+        (f"{ASK} ! string no", b"yes", True),
+        (f"{ASK} ! string no", b"yes and no", False),
+        (f"{ASK} min-recv 2 string no", b"yes", False),
+        ("option ssl-hello-chk", b"\x15\3\0\0\2\2\x28", True),
+        ("option ssl-hello-chk", b"HTTP/1.1 400 No\r\n\r\n", False),
+    ],
+)
+async def test_the_same_verdict_on_an_answer(lines: str, response: bytes, healthy: bool, tmp_path: Path) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            await reader.read(1)
+            writer.write(response)
+            writer.write_eof()
+            await reader.read()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        text = partial(CONFIGURATION.format, defaults="", lines=lines)
+        passed = await passes_in_haproxy(text(bind="unix@socket", server=f"127.0.0.1:{port}"), tmp_path)
+        (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
+        result = await probe(check.on(port), WAIT_S, "127.0.0.1")
+    assert (passed, not result.problem) == (healthy, healthy), result

@@ -117,9 +117,9 @@ listen a
     server ten 10.0.0.10:5432 ssl verify none
 """
     result = planned("haproxy", text)
-    assert members(result) == [["one", "two", "four:5433"]]
-    assert set(lost(result)) == {6, *range(8, 14)}
-    assert "knows no IPv4 address" in lost(result)[6]
+    assert members(result) == [[*(f"dns+db-{number}.example.com" for number in (1, 2, 3)), "four:5433"]]
+    assert set(lost(result)) == set(range(8, 14))
+    assert [note.lines for note in result.notes if "finds no IPv4 address" in note.advice] == [(6,)]
 
 
 def test_words_are_split_and_variables_expanded_as_haproxy_does() -> None:
@@ -131,7 +131,7 @@ listen "my \\"own\\" service"#comment
 \tbind\t"${ADDRESS}:$PORT"
 \tserver  's 1'  "${HOST}:${MISSING-99}"   check#now
     server two "$UNKNOWN:99"
-    server three '${HOST}:99'
+    server '${HOST}' 10.0.0.3:99
 """
     result = planned("haproxy", text, {"ADDRESS": "203.0.113.1", "PORT": "80"})
     (service,) = result.services
@@ -141,7 +141,7 @@ listen "my \\"own\\" service"#comment
         80,
         99,
     )
-    assert list(result.nodes) == ["s-1"]
+    assert list(result.nodes) == ["s-1", "HOST-"]
     assert "not set here" in next(note.advice for note in result.notes if note.text == "$UNKNOWN")
 
 
@@ -227,14 +227,17 @@ def test_bind_names_the_interface() -> None:
     assert planned("haproxy", text).public_interface == "eth7"
 
 
+ORDERED = ["a", "b priority 1", "c priority 2"]
+
+
 @pytest.mark.parametrize(
     ("line", "options", "kept"),
     [
-        ("", "backup", ["a", "b backup"]),
+        ("", "backup", ORDERED),
         ("option allbackups", "backup", ["a", "b backup", "c backup"]),
-        ("stick on dst", "", ["a", "b backup"]),
-        ("stick on int(1)", "", ["a", "b backup"]),
-        ("balance first", "", ["a", "b backup"]),
+        ("stick on dst", "", ORDERED),
+        ("stick on int(1)", "", ORDERED),
+        ("balance first", "", ORDERED),
         ("balance first", "maxconn 9", ["a", "b", "c"]),
     ],
 )
@@ -242,22 +245,22 @@ def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -
     text = f"listen a\n bind :1\n {line}\n server a 10.0.0.1\n default-server {options}\n"
     result = planned("haproxy", f"{text} server b 10.0.0.2\n server c 10.0.0.3\n")
     assert members(result) == [kept]
-    assert set(lost(result)) == ({7} if len(kept) == 2 else set())
+    assert not lost(result)
 
 
 @pytest.mark.parametrize(
     "line",
     [
         *(
-            "timeout client 24h",
+            "timeout client-fin 1s",
             "balance uri",
             "balance rdp-cookie",
             "stick on src,ipmask(24)",
             "rate-limit sessions 9",
         ),
-        *("default-server send-proxy", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
-        *("http-check expect string master", "http-check send body x", "http-check connect addr 10.0.0.9"),
-        *("http-check send hdr A %[srv_name]", "option mysql-check user a", "option external-check"),
+        *("option tcpka", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
+        *("http-check expect hdr name A", "http-check send body x", "http-check connect addr 10.0.0.9"),
+        *("http-check send hdr A %[srv_name]", "option ldap-check", "option external-check"),
         *("server b 10.0.0.2", "server b 10.0.0.2 check addr 10.0.0.9", "server b 10.0.0.2 check check-ssl"),
     ],
 )
@@ -270,6 +273,7 @@ def test_what_clients_would_notice_is_reported_as_different(line: str) -> None:
 def test_the_order_of_lines_and_chains_of_defaults() -> None:
     text = """
 defaults one
+    mode http
     cookie a
 defaults two from one
     balance roundrobin
@@ -286,14 +290,14 @@ backend second
 """
     result = planned("haproxy", text)
     assert (members(result), result.services[0].affinity) == ([["first"]], "client")
-    assert 11 in named(result)
+    assert 12 in named(result)
 
 
 @pytest.mark.parametrize(
     ("lines", "check"),
     [
         ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a")),
-        ("option ssl-hello-chk\n timeout check 9s", Check(tls=OWN_PORT, timeout_ms=9_000)),
+        ("option redis-check\n timeout check 9s", Check(tcp=OWN_PORT, protocol="redis", timeout_ms=9_000)),
         ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a")),
         ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404")),
     ],
@@ -312,7 +316,8 @@ def test_variables_cannot_grow_without_end() -> None:
     ("bind", "first", "second", "header", "differs", "left_out"),
     [
         ("", "send-proxy-v2", "send-proxy-v2", True, set(), set()),
-        ("", "send-proxy", "send-proxy-v2-ssl", True, {3, 4}, set()),
+        ("", "send-proxy-v2", "send-proxy-v2-ssl", True, {4}, set()),
+        ("", "send-proxy", "send-proxy-v2", True, set(), {4}),
         ("", "send-proxy-v2", "", True, set(), {4}),
         ("accept-proxy", "send-proxy-v2", "send-proxy-v2", False, {2}, set()),
     ],
@@ -352,7 +357,7 @@ def test_rules_by_src_become_lists(rules: str, allow: tuple[str, ...], deny: tup
         "if { src example.org }",
         "if unknown",
         "if { src",
-        "if { src ::1 }\n bind :81 accept-proxy",
+        "if { dst 10.0.0.9 }",
     ],
 )
 def test_no_service_is_imported_without_its_rule(rule: str) -> None:

@@ -1,7 +1,12 @@
 """Tests that the importer keeps the timing of checks, and what a failed check does to open connections."""
 
+import tomllib
+
 import pytest
 
+from gale.core.services.check import TCP, Check
+from gale.core.services.keys import from_table
+from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
 from tests.unit.importing import checks, different, planned
@@ -125,3 +130,91 @@ def test_ipvs_loses_connections_only_when_keepalived_removes_their_server(result
 def test_keepalived_fails_a_server_after_its_retries(result: ImportPlan, timing: tuple[int, ...] | None) -> None:
     assert timings(result) == [timing]
     assert Effect.NOTHING not in {note.effect for note in result.notes}
+
+
+def dialogue(result: ImportPlan) -> dict[str, object]:
+    """Return the keys of the only check without its timing, as they are read back from the written file."""
+    written = tomllib.loads(lb_toml(result))["forwarding"].get("check", {"tcp": True})
+    assert from_table(Check, written) == (checks(result)[0] or TCP)
+    return {key: value for key, value in written.items() if key not in ("interval", "rise", "fall", "timeout")}
+
+
+def tcp_check(*rules: str) -> str:
+    return "option tcp-check\n" + "\n".join(f"tcp-check {rule}" for rule in rules)
+
+
+PING_PONG = (r"send PING\r\n", "expect string +PONG")
+ROLE = (r"send info\ replication\r\n", "expect string role:master", r"send QUIT\r\n", "expect string +OK")
+
+
+@pytest.mark.parametrize(
+    ("lines", "keys"),
+    [
+        (tcp_check("connect", *PING_PONG, *ROLE), {"protocol": "redis", "role": "master"}),
+        (
+            tcp_check(r"send AUTH\ me\ word\r\n", "expect string +OK", *PING_PONG),
+            {"protocol": "redis", "user": "me", "password": "word"},
+        ),
+        (
+            tcp_check(*PING_PONG, "expect ! rstring ^a$ comment b"),
+            {"steps": [{"send": "PING\r\n", "expect": "+PONG"}, {"expect_regex": r"^a\n?$", "invert": True}]},
+        ),
+        (
+            tcp_check("connect port 9", "send-binary 00FF", r"send-lf a\x00", "expect min-recv 4 binary 0A"),
+            {"tcp": 9, "steps": [{"send_hex": "00ff"}, {"send": "a\0", "expect_hex": "0a", "until": "(?s)^.{4}"}]},
+        ),
+        ("option mysql-check", {"protocol": "mysql"}),
+        ("option mysql-check user a post-41", {"protocol": "mysql", "user": "a"}),
+        ("option pgsql-check user a", {"protocol": "postgresql", "user": "a"}),
+        ("option smtpchk", {"protocol": "smtp"}),
+        ("option redis-check\noption tcp-check", {}),
+    ],
+)
+def test_haproxys_dialogues_are_kept(lines: str, keys: dict[str, object]) -> None:
+    result = haproxy(f"{lines}\nserver a 10.0.0.1:1 check")
+    assert (dialogue(result), different(result)) == ({"tcp": True, **keys}, set())
+
+
+@pytest.mark.parametrize(
+    ("rules", "reported"),
+    [
+        (("expect rbinary ^00",), {8}),
+        ((r"expect rstring (a)\\1",), {8}),
+        (("expect ok-status L7OKC string a",), {8}),
+        (("send-lf AUTH-%[var(check.secret)]", "expect string +OK"), {8, 9}),
+        ((r"send secret\xff", "expect string +OK"), {8, 9}),
+        (("connect port 2", "send secret", "expect string +OK"), {8, 9, 10}),
+    ],
+)
+def test_rules_that_gale_lacks_are_reported_without_their_data(rules: tuple[str, ...], reported: set[int]) -> None:
+    result = haproxy(f"{tcp_check(*PING_PONG, *rules)}\nserver a 10.0.0.1:1 check")
+    assert (dialogue(result), different(result)) == ({"tcp": True, "protocol": "redis"}, reported)
+    assert "secret" not in str(result.notes)
+
+
+@pytest.mark.parametrize(
+    ("checker", "keys"),
+    [
+        ("SMTP_CHECK {\nhost {\nconnect_port 26\n}\n}", {"tcp": 26, "protocol": "smtp"}),
+        ("DNS_CHECK {\ntype A\nname a.example\n}", {"udp": True, "protocol": "dns", "query": "a.example A"}),
+        (
+            "UDP_CHECK {\npayload 01 02\nrequire_reply 0A XX 0B\n}\nPING_CHECK {\n}",
+            {"udp": True, "steps": [{"send_hex": "0102", "expect_regex": r"(?s)^\x0a.\x0b"}]},
+        ),
+        (
+            "HTTP_GET {\nurl {\nregex down\nregex_no_match\n}\n}",
+            {"http": "/", "status": "200-299", "body": [{"expect_regex": "down", "invert": True}]},
+        ),
+    ],
+)
+def test_keepaliveds_dialogues_are_kept(checker: str, keys: dict[str, object]) -> None:
+    result = keepalived(checker=checker)
+    assert dialogue(result) == keys
+    assert different(result) == different(keepalived())
+
+
+def test_a_udp_check_without_a_reply_gets_an_interval_and_a_note() -> None:
+    result = keepalived(checker="UDP_CHECK {\n}")
+    assert dialogue(result) == {"udp": True, "steps": [{"send_hex": "00"}]}
+    assert timings(result) == [(1_000, 0, 0, 5_000)]
+    assert any("pings" in note.advice for note in result.notes)

@@ -28,7 +28,7 @@ def test_services_and_servers() -> None:
     assert [service.affinity for service in result.services] == ["client", "none"]
     assert members(result) == [["10.0.0.1 weight 3", "10.0.0.2"], ["10.0.0.3"]]
     assert checks(result) == [None, None, PING]
-    assert different(result) == {4, 5}, "NAT hides the client now, and the server must answer pings"
+    assert different(result) == {1, 2, 3, 4, 5}, "a hash, new checks, and NAT hides the client now"
     assert not silent("ipvsadm", SAVED, ())
 
 

@@ -82,7 +82,7 @@ def test_no_line_is_dropped_silently() -> None:
     assert not silent("keepalived", WEB, (*usual, "interface"))
 
 
-@pytest.mark.parametrize(("kind", "mode"), [("DR", "l2"), ("TUN", "l3"), ("NAT", "l4"), ("nat", "l4")])
+@pytest.mark.parametrize(("kind", "mode"), [("DR", "l2"), ("TUN", "l3"), ("NAT", "l4"), ("dr", "l4")])
 def test_lb_kind_is_a_mode(kind: str, mode: str) -> None:
     (service,) = planned("keepalived", WEB.replace("lb_kind DR", f"lb_kind {kind}")).services
     assert service.mode == mode
@@ -145,11 +145,12 @@ virtual_server $VIP 80 {
     result = planned("keepalived", text)
     assert result.services[0].addresses == ("203.0.113.1",)
     assert members(result) == [["10.0.0.1", "10.0.0.2 weight 2"]]
-    assert named(result) == {7, 8, 9}
+    assert named(result) == {7, 8, 9, 10, 11}
 
 
 def test_included_files_are_read_and_lines_are_named_by_their_file() -> None:
-    inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n lb_kind DR\n real_server 10.0.0.1 80 {\n }\n}\n"
+    inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n lb_kind DR\n lb_algo sh\n"
+    inside += " real_server 10.0.0.1 80 { TCP_CHECK }\n}\n"
     result = planned("keepalived", "include conf.d/*.conf\ninclude missing\n", conf_d_all_conf=inside)
     assert result.origins == {"default": "conf.d/*.conf:1: 203.0.113.1-80"}
     assert [(note.file, note.lines) for note in result.notes] == [("f", (2,)), ("conf.d/*.conf", (2,))]
@@ -215,7 +216,7 @@ def test_schedulers_that_hash(lines: str, affinity: str) -> None:
         ),
         ("", """MISC_CHECK { misc_path "/a 'b c' 😀" }""", Check(command=("/a", "b c", "😀"), timeout_ms=5_000)),
         ("", "PING_CHECK { }", PING),
-        ("protocol UDP", "DNS_CHECK { }", PING),
+        ("protocol UDP", "DNS_CHECK { }", Check(udp=80, protocol="dns", query=". SOA", timeout_ms=5_000)),
         ("protocol UDP", "TCP_CHECK { }", Check(tcp=80)),
     ],
 )
@@ -227,7 +228,7 @@ def test_checkers(lines: str, inside: str, check: Check) -> None:
     "inside", ["uthreshold 9", "colour blue", "lvs_method TUN type gre", "HTTP_GET { url { digest a } }"]
 )
 def test_an_unsupported_block_on_an_imported_line_is_reported(inside: str) -> None:
-    assert different(planned("keepalived", virtual(inside=inside))) == {4}
+    assert different(planned("keepalived", virtual("lb_algo sh", f"TCP_CHECK {{ }} {inside}"))) == {4}
 
 
 def test_the_gateway_of_the_servers_stays_with_keepalived() -> None:

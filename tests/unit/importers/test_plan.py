@@ -31,7 +31,7 @@ def notes_of(result: ImportPlan) -> Sequence[tuple[int, str]]:
 def test_a_node_can_have_different_settings_in_each_service() -> None:
     primary, replica = Check(http="/primary"), Check(http="/replica")
     first = service(1, 80, server(2, "10.0.0.1", 80, primary, weight=20), server(3, "10.0.0.2", 80, primary, weight=10))
-    second = service(4, 81, server(5, "10.0.0.1", 80, replica, backup=True), server(6, "10.0.0.1", 82))
+    second = service(4, 81, server(5, "10.0.0.1", 80, replica, priority=1), server(6, "10.0.0.1", 82))
     result = of(first, second)
     assert members(result) == [["s2 weight 2", "s3"], ["s2 backup", "s2:82"]]
     assert checks(result) == [primary, primary, replica, None]
@@ -116,7 +116,7 @@ def test_clients_on_another_interface_are_reported() -> None:
 
 def test_an_own_address_names_the_interface() -> None:
     result = on_two_interfaces("10.9.0.2:80")
-    assert (result.public_interface, result.private_interface, result.private_address) == ("inner", "inner", "10.9.0.2")
+    assert (result.public_interface, result.private_interface, result.private_address) == ("inner", "inner", "")
     assert not result.notes
 
 

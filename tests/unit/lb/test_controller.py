@@ -1,6 +1,8 @@
 """Tests the control loop with in-memory adapters: from a check to the maps, and what happens when parts fail."""
 
 import asyncio
+from array import array
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -8,8 +10,10 @@ import pytest
 from gale.core.commands import Announce, Drain, Goodbye, Passed, Report
 from gale.core.outcome import Applied, Rejected
 from gale.core.plan import SetSlots, Write
+from gale.core.round_robin import round_of, with_weights
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo, Phase
+from gale.core.view import View
 from gale.errors import ConsensusError, DataplaneError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
@@ -27,9 +31,9 @@ WEB, DB = NodeInfo("web", "10.1.0.1"), NodeInfo("db", "10.1.0.2")
 class Box:
     """A load balancer in memory. `steps` takes as many steps of the loop as needed, 50 ms each."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: str = "0.1.0") -> None:
         self.consensus, self.dataplane, self.clock = MemoryConsensus(ME), MemoryDataplane(), ManualClock()
-        announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=False)
+        announce = Announce(0, ME, "10.0.0.1:5555", version, SHARED, enforces=False, leads=False)
         self.controller = Controller(announce, self.consensus, self.dataplane, self.clock)
 
     @property
@@ -74,6 +78,26 @@ async def test_checks_become_map_entries_and_programs_are_attached() -> None:
     assert box.dataplane.view.owners("default") == {1}
     assert box.dataplane.attachments
     assert box.controller.local_status().generation == box.consensus.state.generation
+
+
+async def test_round_robin_gets_the_weights_of_the_members_that_take_flows() -> None:
+    service = replace(SHARED.services[0], balance="round_robin")
+    heavy, spare = replace(DB, weight=3 * WEB.weight), NodeInfo("spare", "10.1.0.3", backup=True)
+    box = await Box("0.5.0").routing(WEB, heavy, spare)
+
+    def turns() -> Counter[str]:
+        view = with_weights(box.consensus.state, replace(box.dataplane.view, services=(service,)), View())
+        numbers = array("H", round_of(view.slots["default"], view.weights["default"]))
+        return Counter(view.nodes[number].address for number in numbers)
+
+    assert turns() == {WEB.address: 1, DB.address: 3}
+    tables = {name: replace(table, balanced_for=None) for name, table in box.consensus.state.tables.items()}
+    box.consensus.state = replace(box.consensus.state, tables=tables)  # This is how a snapshot restores them.
+    assert turns() == {WEB.address: 1, DB.address: 3}
+    await box.steps(70, (WEB, spare))
+    assert turns() == {WEB.address: 1}
+    await box.steps(70, (spare,))
+    assert turns() == {spare.address: 1}
 
 
 async def test_a_stable_cluster_appends_nothing_to_the_log() -> None:

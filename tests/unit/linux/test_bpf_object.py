@@ -2,10 +2,12 @@
 
 import re
 import struct
+from dataclasses import replace
 
 import pytest
 
 from gale.dataplane.programs.program import Secrets, load_time_constants
+from gale.dataplane.settings import LOG
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_object import Compiled, placeholders
 from gale.linux.bpf.c_types import ARRAY, Layout
@@ -69,6 +71,11 @@ def test_every_load_constant_has_a_unique_placeholder_and_a_value() -> None:
     values = load_time_constants(SETTINGS, Secrets(1, 2))
     assert values.keys() == placeholders().keys()
     assert len(set(placeholders().values())) == len(values) > 1
+
+
+def test_the_connection_log_does_not_grow_with_the_largest_flow_tables() -> None:
+    sizes = [load_time_constants(replace(SETTINGS, flows=flows), Secrets(1, 2), {LOG}) for flows in (1 << 18, 1 << 24)]
+    assert [size["LOGGED_FLOWS"] for size in sizes] == [1 << 20, 1 << 22]
 
 
 def test_addresses_have_the_byte_order_of_packets() -> None:

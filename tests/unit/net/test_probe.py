@@ -213,16 +213,20 @@ async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_
     assert (prober.reason, prober.drains) == ("", True)
 
 
-@pytest.mark.parametrize("proxied", [False, True])
-async def test_a_local_header_goes_to_ports_that_expect_one(proxied: bool) -> None:
+@pytest.mark.parametrize("version", [0, 1, 2])
+async def test_a_header_goes_to_ports_that_expect_one(version: int) -> None:
     requests = asyncio.Queue[bytes]()
 
     async def note(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        client_ports.append(writer.get_extra_info("peername")[1])
         requests.put_nowait(await reader.readuntil(b"GET"))
         writer.close()
 
+    client_ports = list[int]()
     async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         check = Check(http="/", port=port)
-        await probe(check, WAIT_S, proxied=check.sends_data_to(("80", f"{port - 2}-{port - 1 + proxied}")))
-    assert requests.get_nowait() == bytes.fromhex("0d0a0d0a000d0a515549540a20000000") * proxied + b"GET"
+        ports = {"80": 2, f"{port - 2}-{port - 1 + bool(version)}": version or 2}
+        await probe(check, WAIT_S, proxy_version=check.header_version(ports))
+    text = f"PROXY TCP4 127.0.0.1 127.0.0.1 {client_ports[0]} {port}\r\n".encode()
+    assert requests.get_nowait() == (b"", text, bytes.fromhex("0d0a0d0a000d0a515549540a20000000"))[version] + b"GET"

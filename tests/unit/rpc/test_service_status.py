@@ -11,6 +11,7 @@ from tests.unit.core.services.test_services import Log, file_of
     ("keys", "tunnel"),
     [
         ({"target_port": 81, "balance": "least_connections", "proxy_protocol": True, "deny": ["192.0.2.0/24"]}, ""),
+        ({"balance": "round_robin", "proxy_protocol": True, "proxy_version": 1}, ""),
         ({"mode": "l3", "tunnel": "ipv6", "affinity": "client", "ports": ["443"], "allow": ["10.0.0.0/8"]}, "ipv6"),
     ],
 )

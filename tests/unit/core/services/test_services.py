@@ -311,6 +311,25 @@ def test_the_service_default_may_be_left_out(tmp_path: Path) -> None:
     assert [list(loaded(tmp_path, text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
 
 
+@pytest.mark.parametrize(
+    ("public", "rest", "warns"),
+    [
+        ("", '[[service]]\nname = "a"\nport = 1', True),
+        ("", f'[forwarding]\ntarget_port = 2\n[[service]]\nname = "a"\nport = 1\nnodes = ["{ONE}"]', True),
+        ("", f'[[service]]\nname = "a"\nport = 1\nnodes = ["{ONE}"]', False),
+        ("", '[[service]]\nname = "default"\nport = 1', False),
+        ("", "", False),
+        ("clients_port = 8080", '[[service]]\nname = "a"\nport = 1', False),
+        ("clients_port = false", '[[service]]\nname = "a"\nport = 1', False),
+    ],
+)
+def test_a_port_that_the_file_does_not_mention_gets_a_warning(
+    tmp_path: Path, public: str, rest: str, warns: bool
+) -> None:
+    warnings = loaded(tmp_path, f"{HEAD}{public}\n[private_interface]\n{rest}").warnings
+    assert ["the service default forwards port 8080" in warning for warning in warnings] == ([True] if warns else [])
+
+
 def test_a_file_whose_services_have_no_nodes_gets_a_warning(tmp_path: Path) -> None:
     assert loaded(tmp_path, HEAD).warnings[0].startswith("no node can serve default: list servers as [[node]]")
     for rest in ("[private_interface]", f"[[node]]\naddress = '{ONE}'"):

@@ -1,0 +1,84 @@
+"""Tests the connection log with real connections: its records, its search, and what a crash of gale-lb does to it."""
+
+import json
+import socket
+import stat
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from e2e.labs import lenient_lab
+from e2e.test_flow_resets import SERVICE, Connection, connect_to_each, servers, set_service
+from e2e.tools.commands import gale
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab.cluster import Lab
+
+pytestmark = [pytest.mark.thorough("a lab"), pytest.mark.lab(lenient_lab())]
+
+UPLOAD = 50_000
+GREETING = len(b"hello")
+
+
+def history(lab: Lab, *words: str) -> Any:
+    """Ask lb-1, although all connections go through lb-0."""
+    return gale(lab, "lb-1", "ctl", "flows", "history", "--service", SERVICE, *words, "--server", lab.servers[1])
+
+
+def records(lab: Lab, port: int, *words: str) -> list[dict[str, Any]]:
+    parts = json.loads(history(lab, "-o", "json", *words).stdout or '{"load_balancers": []}')["load_balancers"]
+    return [record for part in parts for record in part["connections"] if record["client_port"] == port]
+
+
+def wait_for_record(lab: Lab, port: int, expected: tuple[str, int, int], *words: str) -> None:
+    def missing() -> str | None:
+        seen = [(record["ended_by"], record["bytes_in"], record["bytes_out"]) for record in records(lab, port, *words)]
+        return None if seen == [expected] else f"one record with {expected}, and not {seen}"
+
+    until(missing, STARTS_WITHIN_S, 0.2)
+
+
+def upload_and_close(connection: Connection) -> None:
+    connection.client.sendall(bytes(UPLOAD))
+    connection.client.shutdown(socket.SHUT_WR)
+    while connection.server.recv(UPLOAD):
+        pass
+    connection.server.close()
+    assert not connection.client.recv(1)
+
+
+def test_each_connection_leaves_one_record_even_while_gale_lb_is_down(lab: Lab) -> None:
+    with servers(lab, ["node-0"]) as listening, ExitStack() as stack:
+        set_service(lab, ["node-0"], "--set log=true --set on_failure=keep --set proxy_protocol=true")
+        closed, killed, outliving = (connect_to_each(lab, listening, stack)[0] for _ in range(3))
+        address, closed_port = closed.client.getsockname()
+        killed_port, outliving_port = (connection.client.getsockname()[1] for connection in (killed, outliving))
+        moment = datetime.now(UTC).isoformat()
+        wait_for_record(lab, closed_port, ("open", 0, GREETING), "--at", moment)
+
+        upload_and_close(closed)
+        gale(lab, "lb-0", "ctl", "flows", "kill", "--client", f"{address}:{killed_port}", "--server", lab.servers[0])
+        wait_for_record(lab, closed_port, ("client_closed", UPLOAD, GREETING), "--at", moment, "--client", address)
+        wait_for_record(lab, killed_port, ("operator", 0, GREETING))
+        assert not records(lab, closed_port, "--until", "1h")
+
+        def unwritten() -> str | None:
+            metrics = lab.run("lb-0", ["curl", "-s", "http://127.0.0.1:5556/metrics?nodes=no"]).stdout
+            written = [line.split()[1] for line in metrics.splitlines() if '{outcome="written"}' in line]
+            return None if written and float(written[0]) >= 2 else f"two written records, and not {written}"
+
+        until(unwritten, STARTS_WITHIN_S, 0.2)
+        lab.kill("lb-0")
+        try:
+            upload_and_close(outliving)
+            incomplete = history(lab)
+            assert incomplete.returncode == 1
+            assert "its connections are missing" in " ".join(incomplete.stdout.split())
+        finally:
+            lab.start("lb-0")
+        wait_for_record(lab, outliving_port, ("client_closed", UPLOAD, GREETING))
+        wait_for_record(lab, closed_port, ("client_closed", UPLOAD, GREETING), "--node", "node-0")
+        lab.wait_routing(STARTS_WITHIN_S)
+    directory = lab.store.state("lb-0") / "connections"
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (directory, *directory.iterdir())} == {0o700, 0o600}

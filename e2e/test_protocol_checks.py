@@ -1,0 +1,219 @@
+"""Tests the ready-made checks against real servers, and that an imported haproxy.cfg follows a switchover of Redis."""
+
+import re
+import shutil
+import subprocess
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from e2e.labs import lenient_lab
+from e2e.test_patroni import PROGRAMS as POSTGRESQL
+from e2e.test_patroni import SERVICES_PAGE
+from e2e.tools.commands import gale
+from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
+from e2e.waiting import until
+from gale.config.writing import to_toml
+from gale.lab.cluster import Lab
+
+OPTIONS = lenient_lab(load_balancers=1, nodes=2, agentless=True)
+pytestmark = [
+    pytest.mark.discards,
+    pytest.mark.thorough("six servers start"),
+    pytest.mark.skipif(
+        not (POSTGRESQL and all(map(shutil.which, ("redis-server", "mariadbd", "mariadb", "postfix", "dnsmasq")))),
+        reason="apt-get install redis-server mariadb-{client,server}-core postgresql postfix dnsmasq-base",
+    ),
+]
+
+PASSWORD = "correct horse"
+HAPROXY = r"""listen redis
+    bind :6400
+    option tcp-check
+    tcp-check connect
+    tcp-check send AUTH\ watch\ Sesame\r\n
+    tcp-check expect string +OK
+    tcp-check send PING\r\n
+    tcp-check expect string +PONG
+    tcp-check send info\ replication\r\n
+    tcp-check expect string role:master
+    tcp-check send QUIT\r\n
+    tcp-check expect string +OK
+    server a FIRST:6379 check inter 1s
+    server b SECOND:6379 check inter 1s
+"""
+# This one does not ask in the usual words, so it is imported as steps.
+UNUSUAL_HAPROXY = HAPROXY.replace("6400", "6401").replace(r"info\ replication", "info")
+FILES = {
+    "postfix/main.cf": """compatibility_level = 3.6
+queue_directory = HERE/queue
+data_directory = HERE/data
+myhostname = mail.example
+alias_maps =
+maillog_file = /dev/stdout
+smtpd_peername_lookup = no
+smtpd_client_event_limit_exceptions = static:all
+""",
+    "postfix/master.cf": """25 inet n - n - - smtpd
+26 inet n - n - - smtpd -o smtpd_delay_reject=no -o smtpd_client_restrictions=reject
+proxymap unix - - n - - proxymap
+postlog unix-dgram n - n - 1 postlogd
+""",
+    "users.sql": "CREATE USER watch;\nCREATE USER locked IDENTIFIED BY 'word';\n",
+    "pg_hba.conf": "host all nobody all reject\nhost all postgres all trust\nhost all all all scram-sha-256\n",
+}
+CHECKS = [  # Each has a member's port, its check, and a part of the reason for which it fails, or "" if it passes.
+    (6379, f'protocol = "redis", password = "{PASSWORD}"', ""),
+    (6379, 'protocol = "redis"', "NOAUTH"),
+    (6379, 'protocol = "redis", password = "Sesame"', "WRONGPASS"),
+    (6380, 'protocol = "redis", tls = true, user = "watch", password = "Sesame"', ""),
+    (6380, 'protocol = "redis", tls = true, verify = true', "its certificate is refused"),
+    (3306, 'protocol = "mysql"', ""),
+    (3306, 'protocol = "mysql", user = "watch"', ""),
+    (3306, 'protocol = "mysql", user = "locked"', "Access denied for user"),
+    (25, 'protocol = "redis"', "220 mail.example"),
+    (5432, 'protocol = "postgresql"', ""),
+    (5432, 'protocol = "postgresql", user = "watch"', ""),
+    (5432, 'protocol = "postgresql", user = "nobody"', "pg_hba.conf rejects connection"),
+    (5433, 'protocol = "postgresql"', "the database system is"),
+    (25, 'protocol = "smtp"', ""),
+    (26, 'protocol = "smtp"', "554 5.7.1"),
+    (53, 'protocol = "dns", query = "db.example"', ""),
+    (53, 'protocol = "dns", query = "db.example A", tcp = true', ""),
+    (53, 'protocol = "dns", query = "gone.example"', "NXDOMAIN"),
+    (53, 'protocol = "dns", query = "elsewhere.test", tcp = true', "REFUSED"),
+    (54, 'protocol = "dns", query = "db.example"', "udp 54: Connection refused"),
+    (53, 'udp = true, interval = "1s"', ""),
+]
+
+
+def redis_server(folder: Path, *options: str) -> list[str]:
+    access = ["--requirepass", PASSWORD, "--masterauth", PASSWORD, "--user", "watch", "on", ">Sesame", "+ping", "+info"]
+    return ["redis-server", "--dir", str(folder), "--save", "", "--repl-diskless-sync-delay", "0", *access, *options]
+
+
+def other_servers(folder: Path) -> dict[str, list[str]]:
+    """Write the files of the servers other than Redis, and return each one's command."""
+    (folder / "queue").mkdir()
+    (folder / "postfix").mkdir()  # Postfix inspects every file below its configuration before it starts.
+    for name, text in FILES.items():
+        (folder / name).write_text(text.replace("HERE", str(folder)))
+    (folder / "postgres").mkdir()
+    shutil.chown(folder / "postgres", "postgres")
+    as_postgres = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "sh", "-c"]
+    postgres = (
+        f"{POSTGRESQL}/postgres -c listen_addresses='*' -k '' -c hba_file={folder}/pg_hba.conf -c shared_buffers=1MB"
+        " -c fsync=off -c dynamic_shared_memory_type=sysv"
+    )
+    mariadb = f"--no-defaults --user=root --datadir={folder}/mariadb --innodb-log-file-size=4M"
+    return {
+        # The second PostgreSQL is a standby that takes no sessions. Its port is open all the same.
+        "postgresql": [
+            *as_postgres,
+            f"cd {folder}/postgres && {POSTGRESQL}/initdb --no-sync one && cp -a one two && touch two/standby.signal"
+            f" && ({postgres} -D two -p 5433 -c hot_standby=off & {postgres} -D one)",
+        ],
+        "mariadb": [
+            *("sh", "-c"),
+            f"mariadb-install-db {mariadb} --skip-test-db --force && mariadbd"
+            f" {mariadb} --socket={folder}/socket --init-file={folder}/users.sql --skip-name-resolve",
+        ],
+        "postfix": ["postfix", "-c", f"{folder}/postfix", "start-fg"],
+        "dnsmasq": [
+            *("dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"),
+            *("--local=/example/", "--host-record=db.example,192.0.2.1"),
+        ],
+    }
+
+
+@contextmanager
+def servers(lab: Lab, logs: Path) -> Iterator[None]:
+    """Run all servers on node-0, and a replica of its Redis on node-1."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        folder.chmod(0o755)
+        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=gale -out crt -keyout key"
+        subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+        tls = f"--tls-port 6380 --tls-auth-clients no --tls-cert-file {folder}/crt --tls-key-file {folder}/key"
+        for name, command in {"redis": redis_server(folder, *tls.split()), **other_servers(folder)}.items():
+            stack.enter_context(serving(lab, "node-0", command, logs / name))
+        replica = redis_server(logs, "--replicaof", str(lab.topology.instance("node-0").private), "6379")
+        stack.enter_context(serving(lab, "node-1", replica, logs / "replica"))
+        yield
+
+
+def redis_services(lab: Lab, file: Path, first: str, second: str) -> str:
+    """Return the manual's service at port 6379, two imported ones at 6400 and 6401, and the replica's at 6402."""
+    (tables,) = re.findall(r"<!-- redis -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
+    tables = tables.replace("10.0.0.7", first).replace("10.0.0.8", second)
+    replica = tables.replace('"redis"\nport', '"replica"\nport = 6402\ntarget_port').replace("master", "replica")
+    imported = []
+    for port, text in ((6400, HAPROXY), (6401, UNUSUAL_HAPROXY)):
+        file.write_text(text.replace("FIRST", first).replace("SECOND", second))
+        keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["forwarding"]
+        assert ("steps" in keys["check"]) == (text is UNUSUAL_HAPROXY)
+        imported.append({**keys, "name": f"imported-{port}", "port": port, "nodes": [first, second]})
+    return tables + replica + to_toml({"service": imported})
+
+
+def wrong_result(lab: Lab) -> str | None:
+    """Name the services whose checks do not have the expected results, after the switchover."""
+    lab.check_running()
+    services = {service["name"]: service for service in status_page(lab)["services"]}
+    expected = [(f"check-{number}", int(not reason), reason) for number, (_, _, reason) in enumerate(CHECKS)]
+    wrong = []
+    for name, routing, reason in (*expected, ("redis", 1, 'redis tcp 6379: unexpected answer: "role:slave"')):
+        service = services[name]
+        reasons = " ".join(failure["reason"] for failure in service["failures"])
+        if service["nodes"] != routing or reason not in reasons:
+            wrong.append(f"{name} to have {routing} healthy and the reason {reason!r}: {service['nodes']}, {reasons!r}")
+    return "; ".join(wrong) or None
+
+
+def test_checks_of_real_servers_and_a_switchover_of_redis(lab: Lab, tmp_path: Path) -> None:
+    first, second = (str(node.private) for node in lab.topology.node_instances)
+    public = str(lab.topology.lbs[0].public)
+    tables = redis_services(lab, tmp_path / "haproxy.cfg", first, second) + "".join(
+        f'[[service]]\nname = "check-{number}"\nport = {7100 + number}\n'
+        f'nodes = ["{first}:{port}"]\ncheck = {{ {check}, timeout = "5s" }}\n'
+        for number, (port, check, _) in enumerate(CHECKS)
+    )
+
+    def redis(machine: str, address: str, port: int, *command: str) -> str:
+        client = ["timeout", "5", "redis-cli", "-h", address, "-p", str(port), "--no-auth-warning", "-a", PASSWORD]
+        return lab.run(machine, [*client, *command], 90).stdout.strip()
+
+    def misrouted(primary: str, replica: str) -> str | None:
+        for port, wanted in ((6379, primary), (6400, primary), (6401, primary), (6402, replica)):
+            for _ in range(10):
+                if f"laddr={wanted}:6379" not in (connection := redis("client", public, port, "client", "info")):
+                    return f"port {port} to lead to {wanted}: {connection}"
+        return None
+
+    with servers(lab, tmp_path):
+        edit(lab, lambda text: text + tables)
+        until(lambda: misrouted(first, second), within_s=30, pause_s=0.2)
+        until(lambda: mismatch(redis("client", public, 6400, "set", "before", "1"), "OK"), within_s=10)
+        until(lambda: mismatch(redis("client", public, 6402, "get", "before"), "1"), within_s=10, pause_s=0.2)
+
+        until(lambda: mismatch(redis("node-1", second, 6379, "replicaof", "no", "one"), "OK"), within_s=10)
+        until(lambda: mismatch(redis("node-0", first, 6379, "replicaof", second, "6379")[:2], "OK"), within_s=10)
+        until(lambda: misrouted(second, first), within_s=30, pause_s=0.2)
+        until(lambda: mismatch(redis("client", public, 6400, "set", "after", "2"), "OK"), within_s=10)
+        until(lambda: mismatch(redis("client", public, 6402, "get", "after"), "2"), within_s=10, pause_s=0.2)
+
+        def denied_logins() -> int:
+            """Count the checks that went as far as a login. MariaDB would block a host whose checks stop earlier."""
+            return (tmp_path / "mariadb").read_text().count("Access denied for user 'gale'")
+
+        until(lambda: None if denied_logins() >= 3 else "three checks of MariaDB", within_s=40, pause_s=0.2)
+        until(lambda: wrong_result(lab), within_s=30, pause_s=0.5)
+        assert (
+            "check: tcp protocol redis role master password ***"
+            in gale(lab, "lb-0", "ctl", "service", "show", "redis").stdout
+        )
+    assert not re.search(f"Sesame|{PASSWORD}", lab.log("lb-0"))

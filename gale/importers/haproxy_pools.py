@@ -1,0 +1,108 @@
+"""Reads the servers of a backend in haproxy.cfg, and the settings that say how clients are spread over them."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from gale.core.services.service import RESET, Service
+from gale.importers.addresses import milliseconds
+from gale.importers.haproxy_addresses import servers
+from gale.importers.haproxy_lines import Line, Section
+from gale.importers.haproxy_settings import Settings, server_options, whole_seconds
+from gale.importers.model import Effect, ForeignServer, Ledger, in_order
+
+SERVER_KEYWORDS = ("server", "server-template", "dispatch")
+
+_Entry = tuple[ForeignServer, Mapping[str, str]]  # This is a server with its options.
+
+
+class Pool(NamedTuple):
+    """A Pool is what a backend contributes to a service."""
+
+    servers: tuple[ForeignServer, ...]
+    keys: Service
+
+    def with_fallback(self, other: "Pool") -> "Pool":
+        """Add the servers of another pool, which get clients only when none of this pool is healthy."""
+        first = 1 + max(server.priority for server in self.servers)
+        later = (replace(server, priority=first + server.priority) for server in other.servers)
+        return self._replace(servers=(*self.servers, *later))
+
+
+def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Settings) -> Pool:
+    """Read a backend. All its servers must agree with the first one about the PROXY header."""
+    entries: list[_Entry] = []
+    for line, options in _server_lines(ledger, backend, defaults.server_options):
+        if entries and _header_version(options) != _header_version(entries[0][1]):
+            advice = "all nodes of a service get the same PROXY header, or none: set it up like the first server"
+            ledger.note(line.number, line.text, advice, Effect.LOST)
+        else:
+            entries += ((server, options) for server in servers(ledger, line, settings, options))
+    has_template = any(line.words[0] == "server-template" for line in backend.lines)
+    if (len(entries) > 1 or has_template) and (cause := _lost_test(settings, entries)):
+        advice = (
+            "gale cannot run this test, which may be what finds the one server that takes writes: replace it by a check"
+            " that gale has, and import again"
+        )
+        ledger.note(backend.head.number, f"{cause} of {backend.title}", advice, Effect.LOST)
+        entries = []
+    is_limited = any("maxconn" in options for _, options in entries)
+    one_server = settings.one_server or (settings.balance == "first" and not is_limited)
+    active = tuple(server for server, _ in entries if not server.priority)
+    backups = tuple(server for server, _ in entries if server.priority)
+    if one_server:
+        members = in_order((*active, *backups))
+    else:
+        members = active + (backups if settings.all_backups else in_order(backups, first=1))
+    members = tuple(sorted(members, key=lambda server: server.line))
+    version = _header_version(entries[0][1]) if entries else 0
+    keys = Service(
+        "",
+        affinity="client" if settings.affinity else "none",
+        slow_start_ms=whole_seconds(max((milliseconds(given.get("slowstart", "")) for _, given in entries), default=0)),
+        balance="hash" if one_server else settings.algorithm,
+        proxy_protocol=version > 0,
+        proxy_version=1 if version == 1 else 0,
+    )
+    if backups and _resets_backups(ledger, entries, members):
+        keys = replace(keys, on_recovery=RESET)
+    return Pool(members, keys)
+
+
+def _server_lines(
+    ledger: Ledger, backend: Section, inherited: Mapping[str, str]
+) -> Iterator[tuple[Line, Mapping[str, str]]]:
+    """Yield each line that defines servers, with their options. `default-server` applies to the lines below it."""
+    for line in backend.lines:
+        if line.words[0] == "default-server":
+            inherited = server_options(ledger, line, line.words[1:], inherited)
+        elif line.words[0] in SERVER_KEYWORDS:
+            first_option = 4 if line.words[0] == "server-template" else 3
+            yield line, server_options(ledger, line, line.words[first_option:], inherited)
+
+
+def _lost_test(settings: Settings, entries: Sequence[_Entry]) -> str:
+    """Name the test that decides which servers get clients and that gale cannot run, if there is one."""
+    options = {option for _, given in entries for option in given}
+    if "check" in options and settings.rules.incomplete:
+        return "an expect rule"
+    if "check" in options and settings.rules.kind == "external-check":
+        return "external-check"
+    return next((option for option in ("agent-check", "track") if option in options), "")
+
+
+def _header_version(options: Mapping[str, str]) -> int:
+    """Return the version of the PROXY header that a server gets, or 0 for none."""
+    if any(option.startswith("send-proxy-v2") for option in options):
+        return 2
+    return int("send-proxy" in options)
+
+
+def _resets_backups(ledger: Ledger, entries: Sequence[_Entry], members: Sequence[ForeignServer]) -> bool:
+    """Return whether a returning server ends the connections of backups. HAProxy lets only active servers do that."""
+    active = [(server, options) for server, options in entries if not server.priority]
+    asking = [server for server, options in active if options.get("on-marked-up") == "shutdown-backup-sessions"]
+    if asking and (len(asking) < len(active) or any(server.priority > 1 for server in members)):
+        advice = "with on_recovery, every server that returns resets the connections of those with a later priority"
+        ledger.note(asking[0].line, "on-marked-up", advice, Effect.DIFFERS)
+    return bool(asking)

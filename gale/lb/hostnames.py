@@ -1,0 +1,140 @@
+"""Looks up the configuration's host names while this load balancer leads, and proposes the addresses that change.
+
+gale/core/dns/ makes the decisions. Trouble with DNS is this load balancer's condition, and never enters the log.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+import structlog
+
+from gale.conditions import ConditionTracker
+from gale.core.commands import REPORT_BYTES_MAX, Resolve
+from gale.core.conditions import Condition, Severity
+from gale.core.dns.answers import ALL_SERVERS_MAX
+from gale.core.dns.tracking import Finding, NameTracker, Reply, forbidden_addresses
+from gale.core.state import Answer, ClusterState
+from gale.core.versions import HOSTNAMES_SINCE
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.lb.proposer import Proposer
+
+log = structlog.get_logger()
+
+ROUND_MS = 50
+STARTS_MAX = 8  # One round starts this many lookups, which limits the CPU time that short TTLs can cost.
+RUNNING_MAX = 128
+REVIEWS_MAX = 32  # One round decides on this many names.
+SHOWN_MAX = 3  # The status describes this many problems, and counts the rest.
+
+UNRESOLVED = Condition("dns")
+UNUSED_RECORDS = Condition("dns records", severity=Severity.WARNING)
+
+
+class HostnameLookups(Feature):
+    """HostnameLookups keeps the answers in the log up to date. `look_up` resolves one name."""
+
+    name = "host names"
+
+    def __init__(self, controller: Controller, look_up: Callable[[str], Awaitable[Reply]]) -> None:
+        self._lb = controller
+        self._look_up = look_up
+        self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
+        self._trackers: dict[str, NameTracker] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._to_review: dict[str, None] = {}  # the names whose finding may have changed, the oldest first
+        self._conditions = ConditionTracker()
+        self._shared: object = None  # the configuration that the trackers belong to
+        self._round_ms = 0
+
+    def step(self, state: ClusterState) -> None:
+        now_ms = self._lb.clock.monotonic_ms()
+        if not (state.config_in_log and state.shared.written.hostnames and self._lb.leads):
+            self.close()
+            return
+        if now_ms < self._round_ms:
+            return
+        self._round_ms = now_ms + ROUND_MS
+        if state.shared is not self._shared:
+            self._follow(state)
+        due = [name for name, tracker in self._trackers.items() if tracker.due_ms <= now_ms]
+        waiting = sorted(set(due) - self._running.keys(), key=lambda name: self._trackers[name].due_ms)
+        for name in waiting[: min(STARTS_MAX, RUNNING_MAX - len(self._running))]:
+            self._running[name] = asyncio.create_task(self._refresh(self._trackers[name]))
+        if self._to_review and self._proposer.idle and self._lb.consensus.status().quorum:
+            self._review(state)
+
+    def _follow(self, state: ClusterState) -> None:
+        """Track the names of a new configuration. It may also have changed which addresses are usable."""
+        self._shared, names = state.shared, state.shared.written.hostnames
+        for name in self._trackers.keys() - names.keys():
+            self._forget(name)
+        for name in names:
+            if name not in self._trackers:
+                self._trackers[name] = NameTracker(name, state.answers.get(name))
+            self._to_review[name] = None
+
+    def _forget(self, name: str) -> None:
+        del self._trackers[name]
+        self._to_review.pop(name, None)
+        if task := self._running.pop(name, None):
+            task.cancel()
+        self._conditions.forget(UNRESOLVED, name)
+        self._conditions.forget(UNUSED_RECORDS, name)
+
+    async def _refresh(self, tracker: NameTracker) -> None:
+        name = tracker.name
+        try:
+            reply = await self._look_up(name)
+        except Exception as error:  # Whatever a reply does to the library, the name must be looked up again.
+            log.exception("the lookup of a host name has failed", name=name)
+            reply = Reply(error=f"the lookup fails: {type(error).__name__}")
+        self._running.pop(name, None)
+        state = self._lb.state
+        if name in state.shared.written.hostnames:
+            tracker.record(reply, forbidden_addresses(state, name), self._lb.clock.monotonic_ms())
+            self._to_review[name] = None
+
+    def _review(self, state: ClusterState) -> None:
+        """Decide on some of the names, and propose the answers that the log lacks.
+
+        A name is reviewed again until the log has its answer, because a proposal may be lost.
+        """
+        changed: dict[str, Answer] = {}
+        spare = ALL_SERVERS_MAX - sum(len(answer.servers) for answer in state.answers.values())
+        unsupported = state.why_unsupported(HOSTNAMES_SINCE, "host names")
+        size = 0
+        for name in list(self._to_review)[:REVIEWS_MAX]:
+            stored = state.answers.get(name)
+            used = len(stored.servers) if stored else 0
+            finding = self._trackers[name].finding(state, used + spare)
+            if unsupported and finding.answer != stored:
+                finding = Finding(stored, f"the addresses of {name} cannot change: {unsupported}")
+            self._conditions.report(UNRESOLVED.because(finding.problem, subject=name))
+            self._conditions.report(UNUSED_RECORDS.because(finding.warning, subject=name))
+            if finding.answer is None or finding.answer == stored:
+                del self._to_review[name]
+                continue
+            size += 16 + len(name) + sum(4 + len(address) for address in finding.answer.addresses)
+            if size > REPORT_BYTES_MAX:
+                break
+            changed[name] = finding.answer
+            spare -= len(finding.answer.servers) - used
+        if changed:
+            self._proposer.propose(Resolve(self._lb.clock.wall_ms(), changed))
+
+    def conditions(self) -> Iterable[Condition]:
+        """Return one problem and one warning for all names. Names without any address come first."""
+        answers = self._lb.state.answers
+        found = sorted(
+            self._conditions, key=lambda known: (bool(answers.get(known.subject, Answer()).servers), known.text)
+        )
+        for kind in (UNRESOLVED, UNUSED_RECORDS):
+            texts = [condition.text for condition in found if condition.code == kind.code]
+            more = [f"and {len(texts) - SHOWN_MAX} more names, which the log has"] if len(texts) > SHOWN_MAX else []
+            yield kind.because("; ".join([*texts[:SHOWN_MAX], *more]))
+
+    def close(self) -> None:
+        self._shared = None
+        for name in list(self._trackers):
+            self._forget(name)

@@ -1,0 +1,152 @@
+"""Runs the `send` and `expect` steps of a health check (core/services/check_steps.py), and words their failures.
+
+An answer is limited to ANSWER_MAX bytes, and the caller limits the time. Regular expressions run in RE2, which needs
+linear time, and long searches run in a thread. So no pattern and no server can stall the event loop.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+
+import re2
+
+from gale.core.checks.causes import UNEXPECTED
+from gale.core.redaction import REDACTED
+from gale.core.services.check import Check
+from gale.core.services.check_steps import Step
+
+ANSWER_MAX = 64 * 1024
+TOO_LONG = f"it is longer than {ANSWER_MAX // 1024} KiB"
+QUOTED_MAX = 100  # A reason quotes this many bytes of an answer.
+ECHO_MIN = 4  # So many bytes in a row that an answer shares with a secret count as an echo of it.
+INLINE_WORK_MAX = 200_000  # This limits bytes times RE2's instructions, which keeps a search to a few milliseconds.
+SLOW_WORK_MIN = 100 * ANSWER_MAX  # Below this, a search takes some 60 ms at worst. Above it, it can take a second.
+QUICK_READS = 16  # After so many pieces of one answer, the check pauses between reads.
+READ_PAUSE_S = 0.01
+
+# RE2 releases the interpreter's lock while it searches. A search cannot be interrupted, so those that may be slow have
+# their own thread, where they cannot use up the time of ordinary checks. More threads would compete with the event
+# loop.
+_searcher = ThreadPoolExecutor(1, "check-patterns")
+_slow_searcher = ThreadPoolExecutor(1, "slow-check-patterns")
+
+
+class Dialogue:
+    """A Dialogue is one run of a check's steps."""
+
+    def __init__(self, check: Check) -> None:
+        self._check = check
+        self._number = 0  # the number of the current step, from 1
+        self._answer = b""
+        self._ended = False  # The server has closed the connection, or the answer is a datagram.
+
+    async def run(self, send: Callable[[bytes], object], receive: Callable[[int], Awaitable[bytes]]) -> str:
+        """Run all steps. Return the problem of the first one that fails, or an empty string. Raises OSError."""
+        for number, step in enumerate(self._check.dialogue, 1):
+            self._number = number
+            if data := step.data:
+                self._answer = b""
+                self._ended = False
+                send(data)
+            if step.expects and (problem := await self._expect(step, receive)):
+                return problem
+        return ""
+
+    def unfinished(self) -> str:
+        """Return the problem if the time has run out in the middle of an answer, or else an empty string."""
+        return self._problem(f"{self._quote(self._answer)}, and then the time ran out") if self._answer else ""
+
+    async def _expect(self, step: Step, receive: Callable[[int], Awaitable[bytes]]) -> str:
+        """Read until the step can be decided, and return its problem."""
+        reads = 0
+        while True:
+            end = await _search(step.until, self._answer) if step.until and self._answer else None
+            if end or self._ended:
+                break
+            if self._answer and not step.until and not step.invert and await _passes(step, self._answer):
+                return ""
+            if len(self._answer) > ANSWER_MAX:
+                return self._problem(TOO_LONG)
+            reads += 1
+            if reads > QUICK_READS:  # Every piece causes a new search, so let a trickle add up.
+                await asyncio.sleep(READ_PAUSE_S)
+            data = await receive(ANSWER_MAX + 1 - len(self._answer))
+            self._answer += data
+            self._ended = not data or bool(self._check.udp)
+        if not self._answer and not self._check.udp:
+            return self._problem("the connection was closed")
+        if await _passes(step, self._answer):
+            return ""
+        group = end.group(1) if end and end.re.groups else None
+        return self._problem(step.error or self._quote(group or self._answer))
+
+    def _problem(self, detail: str) -> str:
+        place = f" in step {self._number}" if self._check.steps else ""
+        return f"{UNEXPECTED}{place}: {detail}"
+
+    def _quote(self, answer: bytes) -> str:
+        """Return the first line of an answer as ASCII text. Reasons are public, so echoes of secrets are left out."""
+        line = answer.lstrip(b"\r\n").partition(b"\n")[0].rstrip(b"\r")[: QUOTED_MAX + ECHO_MIN]
+        secrets = [step.data for step in self._check.steps] or [self._check.password.encode()]
+        echoed = _echoed(line.lower(), b"\n".join(secrets).lower())
+        text = ""
+        for index, byte in enumerate(line[:QUOTED_MAX]):
+            if index not in echoed:
+                text += chr(byte) if 0x20 <= byte < 0x7F and byte not in b'"\\' else f"\\x{byte:02x}"
+            elif index - 1 not in echoed:
+                text += REDACTED
+        return f'"{text}"'
+
+
+async def body_problem(steps: tuple[Step, ...], body: bytes) -> str:
+    """Test an HTTP body. The problem does not quote it, because a health page may show more than everybody may see."""
+    for step in steps:
+        if not await _passes(step, body):
+            if len(body) > ANSWER_MAX and not step.invert:
+                return f"{UNEXPECTED}: {TOO_LONG}"
+            return f"{UNEXPECTED}: {step.error or f'the body fails the test {step}'}"
+        if len(body) > ANSWER_MAX and step.invert:  # The forbidden text may be in the part that was not read.
+            return f"{UNEXPECTED}: {TOO_LONG}"
+    return ""
+
+
+def _echoed(line: bytes, secret: bytes) -> set[int]:
+    """Return the positions in a line that repeat a part of the secret, or a whole short word of it."""
+    positions = set[int]()
+    for start in range(len(line) - ECHO_MIN + 1):
+        if line[start : start + ECHO_MIN] in secret:
+            positions.update(range(start, start + ECHO_MIN))
+    for word in set(secret.split()):
+        if len(word) < ECHO_MIN and word in line:
+            for echo in re.finditer(rb"(?<!\w)%s(?!\w)" % re.escape(word), line):
+                positions.update(range(*echo.span()))
+    return positions
+
+
+async def _passes(step: Step, answer: bytes) -> bool:
+    if step.expect_regex:
+        present = await _search(step.expect_regex, answer) is not None
+    else:
+        present = (step.expect.encode() or bytes.fromhex(step.expect_hex)) in answer
+    return present != step.invert
+
+
+async def _search(pattern: str, answer: bytes) -> "re2._Match | None":
+    compiled = compile_pattern(pattern)
+    work = len(answer) * compiled.programsize
+    if work <= INLINE_WORK_MAX:
+        return compiled.search(answer)
+    searcher = _searcher if work < SLOW_WORK_MIN else _slow_searcher
+    return await asyncio.get_running_loop().run_in_executor(searcher, compiled.search, answer)
+
+
+@lru_cache(maxsize=1_024)
+def compile_pattern(pattern: str) -> "re2._Regexp":
+    """Compile a pattern so that it matches bytes. Raises re2.error."""
+    options = re2.Options()
+    options.encoding = re2.Options.Encoding.LATIN1
+    options.log_errors = False
+    options.max_mem = 1 << 19  # RE2 falls back on a slower method when its cache of states is full.
+    return re2.compile(pattern.encode(), options)

@@ -1,0 +1,243 @@
+"""Test which records the packet path keeps of connections, frame by frame."""
+
+import struct
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from gale.core.connection_log import ENDING_NUMBERS, Connection, Query
+from gale.core.flow_rules import Reason
+from gale.dataplane.flows.classifier import FlowClassifier
+from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.records import KernelRecords, copy_open_records
+from gale.dataplane.flows.table import table_slices
+from gale.dataplane.settings import DataplaneSettings, ListenerOption
+from gale.linux.bpf.headers import BPF_DIRECTORY
+from tests.packet import floating
+from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.packets import CLIENT, NODE_A, SPORT, TLS, VIP, WEB, WEB_ON_NODES, FrameBuilder
+
+pytestmark = pytest.mark.thorough("loads programs of its own")
+
+TCP, UDP = FrameBuilder(4, "tcp"), FrameBuilder(4, "udp")
+CLIENT_FIRST = 2**32 - 3  # The client's first byte has this number, so that its numbers wrap around.
+NODE_FIRST = 7_001
+
+
+def logging(settings: DataplaneSettings) -> DataplaneSettings:
+    """Return the settings with `log = true` for the service web."""
+    listeners = tuple(
+        replace(listener, options=ListenerOption.LOGGED) if listener.service == "web" else listener
+        for listener in settings.listeners
+    )
+    return replace(settings, listeners=listeners)
+
+
+class Log:
+    """A Log sends frames through a balancer, and reads its records as gale-lb does."""
+
+    def __init__(self, balancer: Balancer) -> None:
+        for name in ("logged_flows", "finished", "log_drops"):
+            balancer.table(name).clear()
+        self.balancer = balancer
+        self.source: dict[str, str] = {}
+
+    @property
+    def tables(self) -> FlowTables:
+        return FlowTables(self.balancer.program, self.balancer.maps, self.balancer.settings)
+
+    @property
+    def kernel(self) -> KernelRecords:
+        return KernelRecords(self.balancer.program, lambda: FlowClassifier(self.tables))
+
+    def client(self, flags: str, sent: int = 0, received: int = 0, size: int = 0, builder: FrameBuilder = TCP) -> None:
+        """Send a client's packet that follows `sent` bytes and acknowledges `received` bytes."""
+        frame = builder.from_client(
+            flags, seq=(CLIENT_FIRST + sent) % 2**32, ack=NODE_FIRST + received, payload=bytes(size)
+        )
+        assert self.balancer.public(frame).verdict in ("opened", "forwarded")
+
+    def node(self, flags: str, sent: int = 0, received: int = 0, size: int = 0, builder: FrameBuilder = TCP) -> None:
+        ack = (CLIENT_FIRST + received) % 2**32
+        frame = builder.from_node(flags, seq=NODE_FIRST + sent, ack=ack, payload=bytes(size), **self.source)
+        assert self.balancer.private(frame).verdict == "returned"
+
+    def connect(self, builder: FrameBuilder = TCP, node_offset: int = 0) -> None:
+        self.client("S", -1, builder=builder)
+        self.node("SA", node_offset - 1, builder=builder)
+        self.client("A", 0, node_offset, builder=builder)
+
+    def take(self) -> list[Connection]:
+        for _ in self.kernel.sweep():
+            pass
+        return sorted(record for batch in self.kernel.take_finished() for _, record in batch.matching(Query()))
+
+    def endings(self) -> list[tuple[str, int, int]]:
+        return [(record.ended_by, record.bytes_in, record.bytes_out) for record in self.take()]
+
+
+@pytest.fixture(scope="module")
+def logging_balancer(bpf: None) -> Balancer:
+    return Balancer(logging(SETTINGS), with_dsr=False)
+
+
+@pytest.fixture
+def log(logging_balancer: Balancer) -> Iterator[Log]:
+    logging_balancer.reset()
+    log = Log(logging_balancer)
+    yield log
+    assert not logging_balancer.table("logged_flows").items(), "every record must be finished exactly once"
+
+
+@pytest.mark.parametrize("builder", [TCP, FrameBuilder(6, "tcp")], ids=["IPv4", "IPv6"])
+def test_a_connection_leaves_one_record_with_each_byte_counted_once(log: Log, builder: FrameBuilder) -> None:
+    before_ms = time.time_ns() // 1_000_000
+    log.connect(builder)
+    for _ in range(2):
+        log.client("PA", 0, 0, 10, builder)
+        log.node("PA", 0, 10, 300, builder)
+    log.client("FA", 10, 300, builder=builder)
+    log.node("FPA", 300, 11, 5, builder)
+    log.client("A", 11, 306, builder=builder)
+    log.balancer.idle(1)
+    (record,) = log.take()
+    assert before_ms - 1 <= record.start_ms <= record.start_ms + record.duration_ms <= time.time_ns() // 1_000_000 + 1
+    client, address = builder.address(CLIENT), builder.address(VIP)
+    expected = client, SPORT, "tcp", "web", address, WEB, NODE_A, NODE_A, WEB_ON_NODES, SPORT, 10, 305
+    assert record[2:] == (*expected, "client_closed", False)
+    log.client("A", 11, 306, builder=builder)
+    assert not log.take()
+
+
+@pytest.mark.parametrize(
+    ("frames", "ending"),
+    [
+        ([("node", "FA"), ("client", "FA")], "server_closed"),
+        ([("client", "R")], "client_reset"),
+        ([("node", "RA")], "server_reset"),
+        ([("node", "FA"), ("client", "R")], "server_closed"),
+    ],
+)
+def test_the_record_names_the_side_that_closed_first(log: Log, frames: list[tuple[str, str]], ending: str) -> None:
+    log.connect()
+    for side, flags in frames:
+        getattr(log, side)(flags)
+    log.balancer.idle(1)
+    assert log.endings() == [(ending, 0, 0)]
+
+
+def test_a_forged_reset_and_a_half_close_do_not_end_the_record(log: Log) -> None:
+    log.connect()
+    log.node("A")
+    log.client("R", 2**30)
+    log.balancer.idle(1)
+    assert not log.take()
+    log.client("FPA", size=4)
+    log.balancer.idle(1)
+    assert not log.take()
+    log.balancer.idle(3 * 3_600)
+    assert log.endings() == [("idle_timeout", 4, 0)]
+
+
+def test_a_new_connection_from_the_same_port_gets_its_own_record(log: Log) -> None:
+    for node_offset, size in ((0, 3), (100_000, 4)):
+        log.connect(node_offset=node_offset)
+        log.client("FPA", 0, node_offset, size)
+        log.node("FA", node_offset, size + 1)
+    log.balancer.idle(1)
+    assert sorted(log.endings()) == [("client_closed", 3, 0), ("client_closed", 4, 0)]
+
+
+def test_unfinished_handshakes_and_other_services_leave_no_record(log: Log) -> None:
+    log.client("S", -1)
+    log.node("SA", -1)
+    log.client("A", 0, 2**30)
+    assert log.balancer.public(UDP.from_client(dport=TLS)).verdict == "opened"
+    log.balancer.idle(3_600)
+    assert not log.take()
+
+
+def test_a_udp_flow_is_recorded_when_it_goes_idle_or_is_replaced(log: Log) -> None:
+    log.client("", size=30, builder=UDP)
+    log.node("", size=100, builder=UDP)
+    log.client("", size=30, builder=UDP)
+    assert not log.take()
+    log.balancer.idle(200)
+    assert log.endings() == [("idle_timeout", 60, 100)]
+    log.client("", size=1, builder=UDP)
+    log.balancer.forget_flows()
+    log.client("", size=2, builder=UDP)
+    log.balancer.idle(200)
+    assert sorted(log.endings()) == [("evicted", 1, 0), ("idle_timeout", 2, 0)]
+
+
+@pytest.mark.parametrize("reason", [Reason.OPERATOR, Reason.MEMBER_FAILED])
+def test_a_flow_that_gale_ends_has_the_reason(log: Log, reason: Reason) -> None:
+    log.connect()
+    for part in table_slices(log.balancer.table("returns")):
+        if part.used:
+            assert log.tables.kill(part, dict.fromkeys(part.used, reason))
+    assert log.endings() == [(reason, 0, 0)]
+
+
+def test_turning_the_log_on_and_off_records_the_part_in_between(log: Log) -> None:
+    log.balancer.begin(SETTINGS)
+    log.connect()
+    log.client("PA", size=10)
+    log.balancer.begin(logging(SETTINGS))
+    log.client("PA", 10, size=7)
+    log.balancer.begin(SETTINGS)
+    log.client("PA", 17, size=1)
+    (record,) = log.take()
+    assert (record.ended_by, record.bytes_in, record.resumed) == ("log_disabled", 7, True)
+
+
+def test_a_full_log_drops_and_counts_records_but_forwards(log: Log) -> None:
+    """The programs were loaded without the log, so each of its maps has one entry."""
+    small = Log(Balancer(SETTINGS, with_dsr=False))
+    small.balancer.begin(logging(SETTINGS))
+    for port in range(3):
+        assert small.balancer.public(UDP.from_client(sport=SPORT + port)).verdict == "opened"
+        assert log.balancer.public(UDP.from_client(sport=SPORT + port)).verdict == "opened"
+    assert [small.kernel.take_dropped(), small.kernel.take_dropped()] == [2, 0]
+    small.balancer.table("logged_flows").clear()
+    copy_open_records(log.balancer.table("logged_flows"), small.balancer.program.maps)
+    assert (len(small.balancer.table("logged_flows")), small.kernel.take_dropped()) == (1, 2)
+    log.balancer.idle(200)
+    assert len(log.take()) == 3
+
+
+def test_a_failover_leaves_one_record_on_each_holder(bpf: None) -> None:
+    balancers = [floating.SyncingBalancer(logging(floating.FLOATING)) for _ in range(2)]
+    old, new = map(Log, balancers)
+    old.source = new.source = {"to": floating.SOURCE}
+    balancers[0].hold()
+    old.connect()
+    old.client("PA", size=10)
+    for flows in balancers[0].exported():
+        assert not balancers[1].sharing.adopt(flows)
+    moved_ns = time.monotonic_ns()
+    old.balancer.table("leases").update(1, struct.pack("=2Q", moved_ns, 0))
+    old.balancer.table("holders").update(1, 2)
+    new.balancer.table("leases").update(1, struct.pack("=2Q", 1 << 63, moved_ns))
+    for key, logged in old.balancer.table("logged_flows").entries():
+        logged.record.start -= 10**10
+        logged.record.end -= 10**10
+        old.balancer.table("logged_flows").update(key, logged)
+    new.client("FPA", 10, size=5)
+    new.node("FA", 0, 16)
+    new.balancer.idle(1)
+    (first,), (second,) = old.take(), new.take()
+    assert (first.ended_by, first.bytes_in, first.resumed) == ("address_moved", 10, False)
+    assert (second.ended_by, second.bytes_in, second.resumed) == ("client_closed", 5, True)
+    assert abs(first.start_ms + first.duration_ms - second.start_ms) < 5_000
+
+
+def test_python_and_the_packet_path_agree_on_the_endings() -> None:
+    text = (BPF_DIRECTORY / "connection_log.h").read_text().partition("enum ending {")[2].partition("};")[0]
+    renamed = {"still_open": "open", "went_idle": "idle_timeout"}
+    names = [line.split(",")[0].strip().lower() for line in text.strip().splitlines()]
+    assert [ENDING_NUMBERS[renamed.get(name, name)] for name in names] == list(range(len(names)))
+    assert set(Reason) <= ENDING_NUMBERS.keys()

@@ -1,0 +1,297 @@
+"""Tests how a load balancer follows DNS, from the replies to its slot tables, with simulated time."""
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import cycle
+
+import pytest
+
+from gale.core.commands import Announce, Ban, Command, Resolve
+from gale.core.dns.tracking import GONE_MS, RETRY_MAX_MS, NameTracker, Reply
+from gale.core.outcome import Outcome
+from gale.core.state import Answer, Server
+from gale.lb.hostnames import HostnameLookups
+from gale.types import Counters
+from gale.web.page_data import NodeFilter, PageData, Snapshot
+from tests.unit.check_rig import WEB, A, B, Rig, named, rig_fixture  # noqa: F401
+from tests.unit.core.dns.test_expansion import HOST, NODE, cluster, resolve
+
+C = "10.1.0.3"
+BY_NODE = f'{WEB}[[node]]\nname = "pool"\nhostname = "{HOST}"\n'
+BY_MEMBER = f'service = [{{ name = "web", port = 80, nodes = ["dns+{HOST}"] }}]\n'
+A6, B6 = "fd00::b", "fd00::a"  # Their order is the reverse of that of A and B.
+DUAL_STACK = 'port = 80, addresses = ["203.0.113.1", "2001:db8::1"]'
+NO_SUCH_NAME, NO_REPLY = Reply(error="no such name", is_negative=True), Reply(error="no reply")
+both_forms = pytest.mark.parametrize("file", [BY_NODE, BY_MEMBER], ids=["node", "member"])
+
+
+class Dns:
+    """Dns starts the rig with a file, and answers its lookups. `writes` counts the answers that enter the log."""
+
+    def __init__(self, rig: Rig, file: str, *addresses: str, ttl_s: int = 5) -> None:
+        self.rig, self.lookups, self.writes, self.ttl_s = rig, 0, 0, ttl_s
+        self.set(*addresses)
+        propose = rig.consensus.propose
+
+        async def counting(command: Command) -> Outcome:
+            self.writes += isinstance(command, Resolve)
+            return await propose(command)
+
+        rig.consensus.propose = counting
+        rig.load(file, wait_s=0)
+        rig.lb.features.append(HostnameLookups(rig.lb, self._look_up))
+        rig.wait(5)
+
+    def set(self, *addresses: str) -> None:
+        self.reply: Callable[[], Reply] = lambda: Reply(addresses, self.ttl_s) if addresses else NO_SUCH_NAME
+
+    async def _look_up(self, name: str) -> Reply:
+        assert name == HOST
+        self.lookups += 1
+        return self.reply()
+
+    @property
+    def problem(self) -> str:
+        return self.rig.lb.local_status().problems.get("dns", "")
+
+
+@both_forms
+def test_changes_follow_the_ttl_and_a_removed_address_drains(rig: Rig, file: str) -> None:
+    dns = Dns(rig, file, A, B, ttl_s=20)
+    assert rig.serving() == {A, B}
+    dns.set(C, B)
+    rig.wait(14)
+    assert (dns.lookups, rig.serving()) == (1, {A, B})
+    rig.wait(10)
+    assert rig.serving() == {B, C}
+    assert rig.lb.state.node_at(A).phase == "draining"
+    assert not rig.cut
+    rig.flows_ended = True
+    rig.wait(2)
+    assert rig.lb.state.node_at(A).phase == "left"
+    dns.set(B)
+    rig.wait(25)
+    assert rig.lb.state.node_at(A) is None
+
+
+@both_forms
+def test_replacing_an_address_by_its_name_interrupts_nothing(rig: Rig, file: str) -> None:
+    rig.flows_ended = True
+    dns = Dns(rig, WEB + named(pool=A))
+    rig.load(file, wait_s=0)
+    for step in range(24):
+        if step == 12:  # The first lookups fail.
+            dns.set(A)
+        rig.wait(0.5)
+        assert rig.serving() == {A}
+    assert not rig.cut
+    assert rig.lb.state.answers == {HOST: Answer((Server(A),))}
+
+
+@pytest.mark.parametrize("failure", [NO_REPLY, NO_SUCH_NAME, Reply(("127.0.0.1",), 5)])
+def test_a_failure_keeps_the_addresses_and_is_shown_without_using_the_log(rig: Rig, failure: Reply) -> None:
+    dns = Dns(rig, BY_NODE, A)
+    dns.reply = lambda: failure
+    rig.wait(20)
+    assert rig.serving() == {A}
+    assert dns.problem.startswith(f"{HOST} keeps its last addresses ({A}): ")
+    dns.set(A)
+    rig.wait(11)
+    assert (dns.problem, dns.writes) == ("", 1)
+
+
+@both_forms
+def test_the_status_page_names_the_host_of_each_member(rig: Rig, file: str) -> None:
+    Dns(rig, file, A, B)
+    moment = Snapshot(0, rig.lb.state, rig.lb.local_status(), Counters())
+    drawn = rig.loop.run_until_complete(PageData().draw(moment, NodeFilter(), service="web"))
+    assert [(row["address"], row["hostnames"], row["state"]) for row in drawn["details"]["members"]] == [
+        (f"{address}:80", [HOST], "healthy") for address in (A, B)
+    ]
+    assert [row["hostnames"] for row in drawn["nodes"]] == [[HOST], [HOST]]
+
+
+def test_a_name_that_never_resolves_is_a_problem_until_it_is_removed(rig: Rig) -> None:
+    dns = Dns(rig, BY_MEMBER)
+    assert (dns.problem, dns.writes) == (f"{HOST} has no address: no such name", 0)
+    rig.load(WEB + named(one=A))
+    assert dns.problem == ""
+
+
+def test_a_ban_outlasts_the_absence_of_its_address(rig: Rig) -> None:
+    dns = Dns(rig, BY_NODE, A, B, ttl_s=1)
+    rig.loop.run_until_complete(rig.consensus.propose(Ban(0, f"pool-{A}")))
+    dns.set(B)
+    rig.wait(5)
+    assert f"pool-{A}" not in rig.lb.state.shared.listed
+    dns.set(A, B)
+    rig.wait(7)
+    assert (rig.serving(), rig.phases()[f"pool-{A}"]) == ({B}, "banned")
+
+
+def test_host_names_are_refused_while_a_load_balancer_is_older(rig: Rig) -> None:
+    dns = Dns(rig, WEB + named(one=A), B)
+    older = Announce(0, "10.0.0.2:9090", "", "0.4.0", rig.lb.me.shared, False, False, ())
+    rig.loop.run_until_complete(rig.consensus.propose(older))
+    rig.load(BY_MEMBER, wait_s=2)
+    assert "upgrade it first" in rig.lb.local_status().problems["configuration"]
+    assert (dns.lookups, rig.serving()) == (0, {A})
+
+
+class Leader:
+    """A Leader feeds replies to a tracker, and commits what follows from them."""
+
+    def __init__(self, **service: object) -> None:
+        self.log = cluster({"name": "web", "port": 80, **service}, node=[NODE])
+        self.writes = 0
+        self.elect()
+
+    def elect(self) -> None:
+        self.tracker = NameTracker(HOST, self.log.state.answers.get(HOST))
+
+    def hear(self, reply: Reply) -> list[str]:
+        self.tracker.record(reply, {}, self.tracker.due_ms)
+        self.finding = self.tracker.finding(self.log.state)
+        if self.finding.answer != self.log.state.answers.get(HOST):
+            self.writes += 1
+            self.log.state = replace(self.log.state, answers={HOST: self.finding.answer})
+        return self.finding.answer.addresses if self.finding.answer else []
+
+
+@pytest.mark.parametrize(("size", "shown", "in_turn"), [(4, 4, False), (4, 1, True), (3, 1, False), (20, 8, False)])
+def test_rotating_replies_write_nothing_even_after_an_election(size: int, shown: int, in_turn: bool) -> None:
+    leader, chance = Leader(), random.Random(1)
+    pool = [f"10.1.0.{host}" for host in range(1, size + 1)]
+    turns = cycle(pool)
+
+    def hear(count: int) -> list[str]:
+        for _ in range(count):
+            addresses = leader.hear(Reply((next(turns),) if in_turn else tuple(chance.sample(pool, shown)), 30))
+        return addresses
+
+    assert hear(30) == pool
+    writes = leader.writes
+    hear(200)
+    leader.elect()
+    assert hear(200) == pool
+    assert leader.writes == writes
+    pool = pool[1:]
+    turns, shown = cycle(pool), min(shown, len(pool))
+    assert hear(60) == pool
+
+
+def test_a_failover_and_its_reversal_are_not_taken_for_rotation() -> None:
+    leader = Leader()
+    for primary in (A, B, A, B):
+        assert [leader.hear(Reply((primary,), 60)) for _ in range(3)][-1] == [primary]
+
+
+@pytest.mark.parametrize(("failure", "left"), [(NO_SUCH_NAME, []), (NO_REPLY, [A])])
+def test_only_a_name_that_dns_denies_for_long_loses_its_addresses(failure: Reply, left: list[str]) -> None:
+    leader = Leader()
+    leader.hear(Reply((A,), 1))
+    leader.elect()
+    while leader.tracker.due_ms < GONE_MS:
+        assert leader.hear(failure) == [A]
+    assert leader.hear(failure) == left
+    assert leader.finding.problem
+    assert [leader.hear(Reply((B,), 1)) for _ in range(3)][-1] == [B]
+
+
+def test_unusable_and_surplus_records_are_left_out_with_a_warning() -> None:
+    leader = Leader(mode="l2", addresses=["203.0.113.1"])
+    special = ("127.0.0.1", "0.0.0.0", "224.0.0.1", "169.254.0.1", "255.255.255.255", "::1", "fe80::1", "::ffff:a01:1")
+    assert leader.hear(Reply((A, *special), 1)) == [A]
+    assert all(address in leader.finding.warning for address in special)
+    assert "::ffff:a01:1 (an IPv4-mapped address)" in leader.finding.warning
+    own = next(iter(leader.log.state.load_balancers)).partition(":")[0]
+    assert leader.hear(Reply((A, own), 1)) == [A]
+    kept = leader.hear(Reply((A, *(f"10.0.9.{host}" for host in range(200))), 1))
+    assert (len(kept), A in kept) == (128, True)
+    assert "201 servers, and only 128 are used" in leader.finding.warning
+    assert resolve(cluster({"name": "web", "port": 80}, node=[NODE]), *kept).transitions
+
+
+@pytest.mark.parametrize(
+    ("reply", "words"),
+    [
+        (Reply((A6,), 1), "only IPv6 addresses"),
+        (Reply((A,), 1), "no usable AAAA record"),
+        (Reply((A, "fe80::1"), 1), "no usable AAAA record"),
+        (Reply((A,), 1, lacks_ipv6=True), "the query for AAAA records fails"),
+        (Reply((A, B, A6, B6), 1), "2 A and 2 AAAA records"),
+        (Reply((A, B, A6), 1), "2 A and 1 AAAA records"),
+        (Reply((A, A6, B6), 1), "1 A and 2 AAAA records"),
+        (Reply((A, "169.254.0.1", A6), 1), "2 A and 1 AAAA records"),
+    ],
+)
+def test_an_ipv6_address_is_never_guessed_and_its_lack_is_a_problem(reply: Reply, words: str) -> None:
+    leader = Leader(addresses=["2001:db8::1"])
+    assert leader.hear(reply) == [address for address in reply.addresses if address in (A, B)]
+    assert words in leader.finding.problem
+
+
+def test_an_ipv6_tunnel_that_falls_back_to_ipv4_is_reported() -> None:
+    leader = Leader(mode="l3", tunnel="ipv6", addresses=["203.0.113.1"])
+    assert leader.hear(Reply((A, B, A6, B6), 1)) == [A, B]
+    assert "tunnels go over IPv4" in leader.finding.problem
+
+
+@pytest.mark.parametrize("reply", [Reply((A, B, A6, B6), 1), Reply((A, B), 1, lacks_ipv6=True)])
+def test_a_service_without_ipv6_is_not_troubled_by_aaaa_records(reply: Reply) -> None:
+    leader = Leader()
+    assert leader.hear(reply) == [A, B]
+    assert (leader.finding.problem, leader.finding.warning) == ("", "")
+
+
+@both_forms
+def test_a_dual_stack_service_follows_a_name_with_one_record_of_each_kind(rig: Rig, file: str) -> None:
+    def serving() -> set[tuple[str, str]]:
+        view = rig.dataplane.view
+        return {view.nodes[number][:2] for number in view.owners("web")}
+
+    dns = Dns(rig, file.replace("port = 80", DUAL_STACK), A, A6, ttl_s=1)
+    assert serving() == {(A, A6)}
+    dns.set(B, B6)
+    for _ in range(40):
+        rig.wait(0.25)
+        assert serving()
+        assert serving() <= {(A, A6), (B, B6)}
+        assert dns.problem == ""
+    assert serving() == {(B, B6)}
+    assert not rig.cut
+    dns.set(A, B, A6, B6)
+    rig.wait(10)
+    assert serving() == {(B, B6)}
+    assert f"no clients at all to {A}, " in dns.problem
+
+
+def test_a_node_entry_can_supply_the_ipv6_address(rig: Rig) -> None:
+    entries = f'node = [{{ address = "{A}", address6 = "{A6}" }}, {{ address = "{B}", address6 = "{B6}" }}]\n'
+    dns = Dns(rig, BY_MEMBER.replace("port = 80", DUAL_STACK) + entries, A, B, A6, B6)
+    assert (rig.serving(), dns.problem) == ({A, B}, "")
+
+
+def test_rotating_replies_with_one_record_of_each_kind_make_no_pair() -> None:
+    leader = Leader(addresses=["2001:db8::1"])
+    replies = cycle([Reply((A, B6), 1), Reply((B, A6), 1)])
+    assert [leader.hear(next(replies)) for _ in range(6)][-1] == [A, B]
+    assert "the replies vary" in leader.finding.problem
+    leader.elect()
+    assert leader.hear(next(replies)) == [A, B]
+
+
+def test_a_failing_aaaa_query_is_a_problem_and_gives_no_other_server_the_old_address() -> None:
+    leader = Leader(addresses=["2001:db8::1"])
+    assert leader.hear(Reply((A, A6), 1)) == [A, A6]
+    leader.elect()
+    for _ in range(5):
+        asked_ms = leader.tracker.due_ms
+        assert leader.hear(Reply((A,), 3_600, lacks_ipv6=True)) == [A, A6]
+        assert leader.finding.problem.startswith(f"{HOST} keeps its last IPv6 address ({A6}): ")
+        assert leader.tracker.due_ms == asked_ms + RETRY_MAX_MS
+    assert [leader.hear(Reply((B,), 1, lacks_ipv6=True)) for _ in range(3)][-1] == [B]
+    assert leader.hear(Reply((B,), 1)) == [B]
+    assert [leader.hear(Reply((B, B6), 1)) for _ in range(3)][-1] == [B, B6]
+    assert leader.finding.problem == ""
