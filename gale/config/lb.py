@@ -41,10 +41,12 @@ from gale.config.services import (
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.membership import MEMBERS_MAX
+from gale.core.services.endpoints import Endpoint
 from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN
-from gale.core.services.validation import Endpoint, Reserved
+from gale.core.services.shared_ports import waiting_warnings
+from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 
 
@@ -351,7 +353,12 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         arp_per_second=public.arp_per_second,
         takes_over_without_quorum=without_quorum == "take",
         state_directory=Path(file.state.directory),
-        warnings=(*_warnings(file), *_unserved_warnings(shared, reserved), *default_service_warnings(tables, shared)),
+        warnings=(
+            *_warnings(file),
+            *_unserved_warnings(shared, reserved),
+            *default_service_warnings(tables, shared),
+            *waiting_warnings(shared),
+        ),
         own={
             **own_keys(file),
             "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from types import MappingProxyType
 
-from gale.core.services.validation import LISTENERS_MAX
+from gale.core.services.endpoints import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age

@@ -11,8 +11,8 @@ from enum import IntFlag
 from functools import cached_property
 
 from gale.core.access.networks import AccessList
+from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.services.service import in_ranges
-from gale.core.services.validation import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError

@@ -5,9 +5,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
+from gale.core.services.endpoints import LISTENERS_MAX
 from gale.core.services.keys import service_address
 from gale.core.services.service import FloatingAddress
-from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX
+from gale.core.services.validation import FLOATING_MAX
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignService, PlanNotes, VrrpAddress
 

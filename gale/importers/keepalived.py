@@ -4,8 +4,8 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import ip_address, ip_network
 
+from gale.core.services.endpoints import LISTENERS_MAX
 from gale.core.services.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
-from gale.core.services.validation import LISTENERS_MAX
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded

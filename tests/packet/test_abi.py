@@ -3,7 +3,8 @@
 import re
 
 from gale.core.services.change import SERVICES_MAX
-from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.services.validation import FLOATING_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts

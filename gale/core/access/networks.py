@@ -57,10 +57,10 @@ def network_batches(listed: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
     return (listed[start : start + NETWORK_BATCH_SIZE] for start in range(0, len(listed), NETWORK_BATCH_SIZE))
 
 
-def summary(listed: Sequence[str]) -> str:
-    """Return a short text for a list of networks, for hashes, differences and tables. A long list becomes a hash."""
+def summary(listed: Sequence[str], noun: str = "networks") -> str:
+    """Return a short text for a list of networks or names, for hashes and differences. A long list becomes a hash."""
     text = ",".join(listed)
-    return text if len(listed) <= SHOWN_MAX else f"{len(listed)} networks #{sha256(text.encode()).hexdigest()[:16]}"
+    return text if len(listed) <= SHOWN_MAX else f"{len(listed)} {noun} #{sha256(text.encode()).hexdigest()[:16]}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from typing import Any
 from gale.core.access.networks import network_batches
 from gale.core.services.keys import list_of, read_key, require, table
 from gale.core.services.listed_node import ListedNode
+from gale.core.services.server_names import name_batches
 from gale.core.services.service import FloatingAddress, Service, read_service
 from gale.core.shared_config import HealthPolicy, SharedConfig
 from gale.core.spelling import unknown_key
@@ -18,6 +19,8 @@ from gale.core.spelling import unknown_key
 FILE, OPERATOR = "lb.toml", "operator"  # These are the two built-in owners.
 SERVICES_MAX = 4_096
 TABLES = ("service", "node", "floating_address", "node_health")
+LONG_LISTS = {"allow": network_batches, "deny": network_batches, "server_names": name_batches}
+"""These keys of a service may have thousands of values. Each comes with the function that cuts it into batches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +48,10 @@ class Change:
 
     @property
     def size(self) -> int:
-        """Estimate the size of the change: 1 for each entry and member, and a tenth for each network."""
+        """Estimate the size of the change: 1 for each entry and member, and a tenth for each network and name."""
         inner = sum(
-            len(service.nodes) + len(service.more_nodes) + service.network_count // 10 for service in self.services
+            len(service.nodes) + len(service.more_nodes) + (service.network_count + len(service.server_names)) // 10
+            for service in self.services
         )
         return sum(len(getattr(self, name)) for name in LISTS) + inner
 
@@ -63,26 +67,35 @@ def joined(parts: Sequence[Change]) -> Change:
 
 
 def split_services(services: Iterable[Service]) -> Iterator[Service]:
-    """Yield each service, followed by its access lists in batches, because those may be longer than a part.
+    """Yield each service, followed by its long lists in batches, because those may be longer than a part.
 
     A batch has the form of a service without a name.
     """
     for service in services:
-        yield replace(service, allow=(), deny=()) if service.network_count else service
-        yield from (Service("", allow=batch) for batch in network_batches(service.allow))
-        yield from (Service("", deny=batch) for batch in network_batches(service.deny))
+        yield replace(service, allow=(), deny=(), server_names=()) if has_long_lists(service) else service
+        for name, batches in LONG_LISTS.items():
+            for batch in batches(getattr(service, name)):
+                values: dict[str, Any] = {name: batch}
+                yield Service("", **values)
+
+
+def has_long_lists(service: Service) -> bool:
+    return bool(service.network_count or service.server_names)
 
 
 def _join_services(pieces: Iterable[Service]) -> Iterator[Service]:
     """Undo `split_services`."""
     groups: list[list[Service]] = []
     for piece in pieces:
-        if piece.name or not piece.network_count or not groups:
+        if piece.name or not has_long_lists(piece) or not groups:
             groups.append([])
         groups[-1].append(piece)
     for group in groups:
-        allow, deny = chain(*(part.allow for part in group)), chain(*(part.deny for part in group))
-        yield replace(group[0], allow=tuple(allow), deny=tuple(deny)) if len(group) > 1 else group[0]
+        if len(group) == 1:
+            yield group[0]
+            continue
+        lists: dict[str, Any] = {name: tuple(chain(*(getattr(part, name) for part in group))) for name in LONG_LISTS}
+        yield replace(group[0], **lists)
 
 
 def change_of(tables: Mapping[str, object], owner: str, whole: bool) -> Change:

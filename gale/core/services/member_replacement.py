@@ -83,6 +83,7 @@ def _addressed_as(service: Service, before: Service) -> Service:
         version = before.proxy_version if with_header else 0
         return replace(service, target_port=before.target_port, proxy_protocol=with_header, proxy_version=version)
     listens_alike = (before.port, before.ports, before.protocols) == (service.port, service.ports, service.protocols)
-    if not listens_alike or before.addresses not in ((), service.addresses):
+    has_names = before.server_names or service.server_names  # Those exist only in l4, and the port may be shared.
+    if not listens_alike or has_names or before.addresses not in ((), service.addresses):
         return service
     return replace(before, addresses=service.addresses, allow=service.allow, deny=service.deny)

@@ -6,19 +6,20 @@ owner, and is accepted or refused as a whole. A large one is staged in parts. Ea
 in the history. Until the first change, the leader's file is in force (legacy.py).
 """
 
+import heapq
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from gale.core.access.networks import network_batches, networks
+from gale.core.access.networks import SHOWN_MAX
 from gale.core.admin_commands import WHY_MAX
 from gale.core.commands import Configure
 from gale.core.dns.expansion import expanded, in_use
 from gale.core.legacy import NO_CONFIG_YET
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.change import FILE, Change, Revision, joined
-from gale.core.services.keys import InvalidKeyError, from_table, read_key, require, to_table, within
+from gale.core.services.change import FILE, LONG_LISTS, Change, Revision, has_long_lists, joined
+from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table, within
 from gale.core.services.service import NO_MEMBERS, FloatingAddress, Member, Service
 from gale.core.services.validation import Reserved, validate_config
 from gale.core.shared_config import SharedConfig, SharedEntry, label, pairs_of, table_of
@@ -171,17 +172,19 @@ def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -
 
 
 def validate_entry(entry: SharedEntry, owner: str) -> Steps[SharedEntry]:
-    """Validate an entry by the rules of a file. Its access lists may be long, and are validated in batches."""
-    if not isinstance(entry, Service) or not entry.network_count:
+    """Validate an entry by the rules of a file. Lists that may be long are validated in batches."""
+    if not isinstance(entry, Service) or not has_long_lists(entry):
         return _checked(entry, owner)
     lists: dict[str, Any] = {}
-    for name in ("allow", "deny"):
+    for name, batches in LONG_LISTS.items():
+        _, declaration = keys_of(Service)[name]
         read: list[str] = []
-        for batch in network_batches(getattr(entry, name)):
-            read += read_key(name, networks, batch)
+        for batch in batches(getattr(entry, name)):
+            read += read_key(name, declaration.read, batch)
             yield
         lists[name] = tuple(read)
-    return replace(_checked(replace(entry, allow=(), deny=()), owner), **lists)
+    # One name is enough for the rules that depend on whether there are any.
+    return replace(_checked(replace(entry, allow=(), deny=(), server_names=entry.server_names[:1]), owner), **lists)
 
 
 def _checked(entry: SharedEntry, owner: str) -> SharedEntry:
@@ -199,7 +202,20 @@ def _checked(entry: SharedEntry, owner: str) -> SharedEntry:
 def _describe_change(old: object, new: object, unredacted: bool = False) -> str:
     before, after = pairs_of(old, unredacted), pairs_of(new, unredacted)
     keys = [key for key in {**before, **after} if before.get(key) != after.get(key)]
-    return "; ".join(_key_change(key, before.get(key, ""), after.get(key, "")) for key in keys) or "changed"
+    changes = {key: _key_change(key, before.get(key, ""), after.get(key, "")) for key in keys}
+    if "server_names" in changes and isinstance(old, Service) and isinstance(new, Service):
+        changes["server_names"] = _names_change(set(old.server_names), set(new.server_names))
+    return "; ".join(changes.values()) or "changed"
+
+
+def _names_change(before: set[str], after: set[str]) -> str:
+    """List the first few server names that go and that come, and count the others."""
+    words = ["server_names"]
+    for sign, names in (("-", before - after), ("+", after - before)):
+        words += (sign + name for name in heapq.nsmallest(SHOWN_MAX, names))
+        if len(names) > SHOWN_MAX:
+            words.append(f"and {len(names) - SHOWN_MAX} more")
+    return " ".join(words)
 
 
 def _key_change(key: str, before: str, after: str) -> str:

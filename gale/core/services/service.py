@@ -38,6 +38,7 @@ from gale.core.services.keys import (
     to_table,
 )
 from gale.core.services.ports import PORT_MAX, port_range, ranges, span
+from gale.core.services.server_names import WILDCARD, read_server_names
 
 NODES_MAX = 1_000  # One service may list this many nodes.
 OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
@@ -145,6 +146,11 @@ def _check_on_port(check: Check, port: int) -> MemberCheck:
     return MemberCheck(check, _digest(check))
 
 
+@lru_cache(maxsize=1 << 14)
+def _check_with_host(check: Check, host: str) -> Check:
+    return replace(check, host=host)
+
+
 def _digest(check: Check) -> str:
     return sha256(json.dumps(to_table(check), sort_keys=True).encode()).hexdigest()[:12]
 
@@ -191,6 +197,8 @@ class Service:
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
     except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
     drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
+    # The service gets only the connections whose TLS server name matches one of these, so it can share its port.
+    server_names: tuple[str, ...] = key(read_server_names, (), since=(0, 5))
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
@@ -232,6 +240,11 @@ class Service:
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
         if self.log:
             require(self.mode == "l4", "log", True, f"{self.mode} does not track connections: use mode l4")
+        if self.server_names:
+            rule = f"in {self.mode} the node is chosen before the client sends a name: use mode l4"
+            require(self.mode == "l4", "server_names", None, rule)
+            rule = "is for TLS over TCP, and gale does not read the names in QUIC: give UDP a service of its own"
+            require("udp" not in self.protocols, "server_names", None, rule)
 
     def _require_flows(self) -> None:
         """Check the keys that end flows, which only mode l4 keeps."""
@@ -293,10 +306,17 @@ class Service:
         connections.
         """
         check = member.check or self.check
+        if check and check.tls and not check.host and self.checked_name:
+            check = _check_with_host(check, self.checked_name)
         suits_udp = default_check and (default_check.udp or not default_check.needs_port)
         if not check and ("tcp" in self.protocols or suits_udp):
             check = default_check or (TCP if self.own_port(member) else None)
         return _check_on_port(check, member.port or self.target_port) if check else None
+
+    @cached_property
+    def checked_name(self) -> str:
+        """Return the server name that its checks over TLS send by default: the shortest that is not a wildcard."""
+        return min((name for name in self.server_names if not name.startswith(WILDCARD)), key=len, default="")
 
     def is_presumed_healthy(self, member: Member) -> bool:
         """Return whether the member counts as healthy before its check has a result."""
@@ -352,10 +372,11 @@ class Service:
 
         # The hash depends on the order of the keys, in which these four come first.
         pairs = dict.fromkeys(("addresses", "mode", "port", "protocols"), "")
-        pairs |= texts(replace(self, nodes=(), more_nodes=(), allow=(), deny=()))
+        pairs |= texts(replace(self, nodes=(), more_nodes=(), allow=(), deny=(), server_names=()))
         pairs.update(
             allow=summary(self.allow),
             deny=summary(self.deny),
+            server_names=summary(self.server_names, "names"),
             name="",
             addresses=pairs["addresses"] or OWN,
             tunnel=self.tunnel if self.mode == "l3" else "",

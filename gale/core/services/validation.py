@@ -6,26 +6,21 @@ lb.toml, the API and the log all apply these rules.
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
-from itertools import product
 
 from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.address_ranges import RANGED_MAX, overlap
 from gale.core.services.change import SERVICES_MAX
+from gale.core.services.endpoints import Endpoint, EndpointClaims
 from gale.core.services.hostnames import DNS_PREFIX, HOSTNAMES_MAX
 from gale.core.services.keys import InvalidKeyError, require, within
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.ports import ranges
+from gale.core.services.server_names import SERVER_NAMES_MAX
 from gale.core.services.service import OWN, FloatingAddress, Service, ip_version, is_address
 from gale.core.shared_config import SharedConfig, SharedEntry, label
 from gale.core.state import MAX_NODES
 from gale.core.steps import Steps
 
-LISTENERS_MAX = 32_767
-ROUTED_LISTENERS_MAX = 255  # With routes, a flow identifies its listener in one byte.
 FLOATING_MAX = 64  # The leases of this many addresses fit into one datagram.
-
-Endpoint = tuple[str, int, str]
-"""An Endpoint is an address, a port and a protocol. The address "own" stands for each load balancer's own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,17 +59,19 @@ def validate_config(
     count = sum(service.network_count for service in shared.services)
     rule = f"all services together list {count} networks, and the limit is {NETWORKS_MAX}"
     require(count <= NETWORKS_MAX, "allow and deny", None, rule)
+    count = sum(len(service.server_names) for service in shared.services)
+    rule = f"all services together list {count} names, and the limit is {SERVER_NAMES_MAX}: use wildcards"
+    require(count <= SERVER_NAMES_MAX, "server_names", None, rule)
     _require_floating(shared, reserved, describe)
     names: set[str] = set()
-    taken: dict[Endpoint, str] = {}
-    routed = bool(shared.routed)
+    owners = {service.name: owner for service in shared.services if others and (owner := others.get(label(service)))}
+    claims = EndpointClaims(reserved.endpoints, bool(shared.routed), owners)
     for service in sorted(shared.services, key=is_changed):
         with within(describe(service)):
             require(service.name not in names, "name", service.name, "is the name of another service")
             names.add(service.name)
-            owner = (others or {}).get(label(service))
-            user = f"{service.name}, which belongs to {owner}" if owner else service.name
-            taken.update(dict.fromkeys(_claim_endpoints(service, taken, reserved, routed), user))
+            yield from claims.claim(service)
+            _require_no_own_address(service, reserved)
             for name in () if reserved.agents else service.by_node:
                 rule = (
                     f"no [[node]] has this name: write the server's IPv4 address, or {DNS_PREFIX}{name} for a host"
@@ -199,26 +196,7 @@ def _require_sources(floating: FloatingAddress, translated: dict[str, str]) -> N
         require(ip_version(address) in map(ip_version, floating.source), "source", floating.source, rule)
 
 
-def _claim_endpoints(service: Service, taken: dict[Endpoint, str], reserved: Reserved, routed: bool) -> list[Endpoint]:
-    """Return a service's endpoints, after checking that they are free and do not exceed the limit."""
-    addresses = service.addresses or (OWN,)
-    ports = [port for port, _ in service.all_ports()]
-    count = len(taken) + len(addresses) * len(service.protocols) * len(ports)
-    maximum, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if routed else (LISTENERS_MAX, "")
-    rule = f"with it there are {count} addresses, ports and protocols, and the limit is {maximum}{when}"
-    require(
-        count <= maximum, "ports" if service.ports else "name", ranges(ports) if service.ports else service.name, rule
-    )
-    endpoints = list(product(addresses, ports, service.protocols))
-    for endpoint in endpoints:
-        if endpoint in taken or endpoint in reserved.endpoints:
-            shown = " ".join(map(str, endpoint))
-            rule = f"load balancers themselves listen there ({shown}): choose another"
-            if endpoint in taken:
-                rule = f"another service has this port and address ({shown}): {taken[endpoint]}"
-            key = "port" if endpoint[1] == service.port else "ports"
-            raise InvalidKeyError(key, service.port if key == "port" else ranges(ports), rule)
+def _require_no_own_address(service: Service, reserved: Reserved) -> None:
     for address, _, _ in sorted(reserved.endpoints) if service.mode != "l4" else ():
         rule = f"{address} is a load balancer's private address, and in {service.mode} nodes would need it too"
-        require(address not in addresses, "addresses", service.addresses, rule)
-    return endpoints
+        require(address not in (service.addresses or (OWN,)), "addresses", service.addresses, rule)

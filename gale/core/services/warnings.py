@@ -13,7 +13,7 @@ from gale.core.shared_config import SharedConfig, table_of
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.core.steps import Steps
 
-_WARNED_ELSEWHERE = ("nodes", "more_nodes", "except_nodes", "addresses", "port", "ports", "protocols")
+_WARNED_ELSEWHERE = ("nodes", "more_nodes", "except_nodes", "addresses", "port", "ports", "protocols", "server_names")
 
 
 def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> Steps[list[str]]:
@@ -51,6 +51,7 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
             if had != has and old_nodes.serve(old) and not new_nodes.serve(new):
                 lines.append(f"service {old.name} has no member left that takes new connections")
             lines += _lost_endpoints(old, new)
+            lines += _lost_names(old, new)
             lines += _lost_keys(old, new) if replaces else ()
         yield
     for new in after.services:
@@ -119,6 +120,15 @@ def _lost_endpoints(old: Service, new: Service) -> Iterator[str]:
         yield f"service {old.name} no longer accepts clients at port {join_some(list(ranges(ports)))}"
     if protocols := set(old.protocols) - set(new.protocols):
         yield f"service {old.name} no longer accepts clients over {min(protocols)}"
+
+
+def _lost_names(old: Service, new: Service) -> Iterator[str]:
+    if old.server_names and not new.server_names:
+        yield f"service {old.name} loses its server_names, and gets all connections that no other service's names match"
+    elif new.server_names and not old.server_names:
+        yield f"service {old.name} no longer gets clients that send another server name, or none"
+    elif lost := set(old.server_names).difference(new.server_names):
+        yield f"service {old.name} loses the server name{'s' if len(lost) > 1 else ''} {join_some(sorted(lost))}"
 
 
 def _lost_keys(old: Service, new: Service) -> Iterator[str]:

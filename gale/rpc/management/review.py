@@ -11,6 +11,7 @@ from hashlib import sha256
 from gale.core.hosts import Host
 from gale.core.services.change import Changed
 from gale.core.services.owners import Preview
+from gale.core.services.shared_ports import sharing_warnings
 from gale.core.services.warnings import conflicts, losses, services_with_new_endpoints
 from gale.core.state import ClusterState
 from gale.rpc.management.pages import truncate_lines
@@ -43,6 +44,7 @@ class Review:
         if self.accept is None:
             return True
         lines = await run_steps(losses(state, preview.shared, self.replaces))
+        lines += await run_steps(sharing_warnings(state, preview))
         if services_with_new_endpoints(state.shared, preview.shared):
             # These come first, because the differences do not show them.
             lines = await run_steps(conflicts(state, preview.shared, await self.ask_hosts(True))) + lines

@@ -1118,6 +1118,7 @@ class ExplainRequest(_message.Message):
     DESTINATION_PORT_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     HERE_FIELD_NUMBER: _builtins.int
+    SERVER_NAME_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     source_port: _builtins.int
     destination: _builtins.str
@@ -1125,6 +1126,8 @@ class ExplainRequest(_message.Message):
     protocol: _builtins.str
     """This is tcp or udp."""
     here: _builtins.bool
+    server_name: _builtins.str
+    """This is the TLS server name that the client sends, or empty if it sends none."""
     def __init__(
         self,
         *,
@@ -1134,10 +1137,11 @@ class ExplainRequest(_message.Message):
         destination_port: _builtins.int = ...,
         protocol: _builtins.str = ...,
         here: _builtins.bool = ...,
+        server_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "destination_port", b"destination_port", "here", b"here", "protocol", b"protocol", "source", b"source", "source_port", b"source_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "destination_port", b"destination_port", "here", b"here", "protocol", b"protocol", "server_name", b"server_name", "source", b"source", "source_port", b"source_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1469,6 +1473,7 @@ class ServiceStatus(_message.Message):
     IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     PROXY_VERSION_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
+    SERVER_NAMES_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -1521,6 +1526,10 @@ class ServiceStatus(_message.Message):
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These are additional ports and port ranges, such as "443" and "10000-10100". They are the same on the nodes."""
 
+    @_builtins.property
+    def server_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """It gets only connections with these TLS server names. Without any, it gets those that no other service has."""
+
     def __init__(
         self,
         *,
@@ -1548,11 +1557,12 @@ class ServiceStatus(_message.Message):
         idle_timeout_ms: _builtins.int = ...,
         proxy_version: _builtins.int = ...,
         log: _builtins.bool = ...,
+        server_names: _abc.Iterable[_builtins.str] | None = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

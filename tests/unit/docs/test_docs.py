@@ -21,11 +21,13 @@ from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services import change
+from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.services.hostnames import HOSTNAMES_MAX
 from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
+from gale.core.services.server_names import NAME_ENTRIES_MAX, SERVER_NAMES_MAX
 from gale.core.services.service import NODES_MAX, FloatingAddress, Service
-from gale.core.services.validation import FLOATING_MAX, LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.services.validation import FLOATING_MAX
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
@@ -286,6 +288,7 @@ LIMITS = {
     "services": (change.SERVICES_MAX,),
     "members in the `nodes` of one service": (NODES_MAX, PART_BYTES // 1024),
     "host names of servers": (HOSTNAMES_MAX, SERVERS_MAX, ALL_SERVERS_MAX),
+    "server names, in all services together": (SERVER_NAMES_MAX, NAME_ENTRIES_MAX),
     "services that one node can name": (SERVICES_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
