@@ -21,6 +21,7 @@
 #include "abi.h"
 #include "hash.h"
 #include "load_constants.h"
+#include "verifier.h"
 
 #define FLOW_WAYS 8 /* This is the number of entries in a set. */
 
@@ -210,6 +211,7 @@ static __always_inline bool is_for_client(const struct return_path *path, const 
 static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
     if ((seen & flags) == flags && word_age(seen, now) < refresh_interval)
         return seen;
+    flags = unknown_to_verifier(flags);
     for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
         __u64 updated = (seen & ~WORD_TIMESTAMP) | flags | now;
 

@@ -110,6 +110,7 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
 
     if (pinned && (__s32)(pinned->seen - move->since) < 0)
         pinned = NULL;
+    asm("" : "+r"(pinned)); /* LLVM would test a flag instead of the pointer, which the verifier cannot follow. */
     if (is_segment && opens_flow(packet)) {
         if (owner && !dry_run)
             record_syn(&key, pinned, slot, owner, tcp, now, learning);

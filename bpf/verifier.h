@@ -1,0 +1,21 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file helps to keep the verifier's work small.
+ *
+ * Where two branches join, the verifier follows the code after them only once, unless they have left different
+ * constants in a variable that later selects a branch or a memory address. It then checks all that code once for each
+ * constant, and several such variables multiply.
+ */
+#pragma once
+#include <linux/types.h>
+
+/*
+ * Return a number unchanged, but make the verifier forget its value and its bounds. The verifier takes the difference
+ * of two pointers to be unknown, while the CPU knows that a register minus itself is zero, and does not wait for it.
+ */
+static __always_inline __u64 unknown_to_verifier(__u64 number) {
+    __u64 zero;
+
+    asm volatile("%0 = r10; %0 -= %0" : "=r"(zero));
+    return number ^ zero;
+}
