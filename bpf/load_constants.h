@@ -48,6 +48,8 @@
 #define PINNED_CONNECTIONS LOAD_CONST32(15)
 #define LOGGED_FLOWS LOAD_CONST32(24)
 #define FINISHED_RECORDS LOAD_CONST32(25)
+#define HELLOS LOAD_CONST32(40)
+#define HELLO_DEBTS LOAD_CONST32(41)
 
 #define TICK_NS LOAD_CONST32(16) /* This is the length of a jiffy on the running kernel, in nanoseconds. */
 

@@ -297,10 +297,6 @@ static __always_inline bool set_length(void *frame, const void *end, struct pack
     return true;
 }
 
-/* These declare bpf_xdp_load_bytes() and bpf_xdp_store_bytes(), which BCC 0.26 may not know. */
-static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void *)189;
-static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190;
-
 /* Return the sum of a segment's TCP header, or a negative number on failure. */
 static __always_inline long tcp_header_sum(struct xdp_md *ctx, const struct packet_meta *meta, __u64 size) {
     __be32 header[16] = {};

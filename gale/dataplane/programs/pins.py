@@ -43,6 +43,7 @@ REUSED_MAPS = (
     "handshakes",
     "pending_headers",
     "cookie_filter",
+    "hellos",
     "identification",
     "verdicts",
     "service_traffic",

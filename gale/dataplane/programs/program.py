@@ -59,6 +59,13 @@ One system call walks all buckets of a nearly empty hash map, and gale-lb's even
 FINISHED_RECORDS = 1 << 18
 """This many records of the connection log can wait for gale-lb after their flows have been replaced."""
 
+HELLOS = 4096
+"""This many connections can wait for their server name or their node at once (bpf/hello.h). Each takes 18 KiB."""
+HELLO_WAYS = 8
+"""Without server names, the table is a single set of this many entries."""
+DEBTS_PER_HELLO = 16
+"""Clients' networks share the counters that decide on evictions, so there are many more counters than entries."""
+
 _SIZES = {
     "flows": "FLOW_ENTRIES",
     "returns": "RETURN_ENTRIES",
@@ -66,6 +73,8 @@ _SIZES = {
     "strays": "PINNED_CONNECTIONS",
     "logged_flows": "LOGGED_FLOWS",
     "finished": "FINISHED_RECORDS",
+    "hellos": "HELLOS",
+    "hello_debts": "HELLO_DEBTS",
 }
 """These maps are SIZED_AT_LOAD (bpf/maps.h), each by the load-time constant that is named here."""
 
@@ -266,6 +275,7 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
     served = [listener.address for listener in settings.listeners]
     served += [address for floating in settings.floating for address in (*floating.public, *floating.source)]
     own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
+    hellos = HELLOS if "names" in modes else HELLO_WAYS
     return {
         "SECRET_0": secrets.first,
         "SECRET_1": secrets.second,
@@ -286,6 +296,8 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
         "LOGGED_FLOWS": min(RETURN_ENTRIES_PER_FLOW * settings.flows, LOGGED_FLOWS_MAX) if LOG in modes else 1,
         "FINISHED_RECORDS": FINISHED_RECORDS if LOG in modes else 1,
+        "HELLOS": hellos,
+        "HELLO_DEBTS": DEBTS_PER_HELLO * hellos,
     }
 
 

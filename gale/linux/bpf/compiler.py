@@ -39,6 +39,8 @@ PARTS = (
     "client_routes.c",
     "tcp_sequences.c",
     "flows.c",
+    "hello_store.c",
+    "hello_name.c",
     "ip_fragmentation.c",
     "handover.c",
     "previous_listener.c",
