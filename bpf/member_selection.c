@@ -86,7 +86,7 @@ long draw_members(struct selection *selection) {
     if (!selection)
         return 0;
 
-    __u32 service = listener_at(selection->listener)->service, *table = active.lookup(&service);
+    __u32 index = nat_table(listener_at(selection->listener), selection->version), *table = active.lookup(&index);
 
     if (!table)
         return 0;
@@ -108,8 +108,8 @@ long take_turn(struct selection *selection) {
     if (!selection)
         return false;
 
-    __u32 service = listener_at(selection->listener)->service, *table = active.lookup(&service);
-    __u64 *taken = turns.lookup(&service);
+    __u32 index = nat_table(listener_at(selection->listener), selection->version), *table = active.lookup(&index);
+    __u64 *taken = turns.lookup(&index);
 
     if (!table || !taken)
         return false;
@@ -158,7 +158,8 @@ static __always_inline void start_selection(struct selection *selection, const u
     const struct listener *listener = listener_at(selection->listener);
     struct slot slot;
 
-    if (find_slot(listener, client, client_port, selection->version, &slot, false)) {
+    if (find_slot_in(listener, nat_table(listener, selection->version), client, client_port, selection->version, &slot,
+                     false)) {
         selection->drawn = slot.owner & ~MOVED;
         selection->random = listener->affinity ? hash_client(client) : slot.hash;
     }

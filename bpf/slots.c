@@ -14,13 +14,20 @@ struct slot {
 };
 
 /*
- * Look up a flow's slot, and return false if its service has no table. `client` and `client_port` are those of the
- * flow, even if the packet comes from another machine.
+ * Return the index in `active` for an l4 listener. NAT keeps the IP version, so each version may have other members.
+ * If they have the same, both of a service's entries lead to one table.
  */
-static __always_inline bool find_slot(const struct listener *listener, const union address *client, __be16 client_port,
-                                      const int version, struct slot *slot, const bool dry_run) {
-    __u32 service = listener->service;
-    __u32 *active_table = active.lookup(&service);
+static __always_inline __u32 nat_table(const struct listener *listener, const int version) {
+    return listener->service + (version == 6) * SERVICES;
+}
+
+/*
+ * Look up a flow's slot in the table at `index` of `active`, and return false if there is none. `client` and
+ * `client_port` are those of the flow, even if the packet comes from another machine.
+ */
+static __always_inline bool find_slot_in(const struct listener *listener, __u32 index, const union address *client,
+                                         __be16 client_port, const int version, struct slot *slot, const bool dry_run) {
+    __u32 *active_table = active.lookup(&index);
 
     if (!active_table)
         return false;
@@ -43,6 +50,12 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
     if (dry_run)
         explain_slot(slot_number, slot->owner & ~MOVED);
     return true;
+}
+
+/* Look up the slot of an l2 or l3 flow. In those modes, both IP versions share one table. */
+static __always_inline bool find_slot(const struct listener *listener, const union address *client, __be16 client_port,
+                                      const int version, struct slot *slot, const bool dry_run) {
+    return find_slot_in(listener, listener->service, client, client_port, version, slot, dry_run);
 }
 
 /* Return the owner of the slot that a hash selects. `table` is a value of the map `active`. */
@@ -78,19 +91,19 @@ static __always_inline struct node *node_at(__u32 number) {
     return node && node->address ? node : NULL;
 }
 
-/* Return the owner of a new flow's slot and store its number, or return NULL if the slot has no owner. */
+/* Return the owner of a new l4 flow's slot and store its number, or return NULL if the slot has no owner. */
 static __always_inline struct node *choose_node(const struct listener *listener, const union address *client,
                                                 __be16 client_port, const int version, __u32 *number,
                                                 const bool dry_run) {
     struct slot slot;
 
-    if (!find_slot(listener, client, client_port, version, &slot, dry_run))
+    if (!find_slot_in(listener, nat_table(listener, version), client, client_port, version, &slot, dry_run))
         return NULL;
     *number = slot.owner & ~MOVED;
     return node_at(*number);
 }
 
-/* Return true if the node has an address of this IP version. Every node has an IPv4 address. */
+/* Return false for IPv6 if the node has no such address. A node without IPv4 has no next hop for it instead. */
 static __always_inline bool has_address(const struct node *node, const int version) {
     return version == 4 || node->address6.halves[0] || node->address6.halves[1];
 }

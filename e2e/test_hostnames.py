@@ -99,26 +99,38 @@ def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, w
     def status_shows(words: str) -> None:
         until(lambda: None if words in str(statuses()) else f"{words}: {statuses()}", 30, 0.1)
 
-    def served_by(*nodes: str, port: int = 8080, ipv6: bool = False) -> None:
+    def served_by(*nodes: str, port: int = 8080, at: list[str] = addresses) -> None:
         def missing() -> str | None:
-            for address in addresses + addresses6 if ipv6 else addresses:
+            for address in at:
                 urls = ["--header", "Connection: close", "--max-time", "2", *[f"http://{address}:{port}/"] * 16]
-                if (seen := set(lab.run("client", ["curl", "-sg", *urls], UP_WITHIN_S).stdout.split())) != set(nodes):
-                    return f"answers of {nodes} at {address}: they come from {seen}"
+                answers = lab.run("client", ["curl", "-sg", *urls], UP_WITHIN_S).stdout.split()
+                if set(answers) != set(nodes) or len(answers) < 16:
+                    return f"16 answers of {nodes} at {address}: they come from {answers}"
             return None
 
         until(missing, 30, 0.2)
 
     # The lab's service has addresses of both IP versions at first.
-    dns.serve({"web.test": [first, first6]})
+    dns.serve({"web.test": [first, second6]})
     by_name = '\n[[node]]\nname = "web"\nhostname = "web.test"\n'
     edit(lab, lambda text: re.sub(r"(?s)\n\[\[node\]\]\n.*?(?=\n\[(?!\[node\]\]))", by_name, text, count=1))
-    served_by("node-0", ipv6=True)
-    dns.serve({"web.test": [second, second6]})
-    served_by("node-1", ipv6=True)
+    served_by("node-0")
+    served_by("node-1", at=addresses6)
     dns.serve({"web.test": [first, second, first6, second6]})
-    status_shows(f"no clients at all to {first}, for lack of an IPv6 address: the name has 2 A and 2 AAAA records")
-    served_by("node-1", ipv6=True)
+    served_by("node-0", "node-1", at=addresses + addresses6)
+
+    # Servers with only IPv6 can be listed too. One is checked by ping, and its connections are logged.
+    vip6 = addresses6[0].strip("[]")
+    ctl(f"service set six --address {vip6} --port 8082 --node [{first6}]:80 --yes")
+    ctl("service change six log=true check.ping=true --yes")
+    served_by("node-0", port=8082, at=addresses6[:1])
+    assert "1 of 1 route" in ctl("service show six")
+    history = "flows history --service six -o json"
+    until(lambda: None if f'"{first6}"' in (shown := ctl(history)) else shown, 30)
+    ctl("service remove six --yes")
+
+    dns.serve({"web.test": [first, second]})
+    status_shows("has no healthy member with an IPv6 address")
 
     edit(lab, lambda text: re.sub(r"(?m)^virtual_addresses = .*\n", "", text))
     status_shows(f"web-{second}")

@@ -30,8 +30,7 @@ from gale.config.services import as_config_error, written
 from gale.config.wireguard import NodeWireGuardConfig, NodeWireGuardTable, read_node_wireguard
 from gale.core.names import is_name
 from gale.core.services.check import Check, check_time
-from gale.core.services.keys import from_table, keys_of, read_key, require
-from gale.core.services.listed_node import own_address6
+from gale.core.services.keys import from_table, keys_of, node_address6, read_key, require
 
 
 class LoadBalancerEntry(Table, frozen=True):
@@ -157,7 +156,7 @@ def load_node(path: Path) -> NodeConfig:
         check = read_key("health", _check, file.health)
         interval_ms = read_key("health.interval", check_time, file.health.interval)
         timeout_ms = read_key("health.timeout", check_time, file.health.timeout)
-        address6 = "" if file.node.address6 is None else read_key("node.address6", own_address6, file.node.address6)
+        address6 = "" if file.node.address6 is None else read_key("node.address6", node_address6, file.node.address6)
     name = file.node.name or socket.gethostname()
     refuse_unless(
         is_name(name),

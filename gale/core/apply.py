@@ -77,11 +77,12 @@ from gale.core.services.owners import apply_configure
 from gale.core.services.slow_start import due_steps
 from gale.core.sessions import stale
 from gale.core.shared_config import SLOTS
-from gale.core.slots import SlotTable, rebalance
+from gale.core.slots import SlotTable, rebalance, rebalance_service
 from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps, at_once
 from gale.core.versions import ON_FAILURE_SINCE, parse_version
+from gale.core.view import ipv6_table, service_of_table
 from gale.core.wireguard.nodes import why_not_admitted
 
 FEW_SERVICES = 16  # With at most this many services, every slot table has the full size.
@@ -89,6 +90,7 @@ SLOTS_MIN = 256
 SLOTS_BUDGET = 4 << 20  # Tables grow only while the slots of all services together stay below this.
 # A smaller table gives the lightest member at least this many slots, which keeps shares accurate within 2 %.
 SLOTS_PER_MEMBER = 50
+_NO_TABLE = SlotTable.empty(0)
 
 
 def _no_backups(content: bytes) -> NoReturn:
@@ -159,6 +161,8 @@ def apply_in_steps(
             rename_listed_nodes(draft)
         case Barrier():
             outcome = Applied()
+    if draft.load_balancers != state.load_balancers:
+        _follow_versions(draft)
     if not draft.changes_forwarding:
         return draft.finish(), outcome
     if state.config_in_log or isinstance(command, Configure):
@@ -357,6 +361,17 @@ def _apply_announce(draft: StateBuilder, command: Announce) -> Outcome:
     return Applied(draft.new_events())
 
 
+def _follow_versions(draft: StateBuilder) -> None:
+    """Rebalance the services whose members depend on whether the cluster has an older load balancer."""
+    affected = [service.name for service in draft.services if service.is_dual_stack_nat]
+    state = draft.state
+    if (
+        affected
+        and replace(state, load_balancers=draft.load_balancers).separates_ip_versions != state.separates_ip_versions
+    ):
+        draft.mark_for_rebalance(affected)
+
+
 def _commit_membership(draft: StateBuilder, members: tuple[str, ...]) -> None:
     """Put a list of load balancers in force once every load balancer on it has announced it."""
     known = [draft.load_balancers.get(address) for address in members]
@@ -442,29 +457,41 @@ def _rebalance_in_steps(old: ClusterState, draft: StateBuilder) -> Steps[Cluster
         for number in state.nodes[name].numbers
     }
     spare_slots = SLOTS_BUDGET - sum(
-        len(table.owners) // 2 for name, table in old.tables.items() if name in shared.by_name
+        len(table.owners) // 2 for name, table in old.tables.items() if service_of_table(name) in shared.by_name
     )
     rebalance_all = shared.nodes != old.shared.nodes or old.config_in_log != new.config_in_log
+    has_full_tables = not new.config_in_log or len(shared.services) <= FEW_SERVICES
+
+    def balance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
+        nonlocal spare_slots
+        slots, current_slots = SLOTS, len(table.owners) // 2
+        if not has_full_tables:
+            slots = _table_size(weights) if _table_size(weights) - current_slots <= spare_slots else SLOTS_MIN
+        spare_slots -= max(0, slots - current_slots)
+        return rebalance(table.grown(slots) if table.owners else SlotTable.empty(slots), weights)
+
     for service in shared.services:
-        name = service.name
-        table = old.tables.get(name)
+        name, name6 = service.name, ipv6_table(service.name)
+        own = {key: old.tables[key] for key in (name, name6) if key in old.tables}
         failed[name] = old.failed.get(name, frozenset())
         if (
-            table is None
+            not own
             or rebalance_all
             or name in draft.services_to_rebalance
             or (shared is not old.shared and service != old.shared.by_name[name])
-            or (moved and (not service.nodes or draft.moved & service.by_node.keys() or moved & table.numbers))
+            or (moved and (not service.nodes or draft.moved & service.by_node.keys() or moved & old.slot_owners(name)))
         ):
-            weights, failed[name] = new.shares(service)
-            slots = SLOTS
-            current_slots = len(table.owners) // 2 if table else 0
-            if new.config_in_log and len(shared.services) > FEW_SERVICES:
-                slots = _table_size(weights) if _table_size(weights) - current_slots <= spare_slots else SLOTS_MIN
-            spare_slots -= max(0, slots - current_slots)
-            table = rebalance(table.grown(slots) if table else SlotTable.empty(slots), weights)
+            weights, failures = zip(
+                *(new.shares(service, (), version) for version in new.client_versions(service)), strict=True
+            )
+            failed[name] = frozenset().union(*failures)
+            main = own.setdefault(name, _NO_TABLE)
+            if name6 not in own and weights[0] != weights[-1]:  # A copy of the table counts against the budget too.
+                own[name6] = main if has_full_tables or len(main.owners) // 2 <= spare_slots else _NO_TABLE
+                spare_slots -= len(own[name6].owners) // 2
+            own = rebalance_service(own, service, weights, balance)
             yield
-        tables[name] = table
+        tables |= own
     failed = {name: numbers for name, numbers in failed.items() if numbers}
     changed = (
         _slots(old.tables) != _slots(tables)

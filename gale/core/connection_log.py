@@ -133,6 +133,8 @@ class Batch:
     services: Mapping[int, str]
     nodes: Mapping[int, str]
     offset_ns: int
+    # These are the addresses of the nodes with only IPv6, for which a record has no room.
+    addresses6: Mapping[int, str] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.records) // RECORD.size
@@ -144,7 +146,10 @@ class Batch:
 
     def encoded(self, previous_ms: int, written_ms: int, dropped: int) -> bytes:
         """Return the batch as it is stored."""
-        names = json.dumps({"services": self.services, "nodes": self.nodes}, separators=(",", ":")).encode()
+        tables = {"services": self.services, "nodes": self.nodes} | (
+            {"addresses6": self.addresses6} if self.addresses6 else {}
+        )
+        names = json.dumps(tables, separators=(",", ":")).encode()
         last_ms = self._ms(max(_column(self.records, _END, "Q"), default=0))
         summary = Summary(dropped, previous_ms, written_ms, self.offset_ns, self.first_ms, last_ms)
         checked = _HEADER.pack(0, len(names), len(self.records), *summary)[_CRC:] + names + self.records
@@ -180,7 +185,8 @@ class Batch:
         client, address, _, _, bytes_in, bytes_out, node, node_address, *ports = record[:12]
         listener, protocol, ending, resumed = record[12:]
         client_port, port, node_port, source_port = map(socket.ntohs, ports)
-        member_address = str(IPv4Address(node_address))
+        ipv4 = IPv4Address(node_address)  # A multicast address stands in for a node with only IPv6.
+        member_address = self.addresses6.get(node, "") if ipv4.is_multicast else str(ipv4)
         return Connection(
             start_ms=start_ms,
             duration_ms=end_ms - start_ms,
@@ -238,7 +244,8 @@ def decoded_batch(stored: memoryview) -> Batch:
     names = json.loads(bytes(stored[_HEADER.size : records_offset]))
     services = {int(number): name for number, name in names["services"].items()}
     nodes = {int(number): name for number, name in names["nodes"].items()}
-    return Batch(bytes(stored[records_offset:]), services, nodes, Summary(*summary).offset_ns)
+    addresses6 = {int(number): address for number, address in names.get("addresses6", {}).items()}
+    return Batch(bytes(stored[records_offset:]), services, nodes, Summary(*summary).offset_ns, addresses6)
 
 
 def _column(records: bytes, offset: int, code: Literal["H", "I", "Q"]) -> memoryview:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from gale.core.services.service import RESET
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, Node, Phase
-from gale.core.view import View
+from gale.core.view import View, ipv6_table, service_of_table
 
 COPY_AGE_MAX_S = 900
 """The copy of an active flow is never older than this, because the holder resends each flow within ten minutes."""
@@ -88,6 +88,10 @@ def idle_limit_s(idle_timeout_s: float, held_s: float) -> float:
     return idle_timeout_s + COPY_AGE_MAX_S if held_s >= COPY_AGE_MAX_S else math.inf
 
 
+def _tables_of(service: Service) -> tuple[str, str]:
+    return service.name, ipv6_table(service.name)
+
+
 @dataclass(frozen=True, eq=False)
 class FlowRules:
     """FlowRules applies the rules to one state and the view that was made from it.
@@ -116,20 +120,20 @@ class FlowRules:
 
     @cached_property
     def owners(self) -> Callable[[str], frozenset[int]]:
-        """Return a function from a service's name to the numbers that own its slots."""
+        """Return a function from a slot table's name to the numbers that own its slots."""
         return cache(self.view.owners)
 
     @cached_property
     def _outranked(self) -> Callable[[str], Mapping[int, EndCause]]:
         return cache(self._find_outranked)
 
-    def _find_outranked(self, service: str) -> Mapping[int, EndCause]:
-        """Return the members whose flows `on_recovery` ends, by number."""
-        configured = self.services.get(service)
+    def _find_outranked(self, table: str) -> Mapping[int, EndCause]:
+        """Return the members whose flows `on_recovery` ends among the clients of a slot table, by number."""
+        configured = self.services.get(service_of_table(table))
         if configured is None or configured.on_recovery != RESET:
             return {}
         members = [member for member in self.state.members_of(configured) if member.number]
-        owners = self.owners(service)
+        owners = self.owners(table)
         # A member also owns slots if there is no healthy one, as a last resort. That is no recovery.
         serving = [
             member
@@ -142,14 +146,14 @@ class FlowRules:
         ending = EndCause(Reason.BACKUP_REPLACED, f"member {best.name} has a better priority")
         return {member.number: ending for member in members if member.priority > best.priority}
 
-    def for_member(self, service: str, number: int, protocol: str) -> EndCause | None:
-        """Decide whether a service's flows to a member must end, given that its node is still in the view."""
-        node = self.nodes.get(number)
+    def for_member(self, table: str, number: int, protocol: str) -> EndCause | None:
+        """Decide whether a slot table's flows to a member must end, given that its node is still in the view."""
+        service, node = service_of_table(table), self.nodes.get(number)
         if number in self.view.failed.get(service, ()):
             if node and node.info.id in self.removed_here:
                 return EndCause(Reason.NO_QUORUM, self.removed_here[node.info.id])
             return self._failure(node)
-        if ending := self._outranked(service).get(number):
+        if ending := self._outranked(table).get(number):
             return ending
         configured = self.services.get(service)
         if protocol != "udp" or configured is None or node is None:
@@ -161,7 +165,7 @@ class FlowRules:
             return EndCause(Reason.MEMBER_REMOVED)
         if node.info.leaving and node.info.agentless:  # It drains only so that its TCP connections can finish.
             return EndCause(Reason.NODE_REMOVED, node.stop_reason)
-        if self.owners(service) <= {number}:
+        if self.owners(table) <= {number}:
             return None  # No other member serves, so the flow loses nothing by staying.
         if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):
             return EndCause(Reason.NO_QUORUM, why)
@@ -211,10 +215,10 @@ class FlowRules:
             resetting = [
                 service
                 for service in resetting
-                if (service, self.view.slots.get(service.name))
-                != (before.services.get(service.name), before.view.slots.get(service.name))
+                if service != before.services.get(service.name)
+                or any(self.view.slots.get(table) != before.view.slots.get(table) for table in _tables_of(service))
             ]
-        return any(self._outranked(service.name) for service in resetting)
+        return any(self._outranked(table) for service in resetting for table in _tables_of(service))
 
     def _has_first_result(self, before: "FlowRules") -> bool:
         """Tell whether a member's check has a result that had none before."""
@@ -228,14 +232,16 @@ class FlowRules:
     def may_move_udp(self, before: "FlowRules", staying: Iterable[tuple[str, int]]) -> bool:
         """Decide whether UDP flows may have to move now that did not have to before.
 
-        `staying` has the service and number of the members that own no slot and have kept their UDP flows so far.
+        `staying` has the slot table and number of the members that own no slot and have kept their UDP flows so far.
         """
         if self.view.slots is not before.view.slots:
-            for name, owners in before.view.slots.items():
-                has_changed = owners != self.view.slots.get(name, owners)
-                if has_changed and self._has_udp(name) and before.owners(name) - self.owners(name):
+            for table in self.view.slots.keys() | before.view.slots.keys():
+                service = service_of_table(table)
+                old, new = (table if table in view.slots else service for view in (before.view, self.view))
+                has_changed = before.view.slots.get(old) != self.view.slots.get(new)
+                if has_changed and self._has_udp(service) and before.owners(old) - self.owners(new):
                     return True
-        return any(self.for_member(service, number, "udp") for service, number in staying)
+        return any(self.for_member(table, number, "udp") for table, number in staying)
 
     def _has_udp(self, service: str) -> bool:
         return service in self.services and "udp" in self.services[service].protocols

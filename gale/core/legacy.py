@@ -38,6 +38,7 @@ def can_downgrade(state: ClusterState) -> bool:
         state.owners.keys() <= {FILE}
         and not state.bans
         and not state.shared.written.hostnames
+        and not state.shared.has_ipv6_only_nodes
         and all(len(table.owners) == 2 * SLOTS for table in state.tables.values())
         and state.shared.as_of(LEADERS_FILE_UNTIL).hash == state.shared.hash
     )

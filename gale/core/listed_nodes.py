@@ -26,7 +26,7 @@ def info_of(node: ListedNode, reports_to: int, leaving: bool = False) -> NodeInf
         node.weight,
         node.services,
         reports_to,
-        node.address6,
+        node.address if ":" in node.address else node.address6,
         leaving,
         agentless=True,
         backup=node.backup,

@@ -17,12 +17,12 @@ from dataclasses import dataclass, replace
 from gale.core.access.ban_table import Shard
 from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.shared_config import FloatingAddress, Service
-from gale.core.view import Addresses, View
+from gale.core.view import Addresses, View, ipv6_table, service_of_table
 
 
 @dataclass(frozen=True, slots=True)
 class SetNode:
-    """Write the entry of a node. `number` is 1 to 65535, `address` is IPv4, and `address6` is IPv6 or empty."""
+    """Write the entry of a node. `number` is 1 to 65535, and the addresses are as in NodeInfo."""
 
     number: int
     address: str
@@ -32,9 +32,9 @@ class SetNode:
 
 @dataclass(frozen=True, slots=True)
 class SetSlots:
-    """Replace a service's slot table in one step. `owners` has unsigned 16-bit node numbers in host byte order."""
+    """Replace a slot table in one step. `owners` has unsigned 16-bit node numbers in host byte order."""
 
-    service: str
+    service: str  # This may also be the name of a service's `ipv6_table`.
     owners: bytes
     weights: bytes = b""  # Only a service with round robin has these (View.weights).
 
@@ -56,7 +56,7 @@ class SetServices:
 
 @dataclass(frozen=True, slots=True)
 class ClearSlots:
-    """Free the slot table of a removed service."""
+    """Free the slot table of a removed service, or an `ipv6_table` that is no longer needed."""
 
     service: str
 
@@ -87,9 +87,11 @@ def plan(old: View, new: View) -> list[Write]:
         for number, addresses in sorted(new.nodes.items())
         if old.nodes.get(number) != addresses
     ]
+    # IPv6 clients get their own table first, because they use the other one until then.
+    tables = sorted(new.slots.items(), key=lambda item: (item[0] == service_of_table(item[0]), item[0]))
     slots = [
         SetSlots(name, owners, new.weights.get(name, b""))
-        for name, owners in sorted(new.slots.items())
+        for name, owners in tables
         if old.slots.get(name) != owners or old.weights.get(name, b"") != new.weights.get(name, b"")
     ]
     nodes_to_clear = [ClearNode(number) for number in sorted(old.nodes.keys() - new.nodes.keys())]
@@ -113,14 +115,14 @@ def plan(old: View, new: View) -> list[Write]:
 
 
 def _readdressed_services(old: View, new: View) -> set[str]:
-    """Return the l4 services that get other members, and also change how members are addressed."""
+    """Return the tables of l4 services that get other members, and also change how members are addressed."""
     before = {service.name: service.addressing for service in old.services if service.mode == "l4"}
     return {
-        service.name
+        table
         for service in new.services
-        if service.mode == "l4"
-        and before.get(service.name, service.addressing) != service.addressing
-        and old.owners(service.name) != new.owners(service.name)
+        if service.mode == "l4" and before.get(service.name, service.addressing) != service.addressing
+        for table in (service.name, ipv6_table(service.name))
+        if old.owners(table) != new.owners(table)
     }
 
 

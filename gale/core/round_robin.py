@@ -14,7 +14,7 @@ from math import gcd
 
 from gale.core.slots import pack_weights, unpack_weights
 from gale.core.state import ClusterState
-from gale.core.view import NO_NODE, View
+from gale.core.view import NO_NODE, View, ipv6_table
 
 _ROUND_LENGTH = 1 << 44  # Positions in a round are so fine that rounding them does not matter.
 
@@ -22,13 +22,12 @@ _ROUND_LENGTH = 1 << 44  # Positions in a round are so fine that rounding them d
 def with_weights(state: ClusterState, view: View, written: View) -> View:
     """Return the view with the weights of each service that uses round robin. `written` is what the maps hold now."""
     weights = {}
-    for service in view.services:
-        name = service.name
-        if service.balance != "round_robin" or name not in state.tables:
-            continue
+    services = (service.name for service in view.services if service.balance == "round_robin")
+    for name in (table for service in services for table in (service, ipv6_table(service)) if table in view.slots):
         # A table from a snapshot does not know its weights, and they are too slow to compute for every view.
         unchanged = written.weights.get(name) if written.slots.get(name) == view.slots.get(name) else None
-        weights[name] = state.tables[name].balanced_for or unchanged or pack_weights(state.weights(name))
+        balanced_for = state.tables[name].balanced_for if name in state.tables else None
+        weights[name] = balanced_for or unchanged or pack_weights(state.weights(name))
     return replace(view, weights=weights)
 
 

@@ -162,11 +162,14 @@ class SharedConfig:
         """Return the nodes that load balancers check, by name: [[node]] entries, and addresses that services list."""
         known = {word for node in self.nodes for word in (node.name, node.address)}
         named = (node for node in self._services_by_node if node not in known and is_address(node))
-        return {node.name: node for node in (*self.nodes, *map(self._implied_node, named)) if not node.hostname}
+        implied = (ListedNode(name=address, address=address, named_only=True) for address in named)
+        return {node.name: node for node in (*self.nodes, *implied) if not node.hostname}
 
-    def _implied_node(self, address: str) -> ListedNode:
-        """Return the node at an address that only services list."""
-        return ListedNode(name=address, address=address, named_only=True)
+    @cached_property
+    def has_ipv6_only_nodes(self) -> bool:
+        """Return whether any entry refers to a node by an IPv6 address, which older versions cannot read."""
+        excepted = (node for service in self.services for node in (*service.except_nodes, *service.drained_nodes))
+        return any(":" in word for word in (*(node.address for node in self.nodes), *self._services_by_node, *excepted))
 
     @property
     def written(self) -> "SharedConfig":
@@ -194,7 +197,7 @@ class SharedConfig:
 
     @cached_property
     def hostnames_by_address(self) -> Mapping[str, list[str]]:
-        """Map each IPv4 address that has come from DNS to its host names."""
+        """Map each address that has come from DNS to its host names."""
         return {}
 
     def hostname_of(self, node: str) -> str:

@@ -6,11 +6,12 @@ as few slots as possible. A node that comes back gets its own slots back, and wi
 
 from array import array
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
-from gale.core.view import NO_NODE
+from gale.core.shared_config import Service
+from gale.core.view import NO_NODE, ipv6_table
 
 
 @dataclass(frozen=True)
@@ -48,6 +49,28 @@ def rebalance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:
     """
     packed = pack_weights(weights)
     return table if table.balanced_for == packed else _rebalanced(table, packed)
+
+
+def rebalance_service(
+    tables: Mapping[str, SlotTable],
+    service: Service,
+    weights: Sequence[Mapping[int, int]],
+    balance: Callable[[SlotTable, Mapping[int, int]], SlotTable] = rebalance,
+) -> dict[str, SlotTable]:
+    """Return the service's tables by name, balanced for the weights of all clients, or of IPv4 and IPv6 clients.
+
+    IPv6 clients have a table of their own only while it differs from the other. It begins as a copy, so that a slot
+    moves for them only if it has to. `balance` is called for each table.
+    """
+    name, name6 = service.name, ipv6_table(service.name)
+    main = tables[name]
+    if len(weights) == 1:
+        return {name: balance(tables.get(name6, main) if service.node_versions == (6,) else main, weights[0])}
+    new = balance(main, weights[0])
+    if name6 not in tables and weights[0] == weights[1]:
+        return {name: new}
+    new6 = balance(tables.get(name6, main), weights[1])
+    return {name: new} if new6 == new else {name: new, name6: new6}
 
 
 def pack_weights(weights: Mapping[int, int]) -> bytes:

@@ -22,8 +22,8 @@ from gale.core.services.on_failure import after_failures
 from gale.core.services.service import Member
 from gale.core.shared_config import ANY_NODE, NodeRequirements, Service, SharedConfig, differences
 from gale.core.slots import SlotTable
-from gale.core.versions import MERGING_SINCE, Version, parse_version
-from gale.core.view import Addresses, View
+from gale.core.versions import IP_VERSIONS_SINCE, MERGING_SINCE, Version, parse_version
+from gale.core.view import Addresses, View, ipv6_table, service_of_table, table_for
 
 MAX_NODES = 16_383  # Node numbers run from 1 to this, and index the kernel's node table.
 MAX_TRANSITIONS = 1_000  # This many of the newest events are kept for operators. They take at most two mebibytes.
@@ -54,7 +54,7 @@ class NodeInfo:
     """NodeInfo is a node's description, as its gale-node reports it or as its [[node]] entry gives it."""
 
     id: str  # its name
-    address: str
+    address: str  # This identifies the machine, and gets its checks. It is `address6` if the node has no IPv4 address.
     weight: int = 1
     services: tuple[str, ...] = ()  # If this is empty, the node serves all services.
     reports_to: int = 1  # the number of load balancers that it sends heartbeats to
@@ -66,13 +66,17 @@ class NodeInfo:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Return its IPv4 address, and its IPv6 address if it has one."""
-        return (self.address, self.address6) if self.address6 else (self.address,)
+        """Return its IPv4 address and its IPv6 address, as far as it has them."""
+        return (self.address,) if self.address6 in ("", self.address) else (self.address, self.address6)
 
-    def takes(self, service: Service, needs_address6: bool) -> bool:
-        """Return whether the node can get a service's flows: it is a member, and has the required addresses."""
-        if needs_address6 and not self.address6:
-            return False
+    def address_for(self, version: int) -> str:
+        """Return its address of this IP version, or an empty string if it has none."""
+        if version == 6:
+            return self.address6
+        return "" if self.address == self.address6 else self.address
+
+    def takes(self, service: Service) -> bool:
+        """Return whether the node is a member of a service."""
         return self.id in service.by_node or self.address in service.by_node or self.takes_implicitly(service)
 
     def takes_implicitly(self, service: Service) -> bool:
@@ -98,16 +102,14 @@ class NodeInfo:
         need_ipv6 = [
             name
             for name, service in known.items()
-            if service.needs_address6 and not self.address6 and self.takes(service, False)
+            if service.mode == "l4" and 6 in service.node_versions and not self.address6 and self.takes(service)
         ]
-        not_listed = [name for name in self.services if name in known and not self.takes(known[name], False)]
+        not_listed = [name for name in self.services if name in known and not self.takes(known[name])]
         reasons = []
         if unknown:
             reasons.append(f"no service is called {', '.join(unknown)}: there are {', '.join(known)}")
         if need_ipv6:
-            reasons.append(
-                f"it has no IPv6 address, which {', '.join(need_ipv6)} needs: it gets no flows of that service"
-            )
+            reasons.append(f"it has no IPv6 address, which {', '.join(need_ipv6)} needs: it gets no IPv6 clients there")
         if not_listed:
             reasons.append(f"it is not among the `nodes` of {', '.join(not_listed)}")
         return "; ".join(reasons)
@@ -202,7 +204,7 @@ class MemberState(NamedTuple):
     weight: int
     priority: int  # The healthy members with the lowest number get all new flows. Any number but 0 makes it a backup.
     check: Check | None
-    state: str  # a phase, or "unknown", "without IPv6" or "without a number"
+    state: str  # a phase, or "unknown", "without IPv4", "without IPv6" or "without a number"
     key: str = ""  # the key of its check
     last_resort: bool = False  # It only waits for the first probe of its port, and serves if no other member does.
 
@@ -258,23 +260,11 @@ class JoinToken:
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
-    """A Server is one of the machines behind a host name."""
-
-    address: str
-    address6: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class Answer:
-    """An Answer has the servers that a host name stands for, in the order of their addresses (dns/tracking.py)."""
+    """An Answer has the addresses that a host name stands for, each of which is a server (dns/tracking.py)."""
 
-    servers: tuple[Server, ...] = ()
+    addresses: tuple[str, ...] = ()  # in ascending order, with IPv4 first
     rotates: bool = False  # Each reply of DNS has only some of them.
-
-    @property
-    def addresses(self) -> list[str]:
-        return [address for server in self.servers for address in (server.address, server.address6) if address]
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,7 +297,7 @@ class ClusterState:
     nodes: Mapping[str, Node] = field(default_factory=dict)  # by name
     # This is an index from each address to the names of the nodes that have it.
     addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    tables: Mapping[str, SlotTable] = field(default_factory=dict)  # by service
+    tables: Mapping[str, SlotTable] = field(default_factory=dict)  # by service, or by its view.ipv6_table
     transitions: tuple[Transition, ...] = ()
     floating: Mapping[str, Floating] = field(default_factory=dict)  # by the floating address's name
     drained: frozenset[str] = frozenset()  # load balancers that take no floating address
@@ -423,7 +413,26 @@ class ClusterState:
         )
 
     def slot_owners(self, service: str) -> frozenset[int]:
-        return self.tables[service].numbers if service in self.tables else frozenset()
+        """Return the numbers of the members that get new flows of a service, over either IP version."""
+        owners = self.tables[service].numbers if service in self.tables else frozenset()
+        return owners | table6.numbers if (table6 := self.tables.get(ipv6_table(service))) else owners
+
+    @property
+    def separates_ip_versions(self) -> bool:
+        """Return whether an l4 service with both IP versions uses members that have only one. Older versions do not."""
+        return self.config_in_log and not self.why_unsupported(IP_VERSIONS_SINCE)
+
+    def client_versions(self, service: Service) -> tuple[int, ...]:
+        """Return the IP versions whose clients may get different members. 0 stands for all clients."""
+        return (4, 6) if service.is_dual_stack_nat and self.separates_ip_versions else (0,)
+
+    def missing_version(self, service: Service, info: NodeInfo) -> int:
+        """Return the IP version without which a node gets no flows of a service at all, or 0 if it can get some."""
+        if info.address6 not in ("", info.address):
+            return 0
+        own, other = (6, 4) if info.address6 else (4, 6)
+        is_usable = own in service.node_versions and (not service.is_dual_stack_nat or self.separates_ip_versions)
+        return 0 if is_usable else other
 
     def members_of(self, service: Service, on: Node | None = None) -> list[MemberState]:
         """Return the members of a service, or with `on` only those on that node."""
@@ -460,8 +469,10 @@ class ClusterState:
         check, key = service.check_of(member, info.default_check(self.shared)) or (None, "")
         result = node.results[key].result if key in node.results else ""
         drained = member.drain or (not own_port and service.drains(info.id, info.address))
-        if not number or (not info.address6 and service.needs_address6):
-            state = "without IPv6" if number else "without a number"
+        if not number:
+            state = "without a number"
+        elif missing := self.missing_version(service, info):
+            state = f"without IPv{missing}"
         elif (drained or result in (DRAIN, DOWN)) and node.phase.forwards:
             state = "failed" if result == DOWN else "draining"
         elif key and not result and node.phase is Phase.ROUTING and not service.is_presumed_healthy(member):
@@ -471,26 +482,36 @@ class ClusterState:
         weight = node.ordered_weight or member.weight or info.weight
         return MemberState(member.name or info.id, node, number, port, weight, priority, check, state, key, last_resort)
 
-    def weights(self, service: str, without: Container[object] = ()) -> Mapping[int, int]:
-        """Map the number of each member that takes new flows of a service to its weight.
+    def weights(self, table: str, without: Container[object] = ()) -> Mapping[int, int]:
+        """Map the number of each member that takes new flows of a slot table to its weight.
 
         Only the healthy members with the best priority take flows. `without` leaves out nodes by their name, and
         members by a pair of the node's name and the check's key.
         """
-        configured = self.shared.by_name.get(service)
-        return self.shares(configured, without)[0] if configured else {}
+        service = self.shared.by_name.get(service_of_table(table))
+        if service is None:
+            return {}
+        return self.shares(service, without, self.client_versions(service)[0 if table == service.name else -1])[0]
 
-    def shares(self, service: Service, without: Container[object] = ()) -> tuple[Mapping[int, int], frozenset[int]]:
-        """Return the result of `weights`, and the numbers of the members that have failed on a healthy node."""
+    def shares(
+        self, service: Service, without: Container[object] = (), version: int = 0
+    ) -> tuple[Mapping[int, int], frozenset[int]]:
+        """Return the weights for one of `client_versions`, and the members that have failed on a healthy node."""
         by_priority = defaultdict[int, dict[int, int]](dict)
         last_resort: dict[int, int] = {}
         failed: set[int] = set()
-        members = self._named_members(service)
+        members = [
+            member
+            for member in self._named_members(service)
+            if not version or member.node is None or member.node.info.address_for(version)
+        ]
         # These are read once, because the loop below may run over 10,000 nodes.
-        name, slow, needs_address6 = service.name, service.slow_start_ms, service.needs_address6
+        name, slow = service.name, service.slow_start_ms
+        needs6 = version == 6 or (not version and service.mode == "l4" and 6 in service.node_versions)
+        needs4 = version == 4 or (not version and (service.is_dual_stack_nat or 6 not in service.node_versions))
         for known in () if service.nodes else self.nodes.values():
             if known.phase in FORWARDING and (info := known.info).takes_implicitly(service):
-                if needs_address6 and not info.address6:
+                if (needs6 and not info.address6) or (needs4 and info.address == info.address6):
                     continue
                 if known.results or service.check or without or service.drains(info.id, info.address):
                     members.append(self._member(service, ANY_NODE, known))
@@ -509,11 +530,14 @@ class ClusterState:
             elif member.state == "failed" and node.phase.forwards:
                 failed.add(member.number)
         weights = by_priority[min(by_priority, default=0)]
-        return weights or self._predecessors(service, members, without) or last_resort, frozenset(failed)
+        return weights or self._predecessors(service, members, without, version) or last_resort, frozenset(failed)
 
-    def _predecessors(self, service: Service, members: list[MemberState], without: Container[object]) -> dict[int, int]:
+    def _predecessors(
+        self, service: Service, members: list[MemberState], without: Container[object], version: int
+    ) -> dict[int, int]:
         """Return the former members, which keep serving after all were replaced until a new one has a result."""
-        former = self.slot_owners(service.name) - {member.number for member in members}
+        table = self.tables.get(table_for(service.name, version or service.node_versions[0], self.tables))
+        former = (table.numbers if table else frozenset()) - {member.number for member in members}
         waiting = [member_state.state in ("unknown", "joining", "left") for member_state in members]
         # Former members are no longer checked, and a service's check may be what selects its single writer. With a
         # check they therefore serve only until the first new member has a result.
@@ -524,6 +548,9 @@ class ClusterState:
             for name, known in self.nodes.items()
             if known.phase.forwards and not known.drained and name not in without
         )
+        if self.separates_ip_versions:
+            versions = (version,) if version else service.node_versions
+            nodes = (known for known in nodes if any(map(known.info.address_for, versions)))
         return {number: 1 for node in nodes for number in former.intersection(node.numbers)}
 
     def view(self) -> View:

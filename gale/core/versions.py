@@ -6,6 +6,7 @@ first version themselves (services/keys.py).
 """
 
 import re
+from functools import lru_cache
 
 Version = tuple[int, ...]
 
@@ -30,9 +31,11 @@ ROUND_ROBIN_SINCE = (0, 5)  # This is a new value of an older key.
 RESTORE_SINCE = (0, 5)
 ROSTER_SINCE = (0, 5)  # The log can hold the list of load balancers.
 HOSTNAMES_SINCE = (0, 5)  # servers by host name
+IP_VERSIONS_SINCE = (0, 5)  # A node may have only IPv6, and each IP version of an l4 service has its own members.
 REDACTION_SINCE = (0, 5)  # Events and the history leave out the queries and arguments of checks.
 
 
+@lru_cache(maxsize=64)
 def parse_version(text: str) -> Version:
     """Return the major and minor version. A text of any other form counts as older than every version."""
     match = re.match(r"(\d{1,6})\.(\d{1,6})", text)

@@ -4,7 +4,7 @@ Two load balancers at the same applied index have equal views. Their interfaces 
 not part of the view: gale/dataplane/ adds those when it writes the maps.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
@@ -16,8 +16,28 @@ NO_NODE = 0
 """This owns a slot while no node receives traffic. Node numbers start at 1."""
 
 
+_IPV6 = "/IPv6"  # No service's name has a slash.
+
+
+def ipv6_table(service: str) -> str:
+    """Return the name of the slot table that an l4 service has for IPv6 clients if their members differ.
+
+    The table that has the service's own name serves all other clients.
+    """
+    return service + _IPV6
+
+
+def service_of_table(table: str) -> str:
+    return table.removesuffix(_IPV6)
+
+
+def table_for(service: str, version: int, tables: Container[str]) -> str:
+    """Return which of these slot tables serves a service's clients of this IP version."""
+    return ipv6_table(service) if version == 6 and ipv6_table(service) in tables else service
+
+
 class Addresses(NamedTuple):
-    """Addresses say where a node is reached. `address6` is empty if the node has no IPv6 address."""
+    """Addresses say where a node is reached, in the same way as the fields of NodeInfo do."""
 
     address: str
     address6: str = ""
@@ -31,13 +51,13 @@ class View:
     generation  the number of this view, which increases by one with every committed change to it
     nodes       by node number (1 to 65535), the addresses of each node that may receive packets: one that routes,
                 drains, or has failed but keeps some flows (services/on_failure.py)
-    slots       by service, the owner of every slot, as unsigned 16-bit node numbers in host byte order; the number
-                of slots is a power of two
+    slots       by table (see `ipv6_table`), the owner of every slot, as unsigned 16-bit node numbers in host byte
+                order; the number of slots is a power of two
     services    the services, from which each load balancer makes its listeners
     floating    the addresses that move between load balancers
     failed      by service, the numbers of failed members that stay in `nodes`, but whose flows of this service end
     bans        the clients that are banned from all services
-    weights     by service with round robin, the weights of its members as slots.py packs them
+    weights     by table with round robin, the weights of its members as slots.py packs them
     """
 
     generation: int = 0
@@ -49,6 +69,6 @@ class View:
     bans: BanTable = field(default_factory=BanTable)
     weights: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
 
-    def owners(self, service: str) -> frozenset[int]:
-        """Return the node numbers that own at least one slot of the service."""
-        return frozenset(memoryview(self.slots.get(service, b"")).cast("H")) - {NO_NODE}
+    def owners(self, table: str) -> frozenset[int]:
+        """Return the node numbers that own at least one slot of a table."""
+        return frozenset(memoryview(self.slots.get(table, b"")).cast("H")) - {NO_NODE}

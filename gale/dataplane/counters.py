@@ -13,6 +13,7 @@ from itertools import islice
 from gale.core.steps import Steps
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
+from gale.dataplane.slot_tables import IPV6_TABLES
 from gale.linux.bpf import headers
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
@@ -104,7 +105,7 @@ class ConnectionCounts:
         """The map had no capacity for this many members at the last recount."""
 
     def recount(self, tables: Mapping[int, bytes]) -> Steps[None]:
-        """Count the open flows again. `tables` has the slot table of each such service, by the service's number."""
+        """Count the open flows again. `tables` has the slot tables of such services, by their index in `active`."""
         counts = self._program.maps["connection_counts"]
         members = yield from self._list_members(tables)
         self.left_out = max(0, len(members) - counts.max_entries)
@@ -133,10 +134,15 @@ class ConnectionCounts:
         """Return the number of slots of each member, by the member's key in the map."""
         cached, self._slots_by_table = self._slots_by_table, {}
         members: dict[int, int] = {}
-        for service, table in tables.items():
+        for index, table in sorted(tables.items()):
             if table not in cached:
                 cached[table] = Counter(memoryview(table).cast("H"))
             self._slots_by_table[table] = cached[table]
-            members |= {service << 16 | node: slots for node, slots in cached[table].items() if node}
+            own = {index % IPV6_TABLES << 16 | node: slots for node, slots in cached[table].items() if node}
+            if common := own.keys() & members.keys():
+                # A member with both IP versions has one weight, so it sets the scale for the service's second table.
+                scale = sum(members[key] for key in common) / sum(own[key] for key in common)
+                own = {key: max(1, round(scale * slots)) for key, slots in own.items()}
+            members |= own
             yield
         return members

@@ -15,7 +15,7 @@ from gale.core.plan import ClearNode, ClearSlots, LoadList, SetBans, SetNode, Se
 from gale.core.round_robin import round_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import HandshakeCounts
-from gale.core.view import View
+from gale.core.view import View, ipv6_table
 from gale.dataplane.counters import ConnectionCounts, HandshakeCounters, counters, verdicts
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
@@ -31,6 +31,7 @@ from gale.dataplane.programs.program import Program
 from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, MonitorResult
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener, required_features
+from gale.dataplane.slot_tables import IPV6_TABLES
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment
@@ -155,10 +156,13 @@ class BpfDataplane:
         return self.nodes.generation(number)
 
     def balanced_tables(self) -> dict[int, bytes]:
-        """Return the slot table of each service with least_connections, by the service's number."""
+        """Return the slot tables of the services with least_connections, by their index in the map `active`."""
         slots = self.view.slots
         return {
-            number: slots[name] for name, number in self.directory.least_connections_services.items() if name in slots
+            index: slots[table]
+            for name, number in self.directory.least_connections_services.items()
+            for index, table in ((number, name), (IPV6_TABLES + number, ipv6_table(name)))
+            if table in slots
         }
 
     @property

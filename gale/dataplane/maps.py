@@ -16,7 +16,7 @@ from typing import Any
 from gale.core.view import NO_NODE
 from gale.dataplane import directory_map, listeners
 from gale.dataplane.access import AccessRules
-from gale.dataplane.address import packed
+from gale.dataplane.address import node_key, packed
 from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray, describe_value
@@ -48,7 +48,7 @@ class NodeIncarnation:
     generation: int = 0
     """Each flow of the node carries this number."""
     address: bytes = _NO_ADDRESS
-    """The address has 16 bytes. If it is all zeroes, it is unknown which node had the number."""
+    """This is the node's `node_key`. If it is all zeroes, it is unknown which node had the number."""
     address6: bytes = _NO_ADDRESS
     port: int = 0
 
@@ -182,7 +182,7 @@ class Maps:
         yet.
         """
         entry = self._maps["nodes"].Leaf()
-        ipv4 = packed(address)
+        ipv4 = node_key(address)
         ipv6 = packed(address6) if address6 else _NO_ADDRESS
         previous = self._nodes.get(number)
         node = previous.followed_by(ipv4, ipv6, port) if previous else NodeIncarnation(0, ipv4, ipv6, port)

@@ -77,7 +77,7 @@ class NodeEntries:
         before = self._ports.get(number, 0)
         self._ports[number] = port
         try:
-            self.tracker.put(number, address, address6)
+            self.tracker.put(number, "" if address == address6 else address, address6)
         except DataplaneError:
             self._ports[number] = before
             raise
@@ -97,7 +97,7 @@ class NodeEntries:
         return {name: f"through TC: {reason}" if reason else REDIRECTED for name, reason in handovers}
 
     def next_hops(self, number: int) -> tuple[NextHop, ...]:
-        """Return a node's next hop for IPv4, and that for IPv6 if it has such an address."""
+        """Return a node's next hops for IPv4 and for IPv6, as far as it has such addresses."""
         return self.tracker.next_hops(number)
 
     def reached(self, number: int) -> tuple[Reached, ...]:
@@ -138,7 +138,8 @@ class NodeEntries:
 
     def _write_node(self, number: int, address: str, address6: str, next_hop: NextHop, next_hop6: NextHop) -> None:
         """Write a node's entry for the tracker, and warn if a path to the node is too small for IPv6."""
-        self._maps.set_node(number, address, address6, self._hop(next_hop), self._hop(next_hop6), self._ports[number])
+        hops = self._hop(next_hop), self._hop(next_hop6)
+        self._maps.set_node(number, address or address6, address6, *hops, self._ports[number])
         for node_address, hop, needed in zip(
             (address, address6), (next_hop, next_hop6), self._required_mtus, strict=True
         ):

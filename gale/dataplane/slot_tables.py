@@ -8,6 +8,7 @@ map `active` then switches the service over to it. In modes l2 and l3, slots tha
 import ctypes
 from collections.abc import Iterable, Mapping
 
+from gale.core.view import ipv6_table, service_of_table
 from gale.dataplane import slot_moves
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray
@@ -17,6 +18,9 @@ from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
+
+IPV6_TABLES = 8_192
+"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/slots.c)."""
 
 
 class SlotTables:
@@ -47,7 +51,7 @@ class SlotTables:
         """For this many jiffies after a slot has moved, unknown TCP connections go to its previous owner."""
 
     def assign(self, service: str, owners: bytes, turns: bytes = b"") -> None:
-        """Give the slots of a service to these owners. Each owner is a node's number in two bytes.
+        """Give the slots of a service or its `ipv6_table` to these owners. Each owner is a node's number in two bytes.
 
         For a service with round robin, `turns` has the members of one round in the same form.
         """
@@ -65,7 +69,10 @@ class SlotTables:
         """Free the table of a service, as soon as no listener leads to it."""
         if service in self._directory.numbers:
             self._cleared.add(service)
-        elif self.tables.pop(service, None):
+        elif service in self.tables:
+            if (name := service_of_table(service)) in self._directory.numbers:  # IPv6 clients share its table again.
+                self._point(IPV6_TABLES + self._directory.numbers[name], self._locations.get(name, 0))
+            del self.tables[service]
             self._cleared.discard(service)
             self._pages.free(self._locations.pop(service))
             del self._rounds[service]
@@ -78,7 +85,12 @@ class SlotTables:
         """
         if former_name in self._directory.dsr_services and {former_name, service} <= self.tables.keys():
             self._write(service, self._successor(self.tables[former_name], self.tables[service].owners))
-        self._active.write(number, ctypes.c_uint32(self._locations.get(service, 0)))
+        location = self._locations.get(service, 0)
+        self._point(number, location)
+        self._point(IPV6_TABLES + number, self._locations.get(ipv6_table(service), location))
+
+    def _point(self, index: int, location: int) -> None:
+        self._active.write(index, ctypes.c_uint32(location))
 
     def use_directory(self, directory: Directory) -> None:
         """Follow a directory that has just been written, and free the cleared tables that it no longer leads to."""
@@ -131,8 +143,11 @@ class SlotTables:
         """Replace a service's table. Without `turns`, it keeps its round."""
         turns = self._rounds[service] if turns is None else turns
         location = self._pages.add(table, turns)
-        if service in self._directory.numbers:
-            self._active.write(self._directory.numbers[service], ctypes.c_uint32(location))
+        if (number := self._directory.numbers.get(service_of_table(service))) is not None:
+            if service in self._directory.numbers:
+                self._point(number, location)
+            if ipv6_table(service) not in self.tables:
+                self._point(IPV6_TABLES + number, location)
         if service in self._locations:
             self._pages.free(self._locations[service])
         self.tables[service] = table

@@ -10,7 +10,7 @@ from gale.core.services.keys import service_address
 from gale.core.services.service import FloatingAddress
 from gale.core.services.validation import FLOATING_MAX
 from gale.importers.machine import Machine
-from gale.importers.model import BoundAddress, Effect, ForeignService, PlanNotes, VrrpAddress
+from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 
 
 class _Ports:
@@ -61,7 +61,7 @@ class EndpointPlanner:
                 if endpoint.address and endpoint.address in self._own:
                     self._named.add(endpoint.address, endpoint)
 
-    def take(self, service: ForeignService) -> Iterator[BoundAddress]:
+    def take(self, service: ForeignService, servers: Sequence[ForeignServer]) -> Iterator[BoundAddress]:
         """Reserve and yield those endpoints of a service that gale can serve and that are still free."""
         distinct = _distinct(service.endpoints, self._own)
         for endpoint in chain.from_iterable(map(self._narrowed, distinct)):
@@ -70,7 +70,9 @@ class EndpointPlanner:
                 endpoint = (
                     replace(endpoint, address=service_address(endpoint.address)) if endpoint.address else endpoint
                 )
-                self._occupy(endpoint, service.keys.mode)
+                if service.keys.mode == "l4":
+                    self._require_server(endpoint, servers)
+                self._occupy(endpoint)
             except ValueError as refusal:
                 self._notes.add(service.file, endpoint.line, text, str(refusal))
                 continue
@@ -90,14 +92,18 @@ class EndpointPlanner:
             return [endpoint]
         return [replace(endpoint, address=address) for address in left]
 
-    def _occupy(self, endpoint: BoundAddress, mode: str) -> None:
+    def _require_server(self, endpoint: BoundAddress, servers: Sequence[ForeignServer]) -> None:
+        """Raise ValueError unless a server has the endpoint's IP version, which mode l4 cannot change."""
+        if ":" in endpoint.address:
+            if not any(self._machine.serves_ipv6(server.host) for server in servers):
+                raise ValueError("in mode l4, IPv6 clients need servers with IPv6: add those, and then the address")
+        elif all(":" in server.host for server in servers):
+            raise ValueError("in mode l4, IPv4 clients need servers with IPv4: add those, and then the address")
+
+    def _occupy(self, endpoint: BoundAddress) -> None:
         """Reserve an endpoint. Raises ValueError with the reason if gale cannot serve it."""
         addresses = (endpoint.address,) if endpoint.address else self._own
         count = self._count + len(addresses) * (endpoint.last_port - endpoint.first_port + 1)
-        if mode == "l4" and ":" in endpoint.address:
-            raise ValueError(
-                "in mode l4, IPv6 clients need nodes with IPv6: give each an address6, then add the address"
-            )
         rivals = (self._served,) if endpoint.address else (self._served, self._named)
         if any(ports.overlaps(address, endpoint) for ports in rivals for address in addresses):
             raise ValueError("another line has this address and port")

@@ -72,7 +72,7 @@ def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
         elif host == "::" or (host in ("", "*") and family.endswith("6")):
             if "v6only" not in options:
                 yield BoundAddress(line.number, "", *span, interface=interface)
-            advice = "only IPv4 is served: list the service's addresses in lb.toml, and give each node an address6"
+            advice = "only IPv4 is served: list the service's addresses in lb.toml, and give it nodes with IPv6"
             ledger.note(line.number, address, advice, Effect.LOST if "v6only" in options else Effect.DIFFERS)
         else:
             yield BoundAddress(line.number, "" if host in ("", "*", "0.0.0.0") else host, *span, interface=interface)

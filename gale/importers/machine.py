@@ -3,9 +3,8 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network, IPv6Network, ip_address
 
-from gale.core.services.service import is_address
 from gale.importers.addresses import is_ip
 from gale.importers.model import Imported
 
@@ -17,17 +16,22 @@ class Machine:
     resolve: Callable[[str], str | None]  # This returns the IPv4 address of a host name.
     # These are the IPv4 addresses of each interface, except loopback.
     addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    routes: Sequence[tuple[IPv4Network, str]] = ()
+    routes: Sequence[tuple[IPv4Network | IPv6Network, str]] = ()
     loopback: str = ""  # Local programs can reach a wildcard socket at this address too.
+    resolve6: Callable[[str], str | None] = lambda _: None  # This returns the IPv6 address of a host name.
 
     @cached_property
     def interface_with(self) -> Mapping[str, str]:
         """Return a mapping from each local address to its interface."""
         return {address: name for name, addresses in self.addresses.items() for address in addresses}
 
+    def serves_ipv6(self, host: str) -> bool:
+        """Return whether a server at this address or host name can be reached over IPv6."""
+        return ":" in host if is_ip(host) else bool(self.resolve6(host))
+
     def interface_towards(self, address: str) -> str:
         """Return the interface that packets to an address leave through, or an empty string if there is no route."""
-        node = IPv4Address(address)
+        node = ip_address(address)
         matching = [(network.prefixlen, name) for network, name in self.routes if node in network]
         return max(matching, key=lambda route: route[0])[1] if matching else ""
 
@@ -37,7 +41,7 @@ class Machine:
         It is the address on the interface that leads to the other servers. The result is empty if there is none.
         """
         hosts = (server.host for file in files for service in file.services for server in service.servers)
-        others = (host for host in hosts if is_address(host) and is_ip(host) and not host.startswith(("127.", "0.")))
+        others = (host for host in hosts if is_ip(host) and ":" not in host and not host.startswith(("127.", "0.")))
         interface = next(map(self.interface_towards, others), "") or public
         vips = {vip.address for file in files for vip in file.vips}
         return next((address for address in self.addresses.get(interface, ()) if address not in vips), "")

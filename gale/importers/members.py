@@ -14,7 +14,8 @@ from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.names import is_name
 from gale.core.services.check import OWN_PORT, PING, TCP
 from gale.core.services.hostnames import DNS_PREFIX, host_name
-from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, is_address
+from gale.core.services.keys import node_address6
+from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, ip_version, is_address
 from gale.importers.addresses import is_ip
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, ForeignServer, ForeignService, PlanNotes
@@ -23,6 +24,10 @@ from gale.importers.model import Effect, ForeignServer, ForeignService, PlanNote
 def as_name(text: str) -> str:
     """Convert a text to a valid name for a node or a service. The result may be empty."""
     return re.sub(r"[^A-Za-z0-9._-]+", "-", text).lstrip("._-")[:64]
+
+
+def _has_ipv6_clients(service: ForeignService) -> bool:
+    return any(":" in endpoint.address for endpoint in service.endpoints)
 
 
 class MemberPlanner:
@@ -80,6 +85,8 @@ class MemberPlanner:
             if members.setdefault(member.name, member) is not member:
                 self._note(server, "the service has this address and port already")
         nodes = tuple(members.values())
+        if service.mode == "l3" and any(":" in server.host for server in servers):
+            service = replace(service, tunnel="ipv6")  # Nodes without IPv6 still get an IPv4 tunnel.
         service = replace(service, on_failure=self._on_failure(service, servers))
         if nodes[0].check and all(member.check == nodes[0].check for member in nodes):
             return replace(service, check=nodes[0].check, nodes=tuple(replace(member, check=None) for member in nodes))
@@ -124,6 +131,8 @@ class MemberPlanner:
         except ValueError:
             self._note(server, "it is neither an address nor a host name")
             return
+        if service.keys.mode != "l4" or _has_ipv6_clients(service):
+            address = address or self._machine.resolve6(server.host)
         if address:
             self.resolved[name] = address
         else:
@@ -137,8 +146,8 @@ class MemberPlanner:
     def _at(self, host: str, server: ForeignServer, service: ForeignService) -> Iterator[ForeignServer]:
         """Yield a server that has the address `host`, if a node can have it."""
         address = ip_address(host)
-        if address.version == 6:
-            self._note(server, "a node needs an IPv4 address; an address6 can only be added to that")
+        if address.version == 6 and not address.is_loopback:
+            yield from self._over_ipv6(server, service)
         elif address.is_unspecified:
             self._note(server, "gale forwards to its nodes, not to the address that the client connected to")
         elif (address.is_loopback or host in self._machine.interface_with) and service.keys.mode != "l4":
@@ -153,6 +162,26 @@ class MemberPlanner:
             yield replace(server, host=self._own)
         else:
             yield server
+
+    def _over_ipv6(self, server: ForeignServer, service: ForeignService) -> Iterator[ForeignServer]:
+        """Yield a server that has an IPv6 address, if a node can have that and some clients can reach it."""
+        try:
+            address = node_address6(server.host)
+        except ValueError as error:
+            self._note(server, f"its address {error}")
+            return
+        if service.keys.mode == "l4" and not _has_ipv6_clients(service):
+            self._note(server, "in mode l4, only IPv6 clients reach an IPv6 server: give the service an IPv6 address")
+        else:
+            yield replace(server, host=address)
+
+    def note_ip_versions(self, service: Service, servers: Sequence[ForeignServer]) -> None:
+        """Note the servers of an l4 service that get only some of its clients, or none, because of their IP version."""
+        for server in servers if service.mode == "l4" else ():
+            if is_ip(server.host) and ip_version(server.host) not in service.node_versions:
+                self._note(server, "in mode l4, a server gets only clients of its own IP version, and there are none")
+            elif service.is_dual_stack_nat:
+                self._note(server, "in mode l4, each address gets only the clients of its IP version", Effect.DIFFERS)
 
     def _name(self, server: ForeignServer) -> str:
         """Return the name of a server's node: the first usable name that its address had, or else the address."""

@@ -134,7 +134,7 @@ class _Planner:
     def add(self, service: ForeignService, servers: Sequence[ForeignServer]) -> None:
         """Add an imported service. It becomes several gale services if its endpoints do not fit into one."""
         file = service.file
-        endpoints = tuple(self._endpoints.take(service))
+        endpoints = tuple(self._endpoints.take(service, servers))
         if not endpoints:
             self._notes.add(file, service.line, service.name, "gale cannot serve any of its addresses")
         keys = service.keys
@@ -182,6 +182,7 @@ class _Planner:
             protocols=(listener.protocol,),
             ports=ranges(listener.ports[1:]),
         )
+        self._members.note_ip_versions(service, servers)
         self.services.append(self._members.fill(service, servers))
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"
 

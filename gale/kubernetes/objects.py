@@ -6,8 +6,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from gale.core.services.keys import node_address, service_address
-from gale.core.services.listed_node import own_address6
+from gale.core.services.keys import node_address, node_address6, service_address
 
 Json = dict[str, Any]
 EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
@@ -103,7 +102,7 @@ class KubeNode(KubeObject, frozen=True):
         """Return its first address of this IP version that is not `refused`, if any. Internal addresses come first."""
         for entry in sorted(self.status.addresses, key=lambda entry: entry.get("type") != "InternalIP"):
             with suppress(ValueError):
-                parse = node_address if version == 4 else own_address6
+                parse = node_address if version == 4 else node_address6
                 address = parse(entry.get("address"))
                 if address not in refused:
                     return address

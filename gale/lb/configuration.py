@@ -21,6 +21,7 @@ from gale.core.versions import (
     ADDRESS_AS_SOURCE_SINCE,
     CONFIGURATION_SINCE,
     HOSTNAMES_SINCE,
+    IP_VERSIONS_SINCE,
     ROUND_ROBIN_SINCE,
     parse_version,
 )
@@ -126,7 +127,8 @@ class Configurator(Feature):
         # With a roster, another load balancer may join at any moment.
         has_peers = len(self._controller.me.members) > 1 or self._controller.state.roster.version > 0
         for piece in parts(change, limited=has_peers):
-            if state.config_in_log and state.why_unsupported(parse_version(self._controller.me.version)):
+            enters_log = state.config_in_log or not state.why_unsupported(CONFIGURATION_SINCE)
+            if enters_log and state.why_unsupported(parse_version(self._controller.me.version)):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
                 if any(floating.own_sources for floating in piece.floating):
                     since = max(since, ADDRESS_AS_SOURCE_SINCE)
@@ -134,6 +136,8 @@ class Configurator(Feature):
                     since = max(since, ROUND_ROBIN_SINCE)
                 if piece.shared.hostnames:
                     since = max(since, HOSTNAMES_SINCE)
+                if piece.shared.has_ipv6_only_nodes:
+                    since = max(since, IP_VERSIONS_SINCE)
                 reason = state.why_unsupported(since, "one of these keys")
                 require(not reason, change.owner, None, reason)
             pieces.append(piece)

@@ -12,7 +12,7 @@ from gale.conditions import ConditionTracker
 from gale.core.commands import REPORT_BYTES_MAX, Resolve
 from gale.core.conditions import Condition, Severity
 from gale.core.dns.answers import ALL_SERVERS_MAX
-from gale.core.dns.tracking import Finding, NameTracker, Reply, forbidden_addresses
+from gale.core.dns.tracking import Finding, NameTracker, Reply
 from gale.core.state import Answer, ClusterState
 from gale.core.versions import HOSTNAMES_SINCE
 from gale.lb.controller import Controller
@@ -92,7 +92,7 @@ class HostnameLookups(Feature):
         self._running.pop(name, None)
         state = self._lb.state
         if name in state.shared.written.hostnames:
-            tracker.record(reply, forbidden_addresses(state, name), self._lb.clock.monotonic_ms())
+            tracker.record(reply, state, self._lb.clock.monotonic_ms())
             self._to_review[name] = None
 
     def _review(self, state: ClusterState) -> None:
@@ -101,12 +101,12 @@ class HostnameLookups(Feature):
         A name is reviewed again until the log has its answer, because a proposal may be lost.
         """
         changed: dict[str, Answer] = {}
-        spare = ALL_SERVERS_MAX - sum(len(answer.servers) for answer in state.answers.values())
+        spare = ALL_SERVERS_MAX - sum(len(answer.addresses) for answer in state.answers.values())
         unsupported = state.why_unsupported(HOSTNAMES_SINCE, "host names")
         size = 0
         for name in list(self._to_review)[:REVIEWS_MAX]:
             stored = state.answers.get(name)
-            used = len(stored.servers) if stored else 0
+            used = len(stored.addresses) if stored else 0
             finding = self._trackers[name].finding(state, used + spare)
             if unsupported and finding.answer != stored:
                 finding = Finding(stored, f"the addresses of {name} cannot change: {unsupported}")
@@ -119,7 +119,7 @@ class HostnameLookups(Feature):
             if size > REPORT_BYTES_MAX:
                 break
             changed[name] = finding.answer
-            spare -= len(finding.answer.servers) - used
+            spare -= len(finding.answer.addresses) - used
         if changed:
             self._proposer.propose(Resolve(self._lb.clock.wall_ms(), changed))
 
@@ -127,7 +127,7 @@ class HostnameLookups(Feature):
         """Return one problem and one warning for all names. Names without any address come first."""
         answers = self._lb.state.answers
         found = sorted(
-            self._conditions, key=lambda known: (bool(answers.get(known.subject, Answer()).servers), known.text)
+            self._conditions, key=lambda known: (bool(answers.get(known.subject, Answer()).addresses), known.text)
         )
         for kind in (UNRESOLVED, UNUSED_RECORDS):
             texts = [condition.text for condition in found if condition.code == kind.code]

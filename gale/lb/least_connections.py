@@ -33,8 +33,8 @@ class FlowCounter(Protocol):
 class ConnectionRecount(Feature):
     """This feature runs one slice of the recount in each step of the controller.
 
-    `counter` returns the counter of the programs that forward now. `tables` returns the slot table of each service
-    with least_connections, by the service's number.
+    `counter` returns the counter of the programs that forward now. `tables` returns the slot tables of the services
+    with least_connections, by their index in the map `active`.
     """
 
     name = "least_connections"

@@ -75,6 +75,7 @@ from gale.lb.machine.findings import validate_placement
 from gale.lb.machine.monitor import MachineMonitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.lb.machine.unassigned_addresses import UnassignedAddressMonitor, describe_host
+from gale.lb.missing_members import MissingMembers
 from gale.lb.operations import Operations
 from gale.lb.removal import watch_for_removal
 from gale.lb.replica_monitor import ReplicaMonitor
@@ -279,6 +280,7 @@ class LoadBalancerDaemon:
             controller.features.append(RosterKeeper(controller, self._credentials.who.key, founded))
         controller.features.append(self._configurator)
         controller.features.append(HostnameLookups(controller, Resolver().look_up))
+        controller.features.append(MissingMembers(self._clock))
         controller.features.append(ReplicaMonitor(controller, self._config.state_directory))
         self._operations = Operations(controller, floating)
         controller.features += [floating, RouteAnnouncements(controller, floating)]

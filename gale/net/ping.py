@@ -1,4 +1,4 @@
-"""Sends ICMP echo requests, which requires CAP_NET_RAW."""
+"""Sends ICMP and ICMPv6 echo requests, which requires CAP_NET_RAW."""
 
 import asyncio
 import os
@@ -8,6 +8,7 @@ import struct
 IP_HEADER = 20  # bytes
 HEADER = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence number
 REQUEST, REPLY = 8, 0
+REQUEST6, REPLY6 = 128, 129
 SMALL = 64
 
 
@@ -21,12 +22,16 @@ def echo_request(identifier: int, sequence: int, size: int = SMALL) -> bytes:
 async def ping(address: str, source: str = "") -> None:
     """Send one echo request, and wait for its reply without a timeout. Raises OSError."""
     request = echo_request(int.from_bytes(os.urandom(2)), 1)
-    with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP) as raw:
+    family, protocol, reply_type = socket.AF_INET, socket.IPPROTO_ICMP, REPLY
+    if is_ipv6 := ":" in address:
+        family, protocol, reply_type = socket.AF_INET6, socket.IPPROTO_ICMPV6, REPLY6
+        request = bytes([REQUEST6]) + request[1:]  # The kernel computes the checksum, and strips the reply's IP header.
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol) as raw:
         raw.bind((source, 0))
         raw.connect((address, 0))
         raw.send(request)
         while True:
             packet = await asyncio.get_running_loop().sock_recv(raw, 2 * SMALL)
-            reply = packet[4 * (packet[0] & 15) :]
-            if reply[4:8] == request[4:8] and reply[0] == REPLY:
+            reply = packet if is_ipv6 else packet[4 * (packet[0] & 15) :]
+            if reply[4:8] == request[4:8] and reply[0] == reply_type:
                 return

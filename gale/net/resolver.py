@@ -108,6 +108,8 @@ async def _ask(resolver: "dns.asyncresolver.Resolver", name: str) -> Reply:
     with suppress(dns.exception.DNSException, OSError):
         answers.append(await resolver.resolve(ipv4.qname, "AAAA", raise_on_no_answer=False, lifetime=QUERY_S))
     addresses = tuple(address for answer in answers for address in _addresses(answer))
+    if not addresses and len(answers) == 1:
+        return Reply(error="it has no A record, and the query for AAAA records fails")
     if not addresses:
         return Reply(error="DNS has no address for it", is_negative=True)
     ttl_s = min(answer.chaining_result.minimum_ttl for answer in answers if answer.rrset)  # It includes aliases.

@@ -15,7 +15,7 @@ import gale
 from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
 from gale.core.names import is_name
-from gale.core.services.listed_node import own_address6
+from gale.core.services.keys import node_address6
 from gale.core.state import ClusterState, NodeInfo
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
 from gale.net.tls import Identity
@@ -241,6 +241,6 @@ def _address6(text: str) -> str:
     if not text:
         return ""
     try:
-        return own_address6(text)
+        return node_address6(text)
     except ValueError as error:
         raise ValueError(f"address6 {text[:64]!r}: {error}") from None

@@ -10,7 +10,7 @@ import msgspec
 
 from gale.contracts import Operator
 from gale.core.commands import Drain
-from gale.core.names import is_name
+from gale.core.names import is_node_name
 from gale.core.outcome import Rejected
 from gale.errors import ConsensusError
 from gale.net.tls import Identity
@@ -45,7 +45,7 @@ async def handle_drain(request: Request, operator: Operator) -> Response:
         command = msgspec.json.decode(request.body, type=DrainRequest)
     except msgspec.DecodeError as error:
         return Response(f"not a valid command: {error}\n", 400)
-    if not is_name(command.node):
+    if not is_node_name(command.node):
         return Response(f"{command.node[:64]!r} is not a valid node name\n", 400)
     try:
         outcome = await operator.commit_command(Drain(0, command.node, command.drain, author(who, command.why)))

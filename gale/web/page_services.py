@@ -7,6 +7,7 @@ from typing import Any
 
 from gale.core.services.failed_members import FailedMember
 from gale.core.services.owners import owner_of
+from gale.core.services.service import with_port
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, MemberState, Phase
 from gale.runner import in_slices
@@ -98,7 +99,7 @@ class ServiceRows:
         address = member.node.info.address if member.node else ""
         return {
             "name": member.name,
-            "address": f"{address}:{member.port}" if address else "",
+            "address": with_port(address, member.port) if address else "",
             "hostnames": self._state.shared.hostnames_by_address.get(address, ()),
             "state": state,
             "reason": reason,

@@ -23,7 +23,7 @@ def four_nodes(balancer: Balancer) -> None:
     serve(balancer, options=ListenerOption.ROUND_ROBIN)
     for number in (3, 4):
         balancer.set_node(number, f"10.0.0.7{number}")
-    balancer.table("turns").update(0, 0)
+    balancer.table("turns").clear()
 
 
 def weigh(balancer: Balancer, weights: dict[int, int]) -> None:

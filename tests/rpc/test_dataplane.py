@@ -190,7 +190,7 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
 
         await eventually(is_healthy)
         assert not box.dataplane.view.owners("web6")
-        missing = "it has no IPv6 address, which web6 needs: it gets no flows of that service"
+        missing = "it has no IPv6 address, which web6 needs: it gets no IPv6 clients there"
         assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
         assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == missing
         reason = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]

@@ -106,7 +106,7 @@ def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[s
     metavar="NODE[:PORT]",
     multiple=True,
     callback=listed,
-    help="Backend server, as a node's name, an IPv4 address, or dns+HOST for a host name. Default: all nodes.",
+    help="Backend server, as a node's name, an address, or dns+HOST for a host name. Default: all nodes.",
 )
 @click.option(
     "--address",

@@ -9,8 +9,8 @@ import socket
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
-from functools import cache
-from ipaddress import IPv4Address, IPv4Network
+from functools import cache, partial
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 
 import click
@@ -78,7 +78,8 @@ def import_(
     context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
     imported = read([InputFile(name, text, kind or recognise(name, text)) for name, text in texts], context)
     addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
-    machine = Machine(cache(_address_of), addresses, list(_routes()), "127.0.0.1")
+    resolve6 = cache(partial(_address_of, family=socket.AF_INET6))
+    machine = Machine(cache(_address_of), addresses, [*_routes(), *_routes6()], "127.0.0.1", resolve6)
     planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
     _print_notes(planned.notes)
     if not planned.services:
@@ -132,10 +133,10 @@ def _included(file: str, pattern: str) -> Iterator[tuple[str, str]]:
     return (_text(name) for name in names if Path(name).is_file())
 
 
-def _address_of(name: str) -> str | None:
-    """Resolve a host name to an IPv4 address, or return None."""
+def _address_of(name: str, family: int = socket.AF_INET) -> str | None:
+    """Resolve a host name to an address of this family, or return None."""
     try:
-        return str(socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0])
+        return str(socket.getaddrinfo(name, None, family, socket.SOCK_STREAM)[0][4][0])
     except (OSError, ValueError):
         return None
 
@@ -154,6 +155,15 @@ def _routes() -> Iterator[tuple[IPv4Network, str]]:
         network, length = (int.from_bytes(bytes.fromhex(field), "little") for field in (destination, mask))
         if interface not in ("*", "lo"):  # Skip blackhole and loopback routes.
             yield IPv4Network((network, length.bit_count())), interface
+
+
+def _routes6() -> Iterator[tuple[IPv6Network, str]]:
+    """Yield the same for IPv6, if the kernel has it."""
+    table = Path("/proc/net/ipv6_route")
+    for line in table.read_text().splitlines() if table.exists() else ():
+        destination, length, *_, interface = line.split()
+        if interface != "lo":
+            yield IPv6Network((int(destination, 16), int(length, 16)), strict=False), interface
 
 
 def _print_notes(notes: Iterable[Note]) -> None:

@@ -24,7 +24,7 @@ def member() -> None:
     """Add, remove and drain the members (backends) of a service.
 
     Each command takes a service and one or more members, written as NODE or NODE:PORT. NODE is a node's name, a
-    server's IPv4 address, or dns+HOST for all addresses of a host name. The rest of the service is not changed. If two
+    server's address, or dns+HOST for all addresses of a host name. The rest of the service is not changed. If two
     operators change a service at the same time, both changes take effect. `config undo` reverts a change.
 
     These commands work whoever owns the service. If it comes from lb.toml, the change survives restarts and reloads,
@@ -78,7 +78,7 @@ async def add(
 ) -> CommandResult:
     """Add members to a service.
 
-    NODE is a node's name, a server's IPv4 address, or dns+HOST for all addresses of a host name. New members get
+    NODE is a node's name, a server's address, or dns+HOST for all addresses of a host name. New members get
     traffic once they have passed their health checks. If the service already has the member, only the keys that you
     give are changed.
 

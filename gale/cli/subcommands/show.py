@@ -13,7 +13,7 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
 from gale.cli.tables import in_colour, weight_text
 from gale.core.services.keys import duration_text
-from gale.core.services.service import RESET
+from gale.core.services.service import RESET, split_port, with_port
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -187,7 +187,7 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
     if has_reasons:
         table.add_column("reason", overflow="fold")
     for share in shares:
-        name = share[subject] + (f":{share['port']}" if ":" in share["member"] else "")
+        name = with_port(share[subject], share["port"] if split_port(share["member"])[1] else 0)
         weight = weight_text(share)
         if share["counts"] < ALL:  # The member is in its slow start.
             weight += f" ({share['counts']} % so far)"
@@ -205,7 +205,7 @@ def facts_table(node: Plain) -> Table:
     table = Table(Column(escape(node["id"]), no_wrap=True), in_colour(node["phase"]), box=None)
     facts = {
         "since": node["since"],
-        "addresses": ", ".join(filter(None, (node["address"], node["address6"]))),
+        "addresses": ", ".join(filter(None, dict.fromkeys((node["address"], node["address6"])))),
         "services": ", ".join(node["services"]) or "all",
         "weight": weight_text(node),
         "checked by": node["checked_by"],

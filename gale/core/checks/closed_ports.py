@@ -43,7 +43,7 @@ def endpoints_to_probe(shared: SharedConfig, node: Node, key: str, refused: bool
         # l2 and l3 a server may listen on the service's address alone, and the node's address then always refuses.
         # There, a closed port counts only if the check itself was refused too.
         if not service.on_failure and "tcp" in service.protocols and (refused or service.mode == "l4"):
-            only_ipv6 = service.needs_address6 and all(":" in address for address in service.addresses)
+            only_ipv6 = service.node_versions == (6,)
             endpoints[node.info.address6 if only_ipv6 and node.info.address6 else node.info.address, port] = None
         if len(endpoints) >= PORTS_MAX:
             break

@@ -67,12 +67,13 @@ def data_paths_to(
 
     `sources` is the result of `nat_sources`.
     """
-    if "tcp" not in service.protocols or (service.needs_address6 and not info.address6):
+    if "tcp" not in service.protocols or not any(map(info.address_for, service.node_versions)):
         yield None
     elif service.mode == "l4":
         for source in sources:
-            address = info.address6 if ":" in source else info.address
-            yield None if source == own.address else CheckTarget(address, tcp_check(port), source)
+            if address := info.address_for(ip_version(source)):
+                is_checked = address == info.address and source in (own.address, own.address6)
+                yield None if is_checked else CheckTarget(address, tcp_check(port), source)
     else:
         # With direct server return, a reply may reach clients although it does not reach this machine. So these probes
         # can only warn. A node with gale-node needs none, because gale-node knows whether it is prepared.

@@ -67,16 +67,25 @@ class FailOpen:
         in_use = set[Subject]()
         self._common_cause = set()
         for service in {service.name for name, key in subjects for service, _ in uses[name].get(key, ())}:
+            configured = state.shared.by_name[service]
             members = [
-                (member.state, subjects & {(member.node.info.id, MACHINE), (member.node.info.id, member.key)})
-                for member in state.members_of(state.shared.by_name[service])
+                (
+                    member.node.info,
+                    member.state,
+                    subjects & {(member.node.info.id, MACHINE), (member.node.info.id, member.key)},
+                )
+                for member in state.members_of(configured)
                 if member.node and member.state in ("routing", "draining")
             ]
-            in_use.update(*(failures for _, failures in members))
-            routing = [failures for phase, failures in members if phase == "routing"]
-            if routing and all(routing):
-                failing_services.add(service)
-                self._common_cause.update(*(failures for _, failures in members))
+            in_use.update(*(failures for _, _, failures in members))
+            for version in state.client_versions(configured):  # A member of one IP version cannot replace the other's.
+                reached = [
+                    (phase, failures) for info, phase, failures in members if not version or info.address_for(version)
+                ]
+                routing = [failures for phase, failures in reached if phase == "routing"]
+                if routing and all(routing):
+                    failing_services.add(service)
+                    self._common_cause.update(*(failures for _, failures in reached))
         self.services = frozenset(failing_services)
         self._controls = {}
         for name, key in in_use:

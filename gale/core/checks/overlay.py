@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.checks.failure_detector import SAID_GOODBYE, FailureDetector
-from gale.core.slots import SlotTable, rebalance
+from gale.core.slots import SlotTable, rebalance_service
 from gale.core.state import UP, ClusterState, Node, Phase, Refusing
 from gale.core.steps import Steps, at_once
 from gale.core.view import View
@@ -62,7 +62,7 @@ class NoQuorumOverlay:
         return at_once(self.view_steps(state))
 
     def view_steps(self, state: ClusterState) -> Steps[View]:
-        """Compute the same as `view`, with one step for each slot table."""
+        """Compute the same as `view`, with one step for each service."""
         removed = self.removed
         if not removed:
             self._committed = None
@@ -72,11 +72,12 @@ class NoQuorumOverlay:
             self._tables = state.tables
             self._tables_without = {}
         if removed.keys() != self._tables_without.keys():
-            # `weights` expects a node as its name, and a member as the pair (node, key).
+            # `shares` expects a node as its name, and a member as the pair (node, key).
             without = {*removed, *(tuple(name.split("/", 1)) for name in removed)}
-            tables = {}
-            for name, table in self._tables.items():
-                tables[name] = rebalance(table, state.weights(name, without))
+            tables: dict[str, SlotTable] = {}
+            for service in (service for service in state.shared.services if service.name in self._tables):
+                weights = [state.shares(service, without, version)[0] for version in state.client_versions(service)]
+                tables |= rebalance_service(self._tables, service, weights)
                 yield
             self._tables = tables
             self._tables_without = removed

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from ipaddress import IPv6Address, ip_address
 
 from gale.core.commands import Resolve
-from gale.core.dns.expansion import NAME_PREFIX_MAX, expanded, in_use
+from gale.core.dns.expansion import expanded, in_use, node_name_at
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.edits import join_some
 from gale.core.state import Answer, Phase, Reference
@@ -35,10 +35,9 @@ def why_unusable(text: str) -> str:
 def validate_answers(answers: Mapping[str, Answer]) -> None:
     """Raise ValueError for an answer that no leader would have proposed."""
     for name, answer in answers.items():
-        addresses = [(server.address, 4) for server in answer.servers]
-        addresses += [(server.address6, 6) for server in answer.servers if server.address6]
-        is_valid = all(ip_address(text).version == version and not why_unusable(text) for text, version in addresses)
-        if not is_valid or len(set(addresses)) < len(addresses) or len(answer.servers) > SERVERS_MAX:
+        addresses = answer.addresses
+        is_valid = all(not why_unusable(text) and str(ip_address(text)) == text for text in addresses)
+        if not is_valid or len(set(addresses)) < len(addresses) or len(addresses) > SERVERS_MAX:
             raise ValueError(f"the addresses of {name[:253]!r} are not valid")
 
 
@@ -68,10 +67,10 @@ def _forget_former_servers(draft: StateBuilder) -> None:
 
     They are recognised by their names. A node with an operator's drain or weight stays.
     """
-    prefixes = {name[:NAME_PREFIX_MAX] for name in draft.shared.written.by_hostname}
+    entries = draft.shared.written.by_hostname
     for name, node in sorted(item for item in draft.nodes.items() if item[1].phase is Phase.LEFT):
         address = node.info.address
-        is_named_by_dns = name == address or name.removesuffix(f"-{address}") in prefixes
+        is_named_by_dns = name == address or any(name == node_name_at(entry, address) for entry in entries)
         is_in_use = name in draft.shared.listed or node.drained or node.ordered_weight or not node.info.agentless
         if is_named_by_dns and not is_in_use:
             draft.forget(node, "it has left, and no host name has its address")
@@ -95,4 +94,4 @@ def _record(draft: StateBuilder, name: str, old: Answer | None, new: Answer) -> 
 def _size(answer: Answer | None) -> str:
     if answer is None:
         return "unresolved"
-    return "1 server" if len(answer.servers) == 1 else f"{len(answer.servers)} servers"
+    return "1 server" if len(answer.addresses) == 1 else f"{len(answer.addresses)} servers"

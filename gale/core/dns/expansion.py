@@ -7,11 +7,11 @@ from typing import Any
 
 from gale.core.services.hostnames import DNS_PREFIX
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import NO_MEMBERS, Member, Service
+from gale.core.services.service import NO_MEMBERS, Member, Service, ip_version
 from gale.core.shared_config import SharedConfig, SharedEntry
 from gale.core.state import Answer
 
-NAME_PREFIX_MAX = 48  # With a hyphen and an IPv4 address, this makes a node's name of at most 64 characters.
+NAME_MAX = 64  # A node's name has at most this many characters.
 
 
 @dataclass(frozen=True)
@@ -58,16 +58,9 @@ class ExpandedConfig(SharedConfig):
     def hostnames_by_address(self) -> Mapping[str, list[str]]:
         names: dict[str, list[str]] = {}
         for name, answer in sorted(self.answers.items()):
-            for server in answer.servers:
-                names.setdefault(server.address, []).append(name)
+            for address in answer.addresses:
+                names.setdefault(address, []).append(name)
         return names
-
-    @cached_property
-    def _addresses6(self) -> Mapping[str, str]:
-        return _needed_addresses6(self.source, self.answers)
-
-    def _implied_node(self, address: str) -> ListedNode:
-        return ListedNode(name=address, address=address, address6=self._addresses6.get(address, ""), named_only=True)
 
 
 def expanded(written: SharedConfig, answers: Mapping[str, Answer], before: SharedConfig) -> SharedConfig:
@@ -93,46 +86,37 @@ def in_use(shared: SharedConfig, answers: Mapping[str, Answer]) -> dict[str, Ans
     return {name: answer for name, answer in answers.items() if name in shared.written.hostnames}
 
 
-def needs_ipv6(services: list[Service]) -> bool:
-    """Return whether one of these services sends packets to its nodes' IPv6 addresses."""
-    return any(service.needs_address6 or (service.mode, service.tunnel) == ("l3", "ipv6") for service in services)
-
-
-def _needed_addresses6(written: SharedConfig, answers: Mapping[str, Answer]) -> dict[str, str]:
-    """Map the servers' IPv4 addresses to their IPv6 addresses, for the names whose services need those.
-
-    A node that gets another IPv6 address loses its open connections, which must not happen for an unused record.
-    """
-    return {
-        server.address: server.address6
-        for name, answer in sorted(answers.items())
-        for server in answer.servers
-        if server.address6 and needs_ipv6(written.hostnames[name])
-    }
+def node_name_at(entry: str, address: str) -> str:
+    """Return the name of the node that a [[node]] entry has at one of its addresses, such as "db-fd00--5"."""
+    return f"{entry[: NAME_MAX - 1 - max(len(address), len('255.255.255.255'))]}-{address.replace(':', '-')}"
 
 
 class _Expansion:
     """An _Expansion has the nodes that the [[node]] entries stand for, and expands one service at a time."""
 
     def __init__(self, written: SharedConfig, answers: Mapping[str, Answer]) -> None:
-        self._answers = answers
+        # A [[node]] entry may say that two addresses belong to one machine, which is then one server.
+        machines = {node.address6: node.address for node in written.nodes if node.address6}
+        self._servers = {
+            name: list(dict.fromkeys(machines.get(address, address) for address in answer.addresses))
+            for name, answer in answers.items()
+        }
+        self._dual_stack = set(machines.values())
         self._entries = written.by_hostname
         self.nodes = [node for node in written.nodes if not node.hostname]
         # An address has one node. An entry that finds the address taken joins its services as a member on that node.
         self._guests: list[tuple[ListedNode, str]] = []
         self._by_address = {node.address: node for node in self.nodes}
         names = {node.name for node in written.nodes}
-        addresses6 = _needed_addresses6(written, answers)
         for entry in sorted(self._entries.values(), key=lambda entry: entry.name):
-            for server in answers.get(entry.hostname, Answer()).servers:
-                if server.address in self._by_address:
-                    self._guests.append((entry, server.address))
+            for address in self._servers.get(entry.hostname, ()):
+                if address in self._by_address:
+                    self._guests.append((entry, address))
                     continue
-                name = f"{entry.name[:NAME_PREFIX_MAX]}-{server.address}"
-                name = server.address if name in names else name
-                address6 = addresses6.get(server.address, "")
-                node = replace(entry, name=name, hostname="", address=server.address, address6=address6)
-                self._by_address[server.address] = node
+                name = node_name_at(entry.name, address)
+                node = replace(entry, name=address if name in names else name, hostname="", address=address)
+                names.add(node.name)
+                self._by_address[address] = node
                 self.nodes.append(node)
         self._guest_keys = {(entry.name, address) for entry, address in self._guests}
         self._address_of = {node.name: node.address for node in self.nodes if node.address}
@@ -159,10 +143,11 @@ class _Expansion:
     def _addresses(self, node: str) -> list[str] | None:
         """Return the addresses behind a member's node, or None if it is no host name or has never had an answer."""
         if node.startswith(DNS_PREFIX):
-            answer = self._answers.get(node.removeprefix(DNS_PREFIX))
-        else:
-            answer = self._answers.get(self._entries[node].hostname) if node in self._entries else None
-        return None if answer is None else [server.address for server in answer.servers]
+            return self._servers.get(node.removeprefix(DNS_PREFIX))
+        return self._servers.get(self._entries[node].hostname) if node in self._entries else None
+
+    def _can_reach(self, service: Service, address: str) -> bool:
+        return ip_version(address) in service.node_versions or address in self._dual_stack
 
     def _with_addresses(self, nodes: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(sorted({*nodes, *(address for node in nodes for address in self._addresses(node) or ())}))
@@ -173,7 +158,7 @@ class _Expansion:
             if addresses is None:
                 yield member
             for address in addresses or ():
-                if (address, service.own_port(member)) not in taken:
+                if self._can_reach(service, address) and (address, service.own_port(member)) not in taken:
                     taken.add((address, service.own_port(member)))
                     yield self._member_at(service, member, address)
 
@@ -195,7 +180,7 @@ class _Expansion:
 
         def serves(node: ListedNode, address: str) -> bool:
             wants = not node.named_only and (not node.services or service.name in node.services)
-            return wants and service.takes_implicitly(node.name, address)
+            return wants and service.takes_implicitly(node.name, address) and self._can_reach(service, address)
 
         for entry, address in self._guests:
             if serves(entry, address) and not serves(self._by_address[address], address) and (address, 0) not in taken:

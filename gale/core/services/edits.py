@@ -12,7 +12,7 @@ from gale.core.services.change import FILE, Change
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
 from gale.core.services.owners import owner_of
-from gale.core.services.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service
+from gale.core.services.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service, split_port
 from gale.core.shared_config import label, table_of
 from gale.core.state import ClusterState, MemberState, NodeInfo, Phase
 
@@ -114,17 +114,17 @@ def find_node(state: ClusterState, node: str) -> NodeInfo | None:
 
 def find_members(state: ClusterState, service: str, name: str) -> list[MemberState]:
     """Return the members of a service that "NODE" or "NODE:PORT" stands for."""
-    node, _, port = name.partition(":")
+    node, port = split_port(name)
     names, configured = names_of(state, node), state.shared.by_name.get(service)
     if answer := state.answers.get(state.shared.hostname_of(node)):
-        names = names.union(*(names_of(state, server.address) for server in answer.servers))
+        names = names.union(*(names_of(state, address) for address in answer.addresses))
     members = state.members_of(configured) if configured else []
     on_node = (
         candidate
         for candidate in members
-        if candidate.name.partition(":")[0] in names or (candidate.node and candidate.node.info.id in names)
+        if split_port(candidate.name)[0] in names or (candidate.node and candidate.node.info.id in names)
     )
-    return [member for member in on_node if port in ("", str(member.port))]
+    return [member for member in on_node if port in (None, "", str(member.port))]
 
 
 def join_some(names: list[str]) -> str:

@@ -77,7 +77,7 @@ def absent_members(state: ClusterState) -> Iterator[FailedMember]:
     """Yield the members that name a node which nobody knows, as after a typing error, or a host name without
     address."""
     listed, written = state.shared.listed, state.shared.written
-    unresolved = {name for name in written.hostnames if name not in state.answers or not state.answers[name].servers}
+    unresolved = {name for name in written.hostnames if name not in state.answers or not state.answers[name].addresses}
     for node in (entry for entry in written.by_hostname.values() if entry.hostname in unresolved):
         served = (service for service in written.implicit_member_services if info_of(node, 0).takes_implicitly(service))
         yield from (FailedMember(service.name, node.name, node.name, UNRESOLVED) for service in served)

@@ -279,6 +279,24 @@ def node_address(value: object) -> str:
     return str(value)
 
 
+def node_address6(value: object) -> str:
+    """Read an IPv6 address at which a node can be reached, and return it in its shortest form."""
+    address = _address(string(value))
+    if not isinstance(address, IPv6Address):
+        raise ValueError('not an IPv6 address; write e.g. "2001:db8::11"')
+    if address.scope_id:
+        raise ValueError("must be an address without a zone: remove the part from % on")
+    local = address.is_link_local or address.is_loopback or address.is_unspecified or address.ipv4_mapped
+    if local or address.is_multicast:
+        raise ValueError("must be an address at which the load balancers can reach this machine")
+    return str(address)
+
+
+def node_name(value: object) -> str:
+    """Read a node's name. That of a node with only IPv6 may be its address."""
+    return node_address6(value) if string(value).count(":") > 1 else identifier(value)
+
+
 def service_address(value: object) -> str:
     """Read an address that clients connect to, and return it in its shortest form."""
     address = _address(value) if isinstance(value, str) else None

@@ -7,7 +7,6 @@ the entries to the replicated state.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from ipaddress import IPv6Address
 from typing import ClassVar
 
 from gale.core.names import is_name
@@ -19,9 +18,10 @@ from gale.core.services.keys import (
     key,
     list_of,
     node_address,
+    node_address6,
+    node_name,
     number,
     require,
-    string,
     table,
     to_table,
 )
@@ -33,25 +33,13 @@ PORT_ELSEWHERE = (
 
 
 def _address(value: object) -> str:
-    if isinstance(value, str) and re.fullmatch(r"[^:]+:[0-9]+", value):
+    if isinstance(value, str) and re.fullmatch(r"([^:]+|\[.*\]):[0-9]+", value):
         raise ValueError(f"write the address alone, because {PORT_ELSEWHERE}")
+    if isinstance(value, str) and ":" in value:
+        return node_address6(value)
     if isinstance(value, str) and re.fullmatch(r"[\w.-]*[A-Za-z][\w.-]*", value):
         raise ValueError('not an IPv4 address; write e.g. "192.168.1.2", or use the key hostname for a name')
     return node_address(value)
-
-
-def own_address6(value: object) -> str:
-    """Read an IPv6 address at which a node can be reached, and return it in its shortest form."""
-    try:
-        address = IPv6Address(string(value))
-    except ValueError:
-        raise ValueError('not an IPv6 address; write e.g. "2001:db8::11"') from None
-    if address.scope_id:
-        raise ValueError("must be an address without a zone: remove the part from % on")
-    local = address.is_link_local or address.is_loopback or address.is_unspecified or address.ipv4_mapped
-    if local or address.is_multicast:
-        raise ValueError("must be an address at which the load balancers can reach this machine")
-    return str(address)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +48,13 @@ class ListedNode:
 
     ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
 
-    name: str = key(identifier, "")
+    name: str = key(node_name, "")
     # Without this and `hostname`, the node runs gale-node, which supplies the rest. Both checks must then pass.
     address: str = key(_address, "")
     weight: int = key(number(1, 1_000), 1)
     services: tuple[str, ...] = key(list_of(identifier, 64), ())  # If this is empty, the node serves all services.
     check: Check | None = key(table(Check), None)
-    address6: str = key(own_address6, "")
+    address6: str = key(node_address6, "")
     backup: bool = key(boolean, False)
     named_only: bool = False  # It takes part only in services that list it in their `nodes`.
     # The entry stands for one node at each address of this name (core/dns/).
@@ -88,12 +76,16 @@ class ListedNode:
         return check if self.address and (check.needs_port or check.drain_status) else None
 
     def validated(self) -> "ListedNode":
+        require(":" not in self.name or self.name == self.address, "name", self.name, "is not this node's address")
         if self.hostname:
             for name, value in (("address", self.address), ("address6", self.address6)):
                 require(not value, name, value, "with hostname, the addresses come from DNS: leave one of them out")
             rule = "missing: this host name is not a valid name for a node, so the entry needs one of its own"
             require(self.name or is_name(self.hostname), "name", None, rule)
             return replace(self, name=self.name or self.hostname)
+        if ":" in self.address or not (self.address or self.check):
+            rule = "is for a node that has an IPv4 address too: a node with only IPv6 has that in the key address"
+            require(not self.address6, "address6", self.address6, rule)
         if not self.address:
             rule = "write the node's address; only a node with gale-node needs none, and has a name and a check"
             require(self.name and self.check, "address", None, f"missing: {rule}")

@@ -54,6 +54,8 @@ def node_check_plan(state: ClusterState, file: SharedConfig, name: str) -> NodeC
     def allowed(check: Check) -> bool:
         return not check.command or check.command in file.commands
 
+    if listed and ":" in listed.address and not state.config_in_log:
+        listed = None  # Older versions must not learn of a node without IPv4.
     if listed and listed.named_only:
         there = state.node_at(listed.address)
         if (there and not there.info.agentless) or not state.config_in_log:

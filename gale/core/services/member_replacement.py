@@ -12,7 +12,7 @@ from gale.core.listed_nodes import is_delisted
 from gale.core.services.service import Service
 from gale.core.slots import rebalance
 from gale.core.state import ClusterState, Node
-from gale.core.view import NO_NODE, View
+from gale.core.view import NO_NODE, View, ipv6_table
 
 
 def view_during_replacement(state: ClusterState, view: View) -> View:
@@ -41,8 +41,9 @@ def view_during_replacement(state: ClusterState, view: View) -> View:
         if owners <= former.keys():
             services[name] = _addressed_as(service, before)
         elif slots[name] == state.tables[name].owners:
-            weights = state.weights(name, {node.info.id for node in former.values()})
-            slots[name] = rebalance(state.tables[name], weights).owners
+            without = {node.info.id for node in former.values()}
+            for table in state.tables.keys() & {name, ipv6_table(name)}:
+                slots[table] = rebalance(state.tables[table], state.weights(table, without)).owners
     return replace(view, services=tuple(services.values()), slots=slots)
 
 

@@ -26,6 +26,7 @@ from gale.core.services.keys import (
     key,
     list_of,
     node_address,
+    node_name,
     number,
     one_of,
     port_number,
@@ -54,21 +55,37 @@ def _addresses(value: object) -> tuple[str, ...]:
 
 
 def is_address(node: str) -> bool:
-    return re.fullmatch(r"[0-9]+(\.[0-9]+){3}", node) is not None
+    """Return whether a member's node is an address of either IP version, and not a name."""
+    return ":" in node or re.fullmatch(r"[0-9]+(\.[0-9]+){3}", node) is not None
+
+
+def with_port(host: str, port: int) -> str:
+    """Write a name or an address with a port, if that is not 0. An IPv6 address then needs brackets."""
+    if not port:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def split_port(text: str) -> tuple[str, str | None]:
+    """Undo `with_port`. The port is None if there is none, and neither part is validated."""
+    if bracketed := re.fullmatch(r"\[([^]]*:[^]]*:[^]]*)\](?::(.*))?", text):
+        return bracketed[1], bracketed[2]
+    host, _, port = text.partition(":")
+    return (host, port) if text.count(":") == 1 else (text, None)
 
 
 @lru_cache(maxsize=1_024)
 def _node_name(text: str) -> str:
     if text.startswith(DNS_PREFIX):
         return DNS_PREFIX + host_name(text.removeprefix(DNS_PREFIX))
-    return node_address(text) if is_address(text) else identifier(text)
+    return node_address(text) if is_address(text) and ":" not in text else node_name(text)
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
     """A Member is a node's part in one service."""
 
-    node: str = key(lambda value: _node_name(string(value)))  # a name, an IPv4 address, or "dns+HOST"
+    node: str = key(lambda value: _node_name(string(value)))  # a name, an address, or "dns+HOST"
     port: int = key(port_number, 0)  # 0 stands for the service's target port.
     weight: int = key(number(1, 1_000), 0)  # 0 stands for the node's weight.
     backup: bool = key(boolean, False)
@@ -79,7 +96,7 @@ class Member:
 
     @property
     def name(self) -> str:
-        return f"{self.node}:{self.port}" if self.port else self.node
+        return with_port(self.node, self.port)
 
     def __str__(self) -> str:
         return self.text()
@@ -107,9 +124,11 @@ def read_member(written: object) -> Member:
         written = {"node": DNS_PREFIX + read_key("hostname", host_name, written["hostname"]), **others}
     if not isinstance(written, str):
         return from_table(Member, written)
-    node, colon, port = written.partition(":")
-    if colon and not (re.fullmatch(r"[0-9]{1,5}", port) and 1 <= int(port) <= PORT_MAX):
-        raise ValueError('write a node\'s name or IPv4 address, and a port if it has its own, e.g. "10.0.0.5:8080"')
+    node, port = split_port(written)
+    if port is not None and not (re.fullmatch(r"[0-9]{1,5}", port) and 1 <= int(port) <= PORT_MAX):
+        raise ValueError(
+            'write a node\'s name or address, and a port if it has its own, e.g. "10.0.0.5:8080" or "[fd00::5]:8080"'
+        )
     return Member(_node_name(node), int(port or 0))
 
 
@@ -395,9 +414,21 @@ class Service:
         return len(self.allow) + len(self.deny)
 
     @cached_property
-    def needs_address6(self) -> bool:
-        """Return whether its nodes need an IPv6 address, because l4 keeps the IP version of the client's packets."""
-        return self.mode == "l4" and any(":" in address for address in self.addresses)
+    def node_versions(self) -> tuple[int, ...]:
+        """Return the IP versions over which it can reach nodes.
+
+        Mode l4 keeps the version of the client's packets. The other modes prefer the first of these for all clients.
+        """
+        if self.mode == "l4":
+            return tuple(sorted(set(map(ip_version, self.addresses)))) or (4,)
+        if self.mode == "l3":
+            return (6, 4) if self.tunnel == "ipv6" else (4,)
+        return 4, 6
+
+    @cached_property
+    def is_dual_stack_nat(self) -> bool:
+        """Return whether clients of both IP versions need members of their own version."""
+        return self.mode == "l4" and len(self.node_versions) == 2
 
     @cached_property
     def ports_in_ranges(self) -> frozenset[int]:

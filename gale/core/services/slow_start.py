@@ -13,9 +13,7 @@ TICK_MS = 1_000  # Steps are due at whole seconds, so that one log entry serves 
 
 def first_steps(info: NodeInfo, services: Iterable[Service]) -> Mapping[str, int]:
     """Return the first step in each service with a slow start, for a node that has just become healthy."""
-    return {
-        service.name: 1 for service in services if service.slow_start_ms and info.takes(service, needs_address6=False)
-    }
+    return {service.name: 1 for service in services if service.slow_start_ms and info.takes(service)}
 
 
 def due_steps(node: Node, services: Iterable[Service], now_ms: int) -> Mapping[str, int]:

@@ -74,7 +74,7 @@ def validate_config(
             _require_no_own_address(service, reserved)
             for name in () if reserved.agents else service.by_node:
                 rule = (
-                    f"no [[node]] has this name: write the server's IPv4 address, or {DNS_PREFIX}{name} for a host"
+                    f"no [[node]] has this name: write the server's address, or {DNS_PREFIX}{name} for a host"
                     " name; nodes with gale-node need the table [private_interface]"
                 )
                 require(name in shared.listed or is_address(name) or shared.hostname_of(name), "nodes", name, rule)
@@ -89,7 +89,8 @@ def validate_config(
         declared = label(node) in shared.entries
         with within(describe(node if declared else shared.services_naming(node.name, node.address)[0])):
             for key in ("name", "address", "address6"):
-                if (value := getattr(node, key)) and (duplicate := seen.setdefault((key, value), node)) is not node:
+                value = getattr(node, key)
+                if value and (duplicate := seen.setdefault((key.removesuffix("6"), value), node)) is not node:
                     raise InvalidKeyError(
                         key, value, f"{describe(duplicate).rstrip(': ')} has it too: list each node once"
                     )

@@ -59,7 +59,7 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
         for name in (name for name in new.by_node if name not in known and not is_address(name)):
             if name not in new_nodes.by_name and name not in state.nodes and not after.hostname_of(name):
                 lines.append(
-                    f"service {new.name}: no node is called {name}: write the server's IPv4 address, or"
+                    f"service {new.name}: no node is called {name}: write the server's address, or"
                     f" {DNS_PREFIX}{name} for a host name, unless a gale-node with this name will check in"
                 )
         yield

@@ -11,7 +11,8 @@ from functools import cache
 from typing import NamedTuple
 
 from gale.core.flow_rules import EndCause, FlowRules, Reason
-from gale.dataplane.address import unpacked
+from gale.core.view import table_for
+from gale.dataplane.address import is_stand_in, unpacked, version
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds
@@ -63,11 +64,11 @@ class FlowClassifier:
         self._rules: FlowRules | None = None
         self._departures: dict[tuple[int, int], _Departure] = {}  # by the node's number and generation
         self._former_services: dict[int, str] = {}  # by the number of a listener that is no longer served
-        # These members, by service and node, own no slots but have kept UDP flows (see FlowRules.may_move_udp).
+        # These members, by slot table and node, own no slots but have kept UDP flows (see FlowRules.may_move_udp).
         self._staying: set[tuple[str, int]] = set()
         self._has_changes = True  # The maps have changed in a way that `follow` has not seen yet.
         self._decisions: dict[tuple[int, int, int], _Decision | None] = {}  # by listener, node and generation
-        self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}  # a cache: service -> its table, and the owners
+        self._owners: dict[str, tuple[bytes, frozenset[int]]] = {}  # a cache: name -> the table, and its owners
 
     def use(self, tables: FlowTables) -> None:
         """Classify the flows of these tables from now on."""
@@ -215,11 +216,12 @@ class FlowClassifier:
             return None  # `follow` is about to explain the departure, and then asks for a scan.
         if is_gone:
             return _Decision((departure and departure.ending) or rules.for_departure(*self.node(number, generation)))
-        if number not in self._slot_owners(service):  # The rules may be older than the slots.
-            if ending := rules.for_member(service, number, entry.protocol):
+        table = table_for(service, version(entry.address), self._tables.view().slots)
+        if number not in self._slot_owners(table):  # The rules may be older than the slots.
+            if ending := rules.for_member(table, number, entry.protocol):
                 return _Decision(ending)
             if entry.protocol == "udp":
-                self._staying.add((service, number))
+                self._staying.add((table, number))
         if entry.protocol == "udp" and self._has_other_port(entry, number):
             return _Decision(_OTHER_PORT)
         if departure and departure.ending and not (departure.is_scanned or departure.ipv6_only):
@@ -235,14 +237,15 @@ class FlowClassifier:
             return False
         return (entry.port, entry.target_port) not in service.all_ports()
 
-    def _slot_owners(self, service: str) -> frozenset[int]:
-        """Return the numbers of the nodes that own slots of a service in the maps now."""
+    def _slot_owners(self, name: str) -> frozenset[int]:
+        """Return the numbers of the nodes that own slots of a table in the maps now."""
         view = self._tables.view()
-        table = view.slots.get(service, b"")
-        if self._owners.get(service, (None,))[0] is not table:
-            self._owners[service] = table, view.owners(service)
-        return self._owners[service][1]
+        table = view.slots.get(name, b"")
+        if self._owners.get(name, (None,))[0] is not table:
+            self._owners[name] = table, view.owners(name)
+        return self._owners[name][1]
 
 
 def _addresses(node: NodeIncarnation) -> tuple[str, str]:
-    return unpacked(node.address), unpacked(node.address6) if any(node.address6) else ""
+    address6 = unpacked(node.address6) if any(node.address6) else ""
+    return address6 if is_stand_in(node.address) else unpacked(node.address), address6

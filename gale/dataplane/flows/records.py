@@ -69,8 +69,10 @@ class KernelRecords:
         """Add the names to records, while their numbers still stand for the same services and nodes."""
         classifier = self._classifier()
         services = {listener: classifier.service(listener) for listener in listeners_in(records)}
-        nodes = {node: classifier.node(node & 0xFFFF, node >> 16).name for node in nodes_in(records)}
-        return Batch(records, services, nodes, time.time_ns() - time.monotonic_ns())
+        nodes = {key: classifier.node(key & 0xFFFF, key >> 16) for key in nodes_in(records)}
+        names = {key: node.name for key, node in nodes.items()}
+        addresses6 = {key: node.address for key, node in nodes.items() if ":" in node.address}
+        return Batch(records, services, names, time.time_ns() - time.monotonic_ns(), addresses6)
 
 
 def copy_open_records(old: BpfMap, maps: Mapping[str, BpfMap]) -> None:

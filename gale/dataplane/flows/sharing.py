@@ -10,7 +10,6 @@ receiver translates them.
 """
 
 import itertools
-import socket
 import struct
 import time
 import zlib
@@ -20,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
 
+from gale.dataplane.address import node_key
 from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.pinned_sharing import PinnedConnectionTransfer
@@ -82,7 +82,7 @@ class FlowTransfer:
                 path.listener,
                 path.number,
                 path.source_port,
-                socket.inet_aton(node_address),
+                node_key(node_address)[-4:],
                 _KILLED_BY_HOLDER,
                 getattr(path, "source", 0),
             )

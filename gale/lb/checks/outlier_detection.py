@@ -135,7 +135,8 @@ class OutlierDetection(Feature):
         all_sources = nat_sources(shared, service, self._sources())
         sources = [source for source in all_sources if ip_version(source) == member.version]
         address = node.address if member.version == 4 else node.address6
-        return CheckTarget(address, tcp_check(member.port), min(sources)) if sources and address else None
+        is_reachable = sources and address and ip_version(address) == member.version
+        return CheckTarget(address, tcp_check(member.port), min(sources)) if is_reachable else None
 
     async def _watch(self, member: MemberPort, listener: int) -> None:
         """Keep a suspect ejected for as long as its probes fail."""

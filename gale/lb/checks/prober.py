@@ -42,7 +42,10 @@ class Prober:
         """Send one probe. A data path that this load balancer cannot test counts as open."""
         if target.service_address:
             return await self._probe_service_address(target, timeout_s)
-        source_ports = self._source_ports_at(self._source_for(target.address, target.source))
+        source = self._source_for(target.address, target.source)
+        if not source and ":" in target.address and not (source := self._sources().address6):
+            return Result("this load balancer has no IPv6 address on its private interface: give it one")
+        source_ports = self._source_ports_at(source)
         sources_before = self._sources() if target.source else None
         result = await probe(target.check, timeout_s, target.address, source_ports, target.proxy_version)
         if sources_before and sources_before != self._sources():

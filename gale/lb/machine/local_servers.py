@@ -1,7 +1,10 @@
 """Finds the servers that run on a load balancer's own machine, which packets reach through bpf/hairpin.c."""
 
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 
+from gale.core.listed_nodes import info_of
+from gale.core.services.service import ip_version
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.dataplane.hairpin.hairpin import Endpoint
@@ -14,7 +17,7 @@ def nodes_at(addresses: Collection[str], state: ClusterState, shared: SharedConf
     listed = (node for node in shared.listed.values() if node.address in addresses)
     known = (state.nodes[name].info for address in sorted(addresses) for name in state.addresses.get(address, ()))
     return [
-        *(NodeInfo(node.name, node.address, address6=node.address6, agentless=True) for node in listed),
+        *(replace(info_of(node, 0), services=()) for node in listed),
         *(info for info in known if not info.agentless or state.nodes[info.id].phase.forwards),
     ]
 
@@ -25,7 +28,7 @@ def servers_of(nodes: Iterable[NodeInfo], shared: SharedConfig, settings: Datapl
     for node in nodes:
         for service, member in shared.members_on(node.id, node.address, node.services):
             for listener in settings.by_service.get(service.name, ()):
-                address = node.address6 if ":" in listener.address else node.address
+                address = node.address_for(ip_version(listener.address))
                 if listener.mode == "l4" and address:
                     servers.add((address, member.port or listener.target_port, listener.protocol))
     return servers

@@ -12,7 +12,7 @@ import grpc
 from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
-from gale.core.names import is_name
+from gale.core.names import is_node_name
 from gale.core.shown_events import redact_event
 from gale.core.state import Node, Transition
 from gale.errors import ConsensusError, RemoteError
@@ -118,7 +118,7 @@ class CommandMethods:
 
     async def _commit_for_node(self, command: c.NodeCommand, context: grpc.aio.ServicerContext) -> Node:
         """Commit a command, and return its node as it is afterwards."""
-        if not is_name(command.node):
+        if not is_node_name(command.node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{command.node[:64]!r} is not a valid node name")
         await commit(self._operator, command, context)
         return self._operator.state.nodes[command.node]

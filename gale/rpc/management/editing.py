@@ -13,7 +13,7 @@ import grpc
 from gale.contracts import ConfigChanges, Operator
 from gale.core.admin_commands import why_not_removable
 from gale.core.commands import RemoveNode
-from gale.core.names import is_name
+from gale.core.names import is_node_name
 from gale.core.outcome import Rejected
 from gale.core.services.change import Change, Changed
 from gale.core.services.edits import Edit, edited, find_node, node_removal
@@ -54,7 +54,7 @@ class EditingMethods:
 
     async def RemoveNode(self, request: pb.RemoveNodeRequest, context: grpc.aio.ServicerContext) -> pb.ConfigChanged:
         """Remove a node from the configuration, and then from the state if it has no connections left."""
-        if not is_name(request.node):
+        if not is_node_name(request.node):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.node[:64]!r} is not a valid node name")
         await catch_up(self._operator, context)
         state = self._operator.state

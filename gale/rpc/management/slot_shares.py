@@ -6,10 +6,10 @@ from dataclasses import fields
 
 from gale.core.services.failed_members import ABSENT, Reasons, failed_members, failed_on
 from gale.core.services.owners import owner_of
-from gale.core.services.service import Member
+from gale.core.services.service import Member, split_port
 from gale.core.shared_config import Service
 from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
-from gale.core.view import NO_NODE
+from gale.core.view import NO_NODE, ipv6_table
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices
 
@@ -36,7 +36,7 @@ async def _service(
 ) -> pb.ServiceStatus:
     """Build the status of one service. `failed` maps the name of each failed member to the reason."""
     held = _slot_counts(state, service)
-    serving = state.weights(service.name)
+    serving = {number for version in state.client_versions(service) for number in state.shares(service, (), version)[0]}
     message = pb.ServiceStatus(
         **{key: getattr(service, key) for key in _STATUS_KEYS},
         slots=held.total(),
@@ -49,7 +49,7 @@ async def _service(
     if service.mode != "l3":
         message.tunnel = ""
     members = state.members_of(service)
-    replaced = _replaced(state, service, serving.keys() - {member.number for member in members})
+    replaced = _replaced(state, service, serving - {member.number for member in members})
     known = {member.name for member in members}
     # The log does not know a listed node before it has passed a check.
     waiting = [name for name in failed if name not in known]
@@ -86,9 +86,11 @@ async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list
 
 
 def _slot_counts(state: ClusterState, service: Service) -> Counter[int]:
-    """Return how many of a service's slots each member has, by the member's number."""
-    table = state.tables.get(service.name)
-    return Counter(memoryview(table.owners).cast("H") if table else ())
+    """Return how many of a service's slots each member has, by the member's number. Both IP versions' count."""
+    counts = Counter[int]()
+    for name in state.tables.keys() & {service.name, ipv6_table(service.name)}:
+        counts.update(memoryview(state.tables[name].owners).cast("H"))
+    return counts
 
 
 def _share(member: MemberState, service: Service, held: Counter[int], reason: str) -> pb.Share:
@@ -96,7 +98,7 @@ def _share(member: MemberState, service: Service, held: Counter[int], reason: st
     phase = "joining" if member.state == "unknown" else member.state
     steps = member.node.slow_start if member.node else {}
     return pb.Share(
-        node=member.node.info.id if member.node else member.name.partition(":")[0],
+        node=member.node.info.id if member.node else split_port(member.name)[0],
         service=service.name,
         phase="failed" if phase == "joining" and reason not in ("", ABSENT) else phase,
         reason=reason,

@@ -352,51 +352,29 @@ Global___Resolve: _TypeAlias = Resolve  # noqa: Y015
 
 @_typing.final
 class Answer(_message.Message):
-    """An Answer has the servers that a host name stands for."""
+    """An Answer has the addresses that a host name stands for, each of which is a server."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SERVERS_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     ROTATES_FIELD_NUMBER: _builtins.int
     rotates: _builtins.bool
     """Each reply of DNS has only some of them."""
     @_builtins.property
-    def servers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Server]: ...
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        servers: _abc.Iterable[Global___Server] | None = ...,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
         rotates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotates", b"rotates", "servers", b"servers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "rotates", b"rotates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Answer: _TypeAlias = Answer  # noqa: Y015
-
-@_typing.final
-class Server(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    ADDRESS6_FIELD_NUMBER: _builtins.int
-    address: _builtins.str
-    address6: _builtins.str
-    def __init__(
-        self,
-        *,
-        address: _builtins.str = ...,
-        address6: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Server: _TypeAlias = Server  # noqa: Y015
 
 @_typing.final
 class SetRoster(_message.Message):

@@ -242,10 +242,10 @@ class Model:
             number = client_hash(client)
         else:
             number = flow_hash(client, client_port, listener.address, listener.port, listener.protocol)
-        return number % len(self.world.slots[listener.service])
+        return number % len(self.world.owners(listener))
 
     def _owner(self, listener: Listener, client: bytes, client_port: int) -> int:
-        return self.world.slots[listener.service][self._slot(listener, client, client_port)]
+        return self.world.owners(listener)[self._slot(listener, client, client_port)]
 
     def _pinned_node(self, packet: Packet, listener: Listener, client: bytes, client_port: int) -> int:
         """Return the node to which a packet's connection is pinned, or 0 if it goes to its slot's owner.

@@ -65,7 +65,7 @@ class Retries:
     def _draws(self, key: Key) -> Iterator[int]:
         """Yield the owner of the flow's slot, and then the owners of pseudo-random slots."""
         client, port, to = key
-        owners = self._world.slots[to.service]
+        owners = self._world.owners(to)
         value = client_hash(client) if to.affinity else flow_hash(client, port, to.address, to.port, to.protocol)
         yield owners[value % len(owners)]
         for _ in range(DRAWS):

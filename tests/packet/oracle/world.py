@@ -89,6 +89,11 @@ class World:
             node = replace(node, generation=before.generation + (not same))
         self.nodes[number] = self._last[number] = node
 
+    def owners(self, to: Listener) -> Sequence[int]:
+        """Return the slot table of a listener. In l4, IPv6 clients may have one of their own."""
+        is_separate = to.mode == "l4" and len(to.address) == 16
+        return self.slots.get(f"{to.service}/IPv6" if is_separate else "") or self.slots[to.service]
+
     def set_slots(self, service: str, owners: Sequence[int]) -> None:
         self.moves.seen(service, self.slots[service], owners)
         self.slots[service] = owners

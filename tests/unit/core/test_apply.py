@@ -218,7 +218,7 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
         "tunnelled": both,
     }
     assert six.why_not_in_all_services(services) == ""
-    no_ipv6 = "it has no IPv6 address, which both needs: it gets no flows of that service"
+    no_ipv6 = "it has no IPv6 address, which both needs: it gets no IPv6 clients there"
     assert WEB.why_not_in_all_services(services) == no_ipv6
     assert replace(WEB, services=("default",)).why_not_in_all_services(services) == ""
     misspelt = replace(six, services=("default", "vidoe", "bth")).why_not_in_all_services(services)

@@ -17,7 +17,7 @@ from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change, change_of
 from gale.core.services.owners import undo
-from gale.core.state import Answer, ClusterState, Node, NodeInfo, Phase, Server
+from gale.core.state import Answer, ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import at_once
 from tests.unit.strategies import LOAD_BALANCERS, proposed
 
@@ -68,7 +68,7 @@ def used() -> ClusterState:
         c.Configure(NOW_MS, change_of(shop, "team", True), audit=ANNA),
         c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), audit=ANNA),
         c.Configure(NOW_MS, Change(FILE), file="old file"),
-        c.Resolve(NOW_MS, {"shop.example.com": Answer((Server("10.9.0.1", "fd00::9"),), rotates=True)}),
+        c.Resolve(NOW_MS, {"shop.example.com": Answer(("10.9.0.1", "fd00::9"), rotates=True)}),
         c.ShareSecret(NOW_MS, b"the secret of the flow tables..."),
         c.Drain(NOW_MS, "drained", True),
         c.Ban(NOW_MS, "banned", 60_000),

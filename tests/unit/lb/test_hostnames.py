@@ -10,17 +10,19 @@ import pytest
 from gale.core.commands import Announce, Ban, Command, Resolve
 from gale.core.dns.tracking import GONE_MS, RETRY_MAX_MS, NameTracker, Reply
 from gale.core.outcome import Outcome
-from gale.core.state import Answer, Server
+from gale.core.state import Answer
+from gale.core.view import ipv6_table
 from gale.lb.hostnames import HostnameLookups
+from gale.lb.missing_members import MissingMembers
 from gale.types import Counters
 from gale.web.page_data import NodeFilter, PageData, Snapshot
-from tests.unit.check_rig import WEB, A, B, Rig, named, rig_fixture  # noqa: F401
+from tests.unit.check_rig import FAIL_OPEN, FAILING, PASSING, WEB, A, B, Rig, named, rig_fixture  # noqa: F401
 from tests.unit.core.dns.test_expansion import HOST, NODE, cluster, resolve
 
 C = "10.1.0.3"
 BY_NODE = f'{WEB}[[node]]\nname = "pool"\nhostname = "{HOST}"\n'
 BY_MEMBER = f'service = [{{ name = "web", port = 80, nodes = ["dns+{HOST}"] }}]\n'
-A6, B6 = "fd00::b", "fd00::a"  # Their order is the reverse of that of A and B.
+A6, B6 = "fd00::a", "fd00::b"
 DUAL_STACK = 'port = 80, addresses = ["203.0.113.1", "2001:db8::1"]'
 NO_SUCH_NAME, NO_REPLY = Reply(error="no such name", is_negative=True), Reply(error="no reply")
 both_forms = pytest.mark.parametrize("file", [BY_NODE, BY_MEMBER], ids=["node", "member"])
@@ -86,7 +88,7 @@ def test_replacing_an_address_by_its_name_interrupts_nothing(rig: Rig, file: str
         rig.wait(0.5)
         assert rig.serving() == {A}
     assert not rig.cut
-    assert rig.lb.state.answers == {HOST: Answer((Server(A),))}
+    assert rig.lb.state.answers == {HOST: Answer((A,))}
 
 
 @pytest.mark.parametrize("failure", [NO_REPLY, NO_SUCH_NAME, Reply(("127.0.0.1",), 5)])
@@ -151,12 +153,12 @@ class Leader:
         self.tracker = NameTracker(HOST, self.log.state.answers.get(HOST))
 
     def hear(self, reply: Reply) -> list[str]:
-        self.tracker.record(reply, {}, self.tracker.due_ms)
+        self.tracker.record(reply, self.log.state, self.tracker.due_ms)
         self.finding = self.tracker.finding(self.log.state)
         if self.finding.answer != self.log.state.answers.get(HOST):
             self.writes += 1
             self.log.state = replace(self.log.state, answers={HOST: self.finding.answer})
-        return self.finding.answer.addresses if self.finding.answer else []
+        return list(self.finding.answer.addresses) if self.finding.answer else []
 
 
 @pytest.mark.parametrize(("size", "shown", "in_turn"), [(4, 4, False), (4, 1, True), (3, 1, False), (20, 8, False)])
@@ -200,11 +202,12 @@ def test_only_a_name_that_dns_denies_for_long_loses_its_addresses(failure: Reply
 
 
 def test_unusable_and_surplus_records_are_left_out_with_a_warning() -> None:
-    leader = Leader(mode="l2", addresses=["203.0.113.1"])
+    leader = Leader(addresses=["203.0.113.1", "2001:db8::1"])
     special = ("127.0.0.1", "0.0.0.0", "224.0.0.1", "169.254.0.1", "255.255.255.255", "::1", "fe80::1", "::ffff:a01:1")
     assert leader.hear(Reply((A, *special), 1)) == [A]
     assert all(address in leader.finding.warning for address in special)
     assert "::ffff:a01:1 (an IPv4-mapped address)" in leader.finding.warning
+    leader = Leader(mode="l2", addresses=["203.0.113.1"])
     own = next(iter(leader.log.state.load_balancers)).partition(":")[0]
     assert leader.hear(Reply((A, own), 1)) == [A]
     kept = leader.hear(Reply((A, *(f"10.0.9.{host}" for host in range(200))), 1))
@@ -214,84 +217,91 @@ def test_unusable_and_surplus_records_are_left_out_with_a_warning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reply", "words"),
+    ("service", "records", "used"),
     [
-        (Reply((A6,), 1), "only IPv6 addresses"),
-        (Reply((A,), 1), "no usable AAAA record"),
-        (Reply((A, "fe80::1"), 1), "no usable AAAA record"),
-        (Reply((A,), 1, lacks_ipv6=True), "the query for AAAA records fails"),
-        (Reply((A, B, A6, B6), 1), "2 A and 2 AAAA records"),
-        (Reply((A, B, A6), 1), "2 A and 1 AAAA records"),
-        (Reply((A, A6, B6), 1), "1 A and 2 AAAA records"),
-        (Reply((A, "169.254.0.1", A6), 1), "2 A and 1 AAAA records"),
+        ({}, [A, A6], [A]),
+        ({"addresses": ["2001:db8::1"]}, [A, A6, B6], [A6, B6]),
+        ({"addresses": ["203.0.113.1", "2001:db8::1"]}, [A, B, A6, B6], [A, B, A6, B6]),
+        ({"addresses": ["2001:db8::1"], "mode": "l2"}, [A, A6], [A]),
+        ({"addresses": ["203.0.113.1"], "mode": "l2"}, [A6], [A6]),
+        ({"addresses": ["203.0.113.1"], "mode": "l3", "tunnel": "ipv6"}, [A, A6], [A6]),
+        ({"addresses": ["203.0.113.1"], "mode": "l3", "tunnel": "ipv6"}, [A], [A]),
     ],
 )
-def test_an_ipv6_address_is_never_guessed_and_its_lack_is_a_problem(reply: Reply, words: str) -> None:
-    leader = Leader(addresses=["2001:db8::1"])
-    assert leader.hear(reply) == [address for address in reply.addresses if address in (A, B)]
-    assert words in leader.finding.problem
-
-
-def test_an_ipv6_tunnel_that_falls_back_to_ipv4_is_reported() -> None:
-    leader = Leader(mode="l3", tunnel="ipv6", addresses=["203.0.113.1"])
-    assert leader.hear(Reply((A, B, A6, B6), 1)) == [A, B]
-    assert "tunnels go over IPv4" in leader.finding.problem
-
-
-@pytest.mark.parametrize("reply", [Reply((A, B, A6, B6), 1), Reply((A, B), 1, lacks_ipv6=True)])
-def test_a_service_without_ipv6_is_not_troubled_by_aaaa_records(reply: Reply) -> None:
-    leader = Leader()
-    assert leader.hear(reply) == [A, B]
+def test_the_records_that_a_service_sends_packets_to_become_servers(
+    service: dict[str, object], records: list[str], used: list[str]
+) -> None:
+    leader = Leader(**service)
+    assert leader.hear(Reply(tuple(records), 1)) == used
     assert (leader.finding.problem, leader.finding.warning) == ("", "")
 
 
-@both_forms
-def test_a_dual_stack_service_follows_a_name_with_one_record_of_each_kind(rig: Rig, file: str) -> None:
-    def serving() -> set[tuple[str, str]]:
-        view = rig.dataplane.view
-        return {view.nodes[number][:2] for number in view.owners("web")}
-
-    dns = Dns(rig, file.replace("port = 80", DUAL_STACK), A, A6, ttl_s=1)
-    assert serving() == {(A, A6)}
-    dns.set(B, B6)
-    for _ in range(40):
-        rig.wait(0.25)
-        assert serving()
-        assert serving() <= {(A, A6), (B, B6)}
-        assert dns.problem == ""
-    assert serving() == {(B, B6)}
-    assert not rig.cut
-    dns.set(A, B, A6, B6)
-    rig.wait(10)
-    assert serving() == {(B, B6)}
-    assert f"no clients at all to {A}, " in dns.problem
+@pytest.mark.parametrize(
+    ("address", "reply", "words"),
+    [
+        ("203.0.113.1", Reply((A6,), 1), "no A record, and its services reach servers only over IPv4"),
+        ("2001:db8::1", Reply((A,), 1), "no AAAA record, and its services reach servers only over IPv6"),
+        ("2001:db8::1", Reply((A, "fe80::1"), 1), "fe80::1 (a link-local address)"),
+        ("2001:db8::1", Reply((A,), 1, lacks_ipv6=True), "the query for AAAA records fails"),
+    ],
+)
+def test_a_name_without_a_record_of_the_needed_version_is_a_problem(address: str, reply: Reply, words: str) -> None:
+    leader = Leader(addresses=[address])
+    assert leader.hear(reply) == []
+    assert words in leader.finding.problem
 
 
-def test_a_node_entry_can_supply_the_ipv6_address(rig: Rig) -> None:
-    entries = f'node = [{{ address = "{A}", address6 = "{A6}" }}, {{ address = "{B}", address6 = "{B6}" }}]\n'
-    dns = Dns(rig, BY_MEMBER.replace("port = 80", DUAL_STACK) + entries, A, B, A6, B6)
-    assert (rig.serving(), dns.problem) == ({A, B}, "")
+def test_neither_ip_version_crowds_the_other_out() -> None:
+    leader, many = Leader(addresses=["203.0.113.1", "2001:db8::1"]), [f"10.0.9.{host}" for host in range(200)]
+    leader.hear(Reply(tuple(many), 1))
+    assert leader.hear(Reply((*many, A6), 1)) == [*many[:127], A6]
 
 
-def test_rotating_replies_with_one_record_of_each_kind_make_no_pair() -> None:
-    leader = Leader(addresses=["2001:db8::1"])
-    replies = cycle([Reply((A, B6), 1), Reply((B, A6), 1)])
-    assert [leader.hear(next(replies)) for _ in range(6)][-1] == [A, B]
-    assert "the replies vary" in leader.finding.problem
-    leader.elect()
-    assert leader.hear(next(replies)) == [A, B]
-
-
-def test_a_failing_aaaa_query_is_a_problem_and_gives_no_other_server_the_old_address() -> None:
-    leader = Leader(addresses=["2001:db8::1"])
+def test_a_failing_aaaa_query_keeps_the_ipv6_servers_and_troubles_only_those_who_need_them() -> None:
+    leader = Leader(addresses=["203.0.113.1", "2001:db8::1"])
     assert leader.hear(Reply((A, A6), 1)) == [A, A6]
     leader.elect()
     for _ in range(5):
         asked_ms = leader.tracker.due_ms
         assert leader.hear(Reply((A,), 3_600, lacks_ipv6=True)) == [A, A6]
-        assert leader.finding.problem.startswith(f"{HOST} keeps its last IPv6 address ({A6}): ")
+        assert leader.finding.problem.startswith(f"{HOST} keeps its last IPv6 addresses ({A6}): ")
         assert leader.tracker.due_ms == asked_ms + RETRY_MAX_MS
-    assert [leader.hear(Reply((B,), 1, lacks_ipv6=True)) for _ in range(3)][-1] == [B]
-    assert leader.hear(Reply((B,), 1)) == [B]
-    assert [leader.hear(Reply((B, B6), 1)) for _ in range(3)][-1] == [B, B6]
-    assert leader.finding.problem == ""
+    assert [leader.hear(Reply((B,), 1, lacks_ipv6=True)) for _ in range(3)][-1] == [B, A6]
+    leader = Leader()
+    assert (leader.hear(Reply((A,), 1, lacks_ipv6=True)), leader.finding.problem) == ([A], "")
+
+
+@both_forms
+def test_a_dual_stack_service_follows_both_kinds_of_record(rig: Rig, file: str) -> None:
+    dns = Dns(rig, file.replace("port = 80", DUAL_STACK), A, A6, ttl_s=1)
+    rig.lb.features.append(MissingMembers(rig.clock))
+    assert (rig.serving(), rig.serving(ipv6_table("web"))) == ({A}, {A6})
+    dns.set(B, B6)
+    for _ in range(40):
+        rig.wait(0.25)
+        assert set() < rig.serving() <= {A, B}
+        assert set() < rig.serving(ipv6_table("web")) <= {A6, B6}
+        assert not rig.lb.local_status().problems
+    assert (rig.serving(), rig.serving(ipv6_table("web"))) == ({B}, {B6})
+    assert not rig.cut
+    rig.answer = lambda address, _: FAILING if address == B6 else PASSING
+    rig.wait(12)
+    assert (rig.serving(), rig.serving(ipv6_table("web"))) == ({B}, set())
+    assert "no healthy member with an IPv6 address" in rig.lb.local_status().problems["ip version"]
+    dns.set(B, A6, B6)
+    rig.wait(8)
+    assert (rig.serving(ipv6_table("web")), rig.lb.local_status().problems) == ({A6}, {})
+
+
+def test_fail_open_counts_each_ip_version_for_itself(rig: Rig) -> None:
+    checked = BY_MEMBER.replace("port = 80", f'{DUAL_STACK}, check = {{ http = "/" }}')
+    Dns(rig, FAIL_OPEN + checked, A, B, A6)
+    rig.answer = lambda address, check: FAILING if check.http and address != B else PASSING
+    rig.wait(20)
+    assert (rig.serving(), rig.serving(ipv6_table("web"))) == ({B}, {A6})
+
+
+def test_a_node_entry_can_say_which_records_belong_to_one_machine(rig: Rig) -> None:
+    entries = f'node = [{{ address = "{A}", address6 = "{A6}" }}, {{ address = "{B}", address6 = "{B6}" }}]\n'
+    dns = Dns(rig, BY_MEMBER.replace("port = 80", DUAL_STACK) + entries, A, A6, B6)
+    assert (rig.serving(), list(rig.dataplane.view.slots), dns.problem) == ({A, B}, ["web"], "")

@@ -11,10 +11,12 @@ from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.services.change import FILE, Change
 from gale.core.services.edits import Edit, edited, find_members, node_removal
 from gale.core.services.failed_members import UNRESOLVED, absent_members
+from gale.core.services.ip_versions import why_clients_are_unserved
 from gale.core.services.keys import InvalidKeyError
 from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer, Server
+from gale.core.state import Answer
+from gale.core.view import ipv6_table
 from tests.unit.core.services.test_services import MAIL, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 
@@ -37,9 +39,8 @@ def cluster(*services: dict[str, Any], node: object = ()) -> Log:
     return log
 
 
-def resolve(log: Log, *servers: str | Server, name: str = HOST) -> Outcome:
-    answer = Answer(tuple(Server(server) if isinstance(server, str) else server for server in servers))
-    outcome = log.put(Resolve(0, {name: answer}))
+def resolve(log: Log, *addresses: str, name: str = HOST) -> Outcome:
+    outcome = log.put(Resolve(0, {name: Answer(addresses)}))
     log.admit()
     return outcome
 
@@ -110,29 +111,37 @@ def test_two_entries_may_lead_to_one_machine() -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_ipv6_addresses_are_used_as_soon_as_a_service_needs_them(form: str) -> None:
+def test_each_record_serves_the_clients_of_its_ip_version(form: str) -> None:
     service, nodes = FORMS[form]
-    log = cluster(service, node=nodes)
-    resolve(log, Server(ONE, "fd00::1"), TWO)
-    assert {node.address6 for node in log.state.view().nodes.values()} == {""}
-    assert not log.set(service | {"addresses": ["2001:db8::1"]}, owner=FILE)
-    log.admit()
-    view = log.state.view()
-    assert [view.nodes[number].address6 for number in view.owners("web")] == ["fd00::1"]
+    log = cluster(service | {"addresses": ["203.0.113.1", "2001:db8::1"]}, node=nodes)
+    resolve(log, ONE, TWO, "fd00::1", "fd00::2")
+    assert (log.serving("web"), log.serving(ipv6_table("web"))) == ([ONE, TWO], ["fd00::1", "fd00::2"])
+    assert log.restored() == log.state
+    edit(log, "drain", "fd00::1")
+    assert log.serving(ipv6_table("web")) == ["fd00::2"]
+    assert log.restored() == log.state
 
 
-def test_a_machine_with_two_names_gets_its_ipv6_address_from_either() -> None:
-    mail = MAIL | {"addresses": ["2001:db8::1"], "nodes": ["dns+mx.example.com"]}
-    log = cluster(WEB, mail, node=[NODE])
-    resolve(log, ONE, TWO)
-    resolve(log, Server(ONE, "fd00::1"), name="mx.example.com")
-    assert log.state.shared.listed[f"pool-{ONE}"].address6 == "fd00::1"
-    assert (log.serving("web"), log.serving("mail")) == ([ONE, TWO], [ONE])
+def test_a_service_gets_only_the_records_that_it_can_reach() -> None:
+    by_name = {"nodes": [f"dns+{HOST}"]}
+    log = cluster(WEB | by_name, MAIL | by_name | {"addresses": ["2001:db8::1"]})
+    resolve(log, ONE, "fd00::1")
+    assert [[member.node for member in service.nodes] for service in log.state.shared.services] == [[ONE], ["fd00::1"]]
+    resolve(log, "fd00::1")
+    unserved = why_clients_are_unserved(log.state, log.state.shared.by_name["web"])
+    assert unserved.startswith("no member of service web has an IPv4 address")
 
 
 def test_the_log_takes_only_valid_answers_for_names_in_use_that_all_versions_know() -> None:
     log = cluster(WEB, node=[NODE])
-    for wrong in (["127.0.0.1"], ["fd00::1"], ["x"], [ONE, ONE], [f"10.2.0.{host}" for host in range(129)]):
+    for wrong in (
+        ["127.0.0.1"],
+        ["fd00:0::1"],
+        ["fe80::1"],
+        ["x"],
+        [ONE, ONE],
+        [f"10.2.0.{host}" for host in range(129)],
+    ):
         assert isinstance(resolve(log, *wrong), Rejected)
     assert resolve(log, ONE, name="unused.example.com") == Applied()
     log.put(Announce(0, B, "", "0.4.0", SharedConfig(), False, False, (A, B, C)))
