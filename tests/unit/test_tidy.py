@@ -34,7 +34,8 @@ def test_every_bpf_file_has_its_licence(texts: dict[str, str]) -> None:
 
 
 def test_the_package_names_the_libraries_inside_re2(texts: dict[str, str]) -> None:
-    assert ("google-re2" in texts["pyproject.toml"]) == ("Abseil" in texts["debian/copyright"])
+    for words in ("Abseil", "Wenzel Jakob", "Redistributions in binary form must reproduce"):
+        assert ("google-re2" in texts["pyproject.toml"]) == (words in texts["debian/copyright"])
 
 
 def test_nothing_is_left_for_later(texts: dict[str, str]) -> None:
