@@ -24,13 +24,17 @@ static __always_inline bool taking_over(__u32 now) {
 }
 
 /*
- * Return the segment's acknowledgement number. A derived flow stores it in `isn`, because this load balancer has not
- * seen the SYN/ACK (floating.c).
+ * Describe what a derived flow knows of its connection. It stores the segment's acknowledgement number in `isn`,
+ * because this load balancer has not seen the SYN/ACK (floating.c).
  */
-static __always_inline __be32 acknowledged(const struct packet *packet) {
+static __always_inline void describe_derived_flow(struct new_flow *new_flow, const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
 
-    return (void *)(tcp + 1) <= packet->end ? tcp->ack_seq : 0;
+    new_flow->flags = packet->tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
+    if ((void *)(tcp + 1) > packet->end)
+        return;
+    new_flow->path.isn = tcp->ack_seq;
+    new_flow->expected = (struct sequences){bpf_ntohl(tcp->seq), bpf_ntohl(tcp->ack_seq)};
 }
 
 /*
@@ -146,10 +150,8 @@ long nat_choose(struct call call) {
         return finish_send(failure, &packet, meta);
 
     describe_flow(new_flow, meta, listener, node, routed, version);
-    if (WITH_FLOATING && packet.verdict == DERIVED) {
-        new_flow->flags = packet.tcp_flags & TCP_FIN ? CLIENT_FIN : 0;
-        new_flow->path.isn = acknowledged(&packet);
-    }
+    if (WITH_FLOATING && packet.verdict == DERIVED)
+        describe_derived_flow(new_flow, &packet);
     learn_return_route(&new_flow->path, &packet);
     return UNDECIDED;
 }
@@ -267,6 +269,11 @@ long insert_both(struct new_flow *new_flow) {
             CALL(delete_flow, path);
         __builtin_memcpy(path, &new_flow->path, __builtin_offsetof(struct return_path, word));
     }
+
+    struct sequences *expected = !DRY_RUN && is_unconfirmed_derived(path, new_flow->flags) ? sequences_of(path) : NULL;
+
+    if (expected)
+        *expected = new_flow->expected;
 
     bool entered = CALL(insert_new_flow, new_flow);
 

@@ -104,9 +104,10 @@ static __always_inline void track_reply(const struct packet *packet, const struc
     } else if (unlikely(may_revive(word)) && packet->tcp_flags & TCP_ACK) {
         word = clear_flags(&reply->path->word, word, ENDED);
         CALL(revive_flow, reply->path);
-    } else if (WITH_FLOATING && !(word & ANSWERED) && packet->protocol == IPPROTO_TCP &&
-               confirms_derived_flow(packet, reply->path) && !uses_proxy_protocol(listener_at(reply->listener))) {
-        new_flags |= ANSWERED | ESTABLISHED;
+    } else if (!packet->on_fast_path && is_unconfirmed_derived(reply->path, word) &&
+               packet->fragment != NON_FIRST_FRAGMENT) {
+        /* derived_flows.c has checked the segment. With the PROXY protocol, only an ACK of data establishes a flow. */
+        new_flags |= uses_proxy_protocol(listener_at(reply->listener)) ? ANSWERED : ANSWERED | ESTABLISHED;
     }
     if (packet->tcp_flags & TCP_FIN)
         new_flags |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
@@ -207,6 +208,8 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
         uses_proxy_protocol(listener))
         return UNDECIDED; /* proxy_protocol_return.c has to see the segment first. */
+    if (packet->on_fast_path && is_unconfirmed_derived(reply.path, reply.word))
+        return UNDECIDED; /* derived_flows.c has to see the segment first. */
     if (packet->on_fast_path && unlikely(listener->options & LOGGED))
         return UNDECIDED; /* connection_log.c has to see the packet. */
     if (ttl_of(packet, version) <= 1)

@@ -63,6 +63,9 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
         CALL_ON(proxy_raise_quoted, skb, &meta);
         return CALL_ON(nat_error_to_client, skb, &meta);
     }
+    verdict = guard_derived_flow(skb, &meta);
+    if (verdict != UNDECIDED)
+        return verdict;
     if (meta.fragment == FIRST_FRAGMENT)
         CALL_ON(remember_reply_fragment, skb, &meta);
     verdict = proxy_to_client(skb, &meta);

@@ -60,7 +60,8 @@
     VERDICT(PROXY_REPEATED, REPLY, "l4: the node is missing the PROXY header, so it is sent again")                    \
     VERDICT(PROXY_AWAITED, DROP, "l4: the node does not have the PROXY header yet; TCP will retransmit")               \
     VERDICT(PROXY_REFUSED, DROP, "l4: a client's segment or fragment could have replaced the PROXY header")            \
-    VERDICT(ADDRESS_CLAIMED, DROP, "another machine sent ARP from a floating address; gale has recorded the claim")
+    VERDICT(ADDRESS_CLAIMED, DROP, "another machine sent ARP from a floating address; gale has recorded the claim")    \
+    VERDICT(WRONG_CONNECTION, REDIRECT, "l4: a rebuilt flow reached another connection, so its client is reset")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

@@ -76,7 +76,7 @@ ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
 IN, OUT = (
     ("forwarded", "opened", "derived", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
-    ("returned", "error_returned", "retry_asked"),
+    ("returned", "error_returned", "retry_asked", "wrong_connection"),
 )
 
 VERIFIED = b"""

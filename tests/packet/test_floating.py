@@ -4,6 +4,7 @@ import struct
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptDstLLAddr, ICMPv6NDOptSrcLLAddr, IPv6
@@ -211,7 +212,7 @@ def to_source(frame: Packet, source: str) -> Packet:
     return frame
 
 
-def from_node(builder: FrameBuilder, flags: str = "A", **more: int) -> Packet:
+def from_node(builder: FrameBuilder, flags: str = "A", **more: Any) -> Packet:
     return builder.from_node(flags, to=SOURCE if builder.version == 4 else SOURCE6, **more)
 
 
@@ -220,12 +221,23 @@ def test_a_derived_flow_is_established_by_its_nodes_reply(balancer: Floating, bu
     derived(balancer, builder)
     (flow,) = balancer.returns.entries()
     assert (flow.source_port, "established" in flow.flags) == (SPORT, False)
-    assert balancer.private(from_node(builder, seq=7000 + (1 << 30))).verdict == "returned"
+    assert balancer.private(from_node(builder, seq=7000 + (1 << 30), payload=b"secret")).verdict == "flow_awaited"
     assert "established" not in balancer.returns.entries()[0].flags, "that is no reply to the client"
     balancer.private(from_node(builder, seq=7000)).must_be("returned", builder.to_client("A", seq=7000))
     assert "established" in balancer.returns.entries()[0].flags
     assert balancer.public(builder.from_client()).verdict == "forwarded"
     assert "established" in balancer.flows.entries()[0].flags
+
+
+@both_versions
+@pytest.mark.parametrize(("flags", "seq", "ack"), [("A", 1 << 30, 5), ("A", 7000, 1 << 30), ("FA", 1 << 31, 1 << 31)])
+def test_a_derived_flow_that_reaches_another_connection_resets_its_client(
+    balancer: Floating, builder: FrameBuilder, flags: str, seq: int, ack: int
+) -> None:
+    derived(balancer, builder)
+    reset = builder.to_client("R", seq=7000, ack=0)
+    balancer.private(from_node(builder, flags, seq=seq, ack=ack)).must_be("wrong_connection", reset)
+    assert (balancer.flows.entries(), balancer.returns.entries()) == ([], []), "the port is left to its owner"
 
 
 @both_versions

@@ -22,7 +22,7 @@ from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests import timeouts
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, started, verdicts_since
-from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -223,6 +223,47 @@ def test_a_flow_that_is_killed_is_not_derived_again(
         for end in (client, node):
             with pytest.raises(ConnectionResetError):
                 end.recv(1)
+
+
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@pytest.mark.parametrize("is_closed", [True, False], ids=["TIME-WAIT", "open"])
+def test_a_client_is_reset_if_its_flow_is_derived_onto_the_port_of_another(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str, is_closed: bool
+) -> None:
+    """Two clients use the same port, so the later one gets a random SNAT port. The next holder cannot know that."""
+    net = pair.first
+    own, neighbour = (CLIENT6, "2001:db8:1::8") if ":" in address else (CLIENT, "198.51.100.8")
+    net.ip(net.client, "address", "add", neighbour, "dev", "eth0", *(["nodad"] if ":" in address else []))
+    with ExitStack() as stack:
+        stack.callback(
+            net.ip, net.client, "address", "del", f"{neighbour}/{128 if ':' in address else 32}", "dev", "eth0"
+        )
+        listening = stack.enter_context(net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
+
+        def connect_from(source: str, port: int) -> tuple[socket.socket, socket.socket]:
+            with namespace(net.client):
+                client = stack.enter_context(socket.create_connection((address, WEB), WAIT_S, (source, port)))
+            node = stack.enter_context(listening.accept()[0])
+            node.settimeout(WAIT_S)
+            assert_alive(client, node)
+            return client, node
+
+        owner, owners_node = connect_from(own, 0)
+        port = owner.getsockname()[1]
+        latecomer, _ = connect_from(neighbour, port)
+        if is_closed:
+            owners_node.close()
+            assert owner.recv(1) == b""
+            owner.close()
+            eventually(lambda: "TIME-WAIT" in run("ip", "netns", "exec", net.node, "ss", "-Htan", f"dport = :{port}"))
+        before = second.verdicts()
+        moves(pair, first, second)
+        latecomer.sendall(b"hello")
+        with pytest.raises(ConnectionResetError):
+            latecomer.recv(1)
+        assert verdicts_since(second, before)["wrong_connection"]
+        if not is_closed:
+            assert_alive(owner, owners_node)
 
 
 def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:

@@ -55,6 +55,7 @@ PARTS = (
     "proxy_protocol.c",
     "proxy_protocol_return.c",
     "retry.c",
+    "derived_flows.c",
     "host_traffic.c",
     "nat_fast.c",
     "kill.c",

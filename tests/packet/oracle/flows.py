@@ -126,18 +126,24 @@ class Flow:
             fits = _near(segment.seq, following) or bool(flags & ACK and _near(segment.ack, awaited))
             return fits or not (self.established and any(self.numbers))
         self._record(segment)
-        if not self.answered and self.isn and (segment.seq - self.isn + (1 << 22)) % NUMBERS < 1 << 23:
-            # This continues from what the client of a derived flow acknowledged.
+        if not self.answered and self.isn:  # The node has confirmed a derived flow.
             self.answered = self.established = True
         return False
+
+    def is_of_other_connection(self, segment: Segment | None) -> bool:
+        """Return whether the flow is derived, and a node's segment does not continue what its client has sent."""
+        if segment is None or segment.flags & (SYN | RST) or self.answered or not self.isn:
+            return False
+        acknowledges = not self.numbers[0] or _near(segment.ack, self.numbers[0], 1 << 26)
+        return not (acknowledges and _near(segment.seq, self.isn, 1 << 22))
 
     def _record(self, segment: Segment) -> None:
         if segment.flags & (ACK | RST) == ACK:
             self.numbers = segment.ack, (segment.seq + segment.length) % NUMBERS
 
 
-def _near(number: int, other: int) -> bool:
-    return (number - other + NEAR) % NUMBERS < 2 * NEAR
+def _near(number: int, other: int, distance: int = NEAR) -> bool:
+    return (number - other + distance) % NUMBERS < 2 * distance
 
 
 class Flows:

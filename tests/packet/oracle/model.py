@@ -389,6 +389,7 @@ class Model:
         flow.return_routes.append(_return_route(frame, packet))
         if verdict == "derived":
             flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
+            flow.numbers = (packet.sequence, flow.isn) if flow.isn else (0, 0)
         if complaint := self.flows.open(flow, ran):
             return complaint
         flow.track(Segment.of(frame, packet), True, ran)
@@ -467,10 +468,16 @@ class Model:
             return unexpected, frame
         if packet.ttl <= 1:
             return "ttl_expired", frame
+        segment, verdict = Segment.of(frame, packet), "returned"
+        if segment and flow.is_of_other_connection(segment):
+            if packet.fragment or segment.length != bool(segment.flags & FIN):
+                return "flow_awaited", frame
+            verdict, frame = "wrong_connection", build.as_reset(frame, packet, flow.isn)
+            self.flows.forget(flow)
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
-        segment = Segment.of(frame, packet)
-        if retried := self.retries.follows(flow, frame, packet):
+        if self.retries.follows(flow, frame, packet):
+            verdict = "retry_asked"
             self.flows.forget(flow)
             frame = as_unexpected_ack(frame, packet)
         flow.track(segment, False, ran)
@@ -486,7 +493,7 @@ class Model:
             if isinstance(sent, str):
                 return sent
             numbered.append(sent[1])
-        return "retry_asked" if retried else "returned", _nearest(numbered, flow, got)
+        return verdict, _nearest(numbered, flow, got)
 
     def _with_fragment_id(self, frame: bytes, packet: Packet, result: Result | str, got: Result) -> Result | str:
         """Give an expected fragment the ID that the program chose.
