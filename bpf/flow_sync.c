@@ -76,6 +76,15 @@ static __always_inline bool is_held(const struct listener *listener, __u32 sourc
 }
 
 /*
+ * Return true for an open flow of a routed address that was neither exported nor imported. It is exported even if its
+ * SNAT address has moved on, as it does when gale-lb stalls, because the routed build cannot derive flows.
+ */
+static __always_inline bool is_known_only_here(const struct listener *listener, __u32 source_number, __u64 word) {
+    return WITH_ROUTED && !(word & (EXPORTED_ESTABLISHED | ENDED)) &&
+           floating_of(listener, source_number) != NOT_FLOATING;
+}
+
+/*
  * Return 0 if a flow does not need to be exported. Otherwise return the state word that it should have afterwards. With
  * `all`, every open flow is exported, and its word does not change.
  */
@@ -132,7 +141,10 @@ long export_flow(struct export_step *export) {
     __u32 number = flow->node;
     const struct node *node = nodes.lookup(&number);
 
-    if (!listener || !node || node->birth != word_generation(word) || !is_held(listener, FLOW_SOURCE(flow)))
+    if (!listener || !node || node->birth != word_generation(word))
+        return false;
+    if (!is_held(listener, FLOW_SOURCE(flow)) &&
+        (export->all || !is_known_only_here(listener, FLOW_SOURCE(flow), word)))
         return false;
 
     __u64 updated = word_after_export(word, listener->protocol, flow->listener, export->now, export->all);
@@ -269,8 +281,9 @@ static __always_inline bool insert_imported(const struct return_path *remote, __
         return true;
     }
 
-    /* The holder of the address is the authority on which flow owns a port. */
-    bool same_port = is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol);
+    /* The address's holder decides which flow owns a port. A routed flow may also come from a former holder. */
+    bool same_port = is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol) &&
+                     !(WITH_ROUTED && is_held(listener_at(remote->listener), FLOW_SOURCE(remote)));
 
     if (!(same_port || rank_of_path(path, remote, word, now) || is_stale(path->listener, FLOW_SOURCE(path), remote)) ||
         !lock_entry(&path->word, word))

@@ -120,6 +120,32 @@ def test_replies_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder
     )
 
 
+@every_builder
+def test_a_flow_is_sent_even_if_its_source_has_moved_first(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
+    """That happens when gale-lb stalls for longer than its lease lasts, while its kernel keeps opening flows."""
+    first, second = pair
+    establish(first, builder, source(0, builder))
+    first.hold()
+    second.hold(0, 1)
+    assert [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries] == [0]
+    reply = builder.from_node("A", to=source(0, builder), dport=SPORT, seq=10, ack=2)
+    assert second.private(reply).verdict == "returned"
+    assert not any(part.entries for part in (*first.sharing.changes(), *first.sharing.everything()))
+
+
+def test_a_late_flow_does_not_take_the_port_of_one_on_the_new_holder(pair: tuple[Routed, Routed]) -> None:
+    first, second = pair
+    establish(first, TCP4, source(0, TCP4))
+    first.hold()
+    second.hold(1)
+    other = "198.51.100.8"
+    assert second.public(TCP4.from_client("S", seq=1, client=other)).verdict == "opened"
+    second.private(TCP4.from_node("SA", to=source(0, TCP4), dport=SPORT, seq=9, ack=2))
+    second.public(TCP4.from_client("A", seq=2, ack=10, client=other))
+    assert [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries] == [1]
+    assert [flow.client for flow in second.returns.entries()] == [other]
+
+
 def test_a_flow_is_counted_where_its_replies_arrive(pair: tuple[Routed, Routed]) -> None:
     def counted() -> list[int]:
         counts = []
