@@ -75,6 +75,7 @@ class LocalStatus:
     conditions: tuple[Condition, ...] = ()  # This is everything that is wrong or not ready yet.
     # For each service whose new flows get no reply, this is the likely cause.
     unanswered: Mapping[str, str] = field(default_factory=dict)
+    flooded: tuple[str, ...] = ()  # These services are under a SYN flood, which gale answers with cookies.
     # Outlier detection has ejected the members with these numbers, for these reasons.
     refusing: tuple[tuple[int, str], ...] = ()
     repairs: int = 0  # This counts the differences that were repaired in the kernel.
@@ -240,6 +241,7 @@ SHARED_FLOW_SIZE = 32
 SHARED_ROUTE_SIZE = 16
 SHARED_PINNED_SIZE = 64
 SHARED_COOKIE_SIZE = 16
+SHARED_SPLICE_SIZE = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +258,8 @@ class SharedFlows:
     ways: bytes = b""
     # These are possible SYN cookies (bpf/syn_cookies.c) of SHARED_COOKIE_SIZE bytes. Versions before 0.5.0 send none.
     cookies: bytes = b""
+    # Each entry of a spliced connection has a struct splice (bpf/splice.h) of SHARED_SPLICE_SIZE bytes here.
+    splices: bytes = b""
 
     @property
     def count(self) -> int:

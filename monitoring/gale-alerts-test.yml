@@ -206,6 +206,16 @@ tests:
           - { labels: '{alertname="GaleServiceUnanswered"}', value: 1 }
           - { labels: '{alertname="GaleServiceSeemsUnanswered"}', value: 1 }
 
+  - name: one service has a short SYN flood, and another a long one
+    interval: 30s
+    input_series:
+      - { series: 'gale_service_syn_flood{job="gale",instance="a",service="mail"}', values: "_ 1 stale" }
+      - { series: 'gale_service_syn_flood{job="gale",instance="a",service="web"}', values: "_ 1x10" }
+    promql_expr_test:
+      - expr: count by (alertname, service) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{alertname="GaleSynFlood",service="web"}', value: 1 }]
+
   - name: another program changes the kernel's maps once
     interval: 30s
     input_series:

@@ -107,6 +107,17 @@ groups:
             Port scans and forged packets look the same while the service has no real clients. Try the service from a
             client.
 
+      - alert: GaleSynFlood
+        expr: gale_service_syn_flood == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/SECURITY.md#syn-floods
+          summary: "The service {{ $labels.service }} is under a SYN flood at {{ $labels.instance }}"
+          description: >-
+            gale answers handshakes with SYN cookies, so the forged SYNs reach no server. Watch the load of the load
+            balancer's processors and of its link.
+
       - alert: GaleHalfOfNodesOut
         expr: >-
           max by (job) (sum by (job, instance) (gale_nodes{phase=~"failed|banned"}))

@@ -46,6 +46,7 @@ from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN
 from gale.core.services.shared_ports import waiting_warnings
+from gale.core.services.speaks_first import cookie_warning
 from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 
@@ -358,6 +359,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
             *_unserved_warnings(shared, reserved),
             *default_service_warnings(tables, shared),
             *waiting_warnings(shared),
+            *filter(None, map(cookie_warning, shared.services)),
         ),
         own={
             **own_keys(file),

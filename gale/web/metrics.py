@@ -91,6 +91,7 @@ MEMBER_FAILED = Family(
     ("service", "member", "reason"),
 )
 UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
+FLOODED = Family("gale_service_syn_flood", "1 while gale answers a SYN flood with cookies.", ("service",))
 PACKETS = Family("gale_packets_total", "Packets by verdict and by the resulting action.", ("verdict", "action"))
 DIRECTION = ("direction",)
 SERVICE_PACKETS = Family(
@@ -185,6 +186,7 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     problems = local.problems
     yield PROBLEM, [((code,), code in problems) for code in sorted({*PROBLEM_CODES, *problems})]
     yield UNANSWERED, [(labels, 1) for labels in sorted(local.unanswered.items())]
+    yield FLOODED, [((service,), 1) for service in local.flooded]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)
     yield ATTACHED, [((interface, how), 1) for interface, how in sorted(local.attachments.items())]

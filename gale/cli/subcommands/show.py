@@ -135,6 +135,8 @@ def _mode(service: Plain) -> str:
         text += f", idle_timeout {duration_text(service['idle_timeout_ms'])}"
     if service["on_recovery"] == RESET:
         text += ", on_recovery reset"
+    if service["syn_cookies"] not in ("", "off"):
+        text += f", syn_cookies {service['syn_cookies']}"
     if service["log"]:
         text += ", log"
     return text

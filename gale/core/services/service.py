@@ -218,6 +218,8 @@ class Service:
     drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
     # The service gets only the connections whose TLS server name matches one of these, so it can share its port.
     server_names: tuple[str, ...] = key(read_server_names, (), since=(0, 5))
+    # gale answers TCP handshakes itself, with "auto" only during a SYN flood. With `server_names` it always does.
+    syn_cookies: str = key(one_of("auto", "always", "off"), "off", since=(0, 5))
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
@@ -259,6 +261,10 @@ class Service:
             require("udp" not in self.protocols, "proxy_protocol", True, "is for TCP: give UDP a service of its own")
         if self.log:
             require(self.mode == "l4", "log", True, f"{self.mode} does not track connections: use mode l4")
+        if self.syn_cookies != "off":
+            rule = f"in {self.mode} nodes answer clients directly: set net.ipv4.tcp_syncookies on them, or use mode l4"
+            require(self.mode == "l4", "syn_cookies", self.syn_cookies, rule)
+            require("tcp" in self.protocols, "syn_cookies", self.syn_cookies, "UDP has no handshake: leave it out")
         if self.server_names:
             rule = f"in {self.mode} the node is chosen before the client sends a name: use mode l4"
             require(self.mode == "l4", "server_names", None, rule)

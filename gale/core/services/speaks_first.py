@@ -24,5 +24,15 @@ def speaks_first(service: Service) -> bool | None:
     return False if service.port in CLIENT_FIRST_PORTS and not service.ports else None
 
 
+def cookie_warning(service: Service | None) -> str:
+    """Return a warning if a service always uses SYN cookies although its server seems to speak first."""
+    if service is None or service.syn_cookies != "always" or not speaks_first(service):
+        return ""
+    return (
+        f'service {service.name}: its server seems to speak first, so with syn_cookies = "always" a client whose last'
+        ' packet of the handshake is lost waits for ever: use "auto" or "off"'
+    )
+
+
 def _expects_greeting(check: Check) -> bool:
     return bool(check.tcp) and not check.dialogue[0].data

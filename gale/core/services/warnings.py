@@ -9,6 +9,7 @@ from gale.core.services.edits import join_some
 from gale.core.services.hostnames import DNS_PREFIX
 from gale.core.services.ports import ranges
 from gale.core.services.service import Service, is_address
+from gale.core.services.speaks_first import cookie_warning
 from gale.core.shared_config import SharedConfig, table_of
 from gale.core.state import ClusterState, NodeInfo, Phase
 from gale.core.steps import Steps
@@ -55,6 +56,8 @@ def losses(state: ClusterState, after: SharedConfig, replaces: bool = False) -> 
             lines += _lost_keys(old, new) if replaces else ()
         yield
     for new in after.services:
+        if (warning := cookie_warning(new)) and not cookie_warning(before.by_name.get(new.name)):
+            lines.append(warning)
         known = before.by_name[new.name].by_node if new.name in before.by_name else {}
         for name in (name for name in new.by_node if name not in known and not is_address(name)):
             if name not in new_nodes.by_name and name not in state.nodes and not after.hostname_of(name):

@@ -89,6 +89,8 @@ def explanation_message(
         message.meaning += f"; the service's check is {service.check}"
     if service is not None and service.log and answer.verdict in ("opened", "forwarded", "returned"):
         message.meaning += "; the connection is logged"
+    if service and service.syn_cookies == "auto" and answer.verdict == "opened" and question.protocol == "tcp":
+        message.meaning += "; during a SYN flood, gale would answer with a SYN cookie first"
     for header in answer.headers:
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)

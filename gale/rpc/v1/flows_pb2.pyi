@@ -780,6 +780,7 @@ class FlowBatch(_message.Message):
     STRAYS_FIELD_NUMBER: _builtins.int
     WAYS_FIELD_NUMBER: _builtins.int
     COOKIES_FIELD_NUMBER: _builtins.int
+    SPLICES_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """Each entry has 32 bytes."""
     complete: _builtins.bool
@@ -795,6 +796,10 @@ class FlowBatch(_message.Message):
     cookies: _builtins.bytes
     """These are possible SYN cookies of services that use the PROXY protocol. Each has 16 bytes, as struct cookie in
     bpf/syn_cookies.h.
+    """
+    splices: _builtins.bytes
+    """These translate connections whose handshake gale has answered. Each has 16 bytes, as struct splice in bpf/splice.h.
+    There is one for each entry whose listener number has its highest bit set, in the same order.
     """
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
@@ -816,10 +821,11 @@ class FlowBatch(_message.Message):
         strays: _builtins.bytes = ...,
         ways: _builtins.bytes = ...,
         cookies: _builtins.bytes = ...,
+        splices: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -837,6 +843,9 @@ class FlowListener(_message.Message):
     address: _builtins.str
     port: _builtins.int
     protocol: _builtins.str
+    """This is "tcp" or "udp". For entries with a splice it is "spliced", and for a service with server names it is
+    "spliced:" and the service's name. Versions before 0.5.0 have no such listeners, and so ignore those entries.
+    """
     def __init__(
         self,
         *,
