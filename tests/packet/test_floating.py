@@ -258,6 +258,22 @@ def test_only_segments_that_continue_a_connection_derive_a_flow(balancer: Floati
     assert balancer.public(builder.from_client("A", sport=9)).verdict == "no_flow"
 
 
+def test_a_lease_that_is_renewed_late_does_not_count_as_a_move(balancer: Floating) -> None:
+    """A move would make the idle time of all connections start again."""
+
+    def since_after_a_lapse(other_holder: int) -> int:
+        balancer.addresses.serve(0, time.monotonic_ns() // 1_000_000 - 1)
+        balancer.table("holders").update(1, other_holder)
+        balancer.addresses.serve(0, FOR_EVER_MS)
+        return int(balancer.table("leases")[1].since)
+
+    balancer.addresses.serve(0, FOR_EVER_MS)
+    arrived = balancer.table("leases")[1].since
+    assert since_after_a_lapse(other_holder=0) == arrived
+    assert since_after_a_lapse(other_holder=1) > arrived
+    balancer.addresses.serve(0, 0)
+
+
 @both_versions
 def test_node_packets_for_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
     packet = from_node(builder)

@@ -22,6 +22,7 @@ from gale.dataplane.address import canonical, packed, unpacked
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows.entry_state import flags, flags_of
+from gale.dataplane.flows.live_tables import GRACE_NS
 from gale.dataplane.flows.sources import numbers_of
 from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.listeners import Directory
@@ -105,7 +106,8 @@ class AddressAnnouncer:
         if is_held and not was_held:
             self._read_claims()  # Claims from before this moment are not a conflict.
             self._scheduler.hold(number, now_ns // _NS_PER_MS)
-            self._since_ns[number] = now_ns
+            if not self._has_only_lapsed(number, now_ns):
+                self._since_ns[number] = now_ns
             self._maps["holders"].update(number + 1, 0)
             self._search_active_addresses()
         self._maps["leases"].update(number + 1, _LEASE.pack(until_ns, self._since_ns[number]))
@@ -113,6 +115,13 @@ class AddressAnnouncer:
         if is_held != was_held:
             self._write_routing()
             self._turn()
+
+    def _has_only_lapsed(self, number: int, now_ns: int) -> bool:
+        """Return whether the packet path has served an address throughout, because its lease was only renewed late."""
+        until_ns = self._until_ns[number]
+        return (
+            bool(until_ns) and now_ns < until_ns + GRACE_NS and not any(self._maps["holders"].lookup(number + 1) or b"")
+        )
 
     def set_ranged_addresses(self, ranged: Mapping[str, int]) -> None:
         """Answer for these addresses inside ranges (see DataplaneSettings.ranged). Raises DataplaneError."""

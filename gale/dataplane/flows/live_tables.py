@@ -32,7 +32,7 @@ _CHOICE = struct.Struct("=QIHH")
 """This names one flow for bpf/kill.c: its state word, its index, its ending, and a field for the result."""
 _FRAME_HEAD = bytes(14)
 _ADDRESS = 16  # bytes
-_GRACE_NS = 2_000_000_000
+GRACE_NS = 2_000_000_000
 """This is LEASE_GRACE of bpf/floating.c."""
 _LEASE_END = struct.Struct("=Q")
 """A value of the map `leases` begins with the end of the lease, in nanoseconds of the monotonic clock."""
@@ -154,7 +154,7 @@ class FlowTables:
         if receives_traffic(floating, leases):
             return True
         until_ns = leases[floating].until if leases else 0
-        is_recent = bool(until_ns) and time.monotonic_ns() < until_ns + _GRACE_NS
+        is_recent = bool(until_ns) and time.monotonic_ns() < until_ns + GRACE_NS
         return is_recent and not any(self.program.maps["holders"].lookup(floating) or b"")
 
     @cached_property
