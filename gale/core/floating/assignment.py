@@ -111,16 +111,25 @@ def _replace_holder(
     silent_ms = readiness.ended_ms[address.name]
     if floating.holder in eligible and address.name not in readiness.withheld:
         return None  # The holder is back, and gets the next lease.
-    if (
-        not floating.holder
-        and silent_ms < STARTUP_GRACE_MS
-        and eligible != _eligible_holders(state, address, state.voters())
-    ):
-        return None
-    if not eligible:
+    if not eligible or (not floating.holder and _awaits_others(state, address, eligible, readiness)):
         return None
     cause = readiness.ineligible.get(floating.holder, f"silent for {silent_ms} ms") if floating.holder else "it is new"
     return floating.to if floating.to in eligible else _choose_holder(state, address, floating, eligible), cause
+
+
+def _awaits_others(
+    state: ClusterState, address: FloatingAddress, eligible: set[str], readiness: LoadBalancerReadiness
+) -> bool:
+    """Return whether a new address waits for more load balancers than these eligible ones.
+
+    In a new cluster, all of them first load programs with the shared secret, which can take longer than the grace
+    period. So for those that are running, the period begins only when the first one is eligible.
+    """
+    missing = _eligible_holders(state, address, state.voters()) - eligible
+    waited_ms = readiness.ended_ms[address.name]
+    if any(state.load_balancers[load_balancer].alive for load_balancer in missing):
+        waited_ms = min(waited_ms, max(readiness.eligible_ms[load_balancer] for load_balancer in eligible))
+    return bool(missing) and waited_ms < STARTUP_GRACE_MS
 
 
 def _planned_move(

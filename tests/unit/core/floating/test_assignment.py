@@ -17,6 +17,7 @@ from gale.core.commands import (
     Proposal,
     ProposalId,
     Release,
+    SetAlive,
     ShareSecret,
 )
 from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness, next_assignment
@@ -162,13 +163,19 @@ def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
 
 def test_new_addresses_wait_for_load_balancers_that_start() -> None:
     log = Log()
-    assert log.decide(LoadBalancerReadiness(eligible(B), ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
-    assert log.decide(LoadBalancerReadiness(eligible(B), ended_ms={ONE.name: STARTUP_GRACE_MS})) == (
-        ONE.name,
-        B,
-        True,
-        "it is new",
-    )
+    only_b = eligible(B, ms=STARTUP_GRACE_MS)
+    assert log.decide(LoadBalancerReadiness(only_b, ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
+    waited = LoadBalancerReadiness(only_b, ended_ms={ONE.name: STARTUP_GRACE_MS})
+    assert log.decide(waited) == (ONE.name, B, True, "it is new")
+
+
+def test_the_first_load_balancer_to_finish_a_slow_start_does_not_get_all_addresses() -> None:
+    log = Log()
+    first = LoadBalancerReadiness(eligible(B, ms=STARTUP_GRACE_MS - 1), ended_ms={ONE.name: 3 * STARTUP_GRACE_MS})
+    assert log.decide(first) is None
+    for dead in (A, C):
+        log.put(SetAlive(0, dead, False))
+    assert log.decide(first) == (ONE.name, B, True, "it is new"), "nobody is left to wait for"
 
 
 def test_an_address_leaves_a_silent_holder_and_no_other() -> None:
