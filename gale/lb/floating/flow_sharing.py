@@ -54,6 +54,7 @@ class FlowExchange:
         self._received = self._not_adopted = 0
         # Flows of these listeners arrived before the local maps had the listeners.
         self._early = set[tuple[str, int, str]]()
+        self._filled: FlowSharing | None = None  # The receivers have sent all their flows to these tables.
         self._state, self._held = ClusterState(), frozenset[str]()
 
     def step(self, state: ClusterState, held: Set[str], serves: bool) -> None:
@@ -77,6 +78,9 @@ class FlowExchange:
         # Reconnect when the maps get a listener whose flows came too early. A new connection starts with all flows.
         sharing = self._sharing()
         reconnects = sharing and self._early and not self._early.isdisjoint(sharing.destinations())
+        # New programs may have copied the flow tables, and then lack the flows that arrived at the end of the takeover.
+        if sharing is not self._filled:
+            reconnects, self._filled = True, sharing
         if reconnects:
             self._early.clear()
         for address, receiver in tuple(self._receivers.items()):

@@ -1,10 +1,12 @@
 """Tests flow synchronisation: when a load balancer has received enough, and in which order flows are sent."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
+from gale.clock import SystemClock
 from gale.core.floating.flow_sharing import (
     INITIAL_SYNC_TIMEOUT_MS,
     SyncProgress,
@@ -17,8 +19,10 @@ from gale.core.state import ClusterState, LoadBalancer
 from gale.lb.floating import flow_sender
 from gale.lb.floating.flow_receiver import PINNED_PER_PART, split_batch
 from gale.lb.floating.flow_sender import PeerQueue
+from gale.lb.floating.flow_sharing import FlowExchange
 from gale.types import SHARED_FLOW_SIZE, SHARED_PINNED_SIZE, SharedFlows
 from tests.fakes import MemorySharing
+from tests.timeouts import eventually
 
 A, B, ME = "192.168.1.2:9090", "192.168.1.3:9090", "192.168.1.4:9090"
 IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE, SyncProgress.SILENT
@@ -53,6 +57,21 @@ def test_flows_are_received_from_every_load_balancer_that_may_hold_an_address() 
 
     load_balancers = {A: known(A), B: known(B, alive=False), "C": known("C", SharedConfig()), ME: known(ME)}
     assert flow_sync_peers(ClusterState(load_balancers=load_balancers), ME) == {A: f"api of {A}"}
+
+
+async def test_all_flows_are_received_again_after_the_programs_are_replaced() -> None:
+    """The last flows before the switch go to the tables of the old programs, after those have been copied."""
+    shared = SharedConfig(floating=(FloatingAddress(("203.0.113.10",), ("192.168.1.110",)),))
+    state = ClusterState(load_balancers={A: LoadBalancer(A, "api of A", "0.3.0", shared, True)})
+    holders_flows, tables = MemorySharing(), [MemorySharing()]
+    holders_flows.open(7)
+    holder = FlowExchange(A, lambda: holders_flows, lambda: (), SystemClock())
+    follower = FlowExchange(ME, lambda: tables[-1], lambda: (), SystemClock(), lambda api: holder.stream(ME))
+    with closing(holder), closing(follower):
+        for _ in range(2):
+            follower.step(state, set(), serves=False)
+            await eventually(lambda: 7 in tables[-1].adopted)
+            tables.append(MemorySharing())
 
 
 def test_polling_for_changes_takes_at_most_three_percent_of_a_cpu() -> None:
