@@ -273,7 +273,7 @@ def assign_numbers(
     listeners: Iterable[Listener],
     services: tuple[str, ...],
     old: Directory = _EMPTY,
-    used: Collection[int] = (),
+    used: Container[int] = (),
     now: int = 0,
     learning: int = 0,
     floating: Mapping[str, tuple[int, str]] = _NOT_FLOATING,

@@ -9,6 +9,7 @@
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cached_property
 
 import structlog
 
@@ -67,7 +68,7 @@ class HotRestart:
             settings.listeners,
             listeners.number_services(settings.by_service, before),
             before,
-            _listeners_in_use(flows),
+            _ListenersInUse(flows),
             self._numbered_at,
             learning,
             settings.floating_numbers,
@@ -348,11 +349,23 @@ def _loaded(
     return program
 
 
-def _listeners_in_use(tables: list[BpfMap]) -> set[int]:
-    """Return the listener numbers that flow entries refer to. Ended flows count too, since a packet may match one."""
-    numbers: set[int] = set()
-    for table in tables:
-        column = table.mapped().column("listener")
-        for begin in range(0, len(column), _SLICE):  # Slices let other threads run in between.
-            numbers.update(column[begin : begin + _SLICE].tolist())
-    return numbers
+class _ListenersInUse:
+    """These are the listener numbers that flow entries refer to. Ended flows count too, since a packet may match one.
+
+    The tables are read only if the listeners have changed, because the event loop hardly runs in the meantime.
+    """
+
+    def __init__(self, tables: list[BpfMap]) -> None:
+        self._tables = tables
+
+    def __contains__(self, number: object) -> bool:
+        return number in self._numbers
+
+    @cached_property
+    def _numbers(self) -> set[int]:
+        numbers: set[int] = set()
+        for table in self._tables:
+            column = table.mapped().column("listener")
+            for begin in range(0, len(column), _SLICE):  # Slices let other threads run in between.
+                numbers.update(column[begin : begin + _SLICE].tolist())
+        return numbers
