@@ -21,6 +21,7 @@ from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab import netns
 from gale.lab.cluster import Lab
+from gale.net import source_ports
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("labs that other tests share")
@@ -56,7 +57,7 @@ def addresses(lab: Lab) -> list[str]:
 
 
 def set_service(lab: Lab, nodes: Sequence[str], keys: str = "") -> None:
-    """Create or change the service. Its check uses the lab's web servers, so the test's servers see only clients."""
+    """Create or change the service. Its check uses the lab's web servers."""
     members = [f"--node {node}" for node in nodes] + [f"--address {address}" for address in addresses(lab)]
     ports = f"--port {PORT} --target-port {SERVERS_PORT} --set check={{tcp=80}}"
     ctl(lab, f"service set {SERVICE} {ports} {' '.join(members)} {keys}")
@@ -76,6 +77,20 @@ def servers(lab: Lab, nodes: Sequence[str], kind: int = socket.SOCK_STREAM) -> I
         yield sockets
 
 
+def accept_client(listening: dict[socket.socket, str]) -> tuple[str, socket.socket]:
+    """Return the node and the server's end of the next connection from a client.
+
+    gale also probes the service's port from each floating source. A server accepts such a probe, already reset, if
+    gale-lb had to wait for the CPU for so long that its kernel completed the handshake.
+    """
+    while True:
+        (ready, *_), _, _ = select(list(listening), [], [], WAIT_S)
+        server, (_, port, *_) = ready.accept()
+        if port > source_ports.HIGHEST:
+            return listening[ready], server
+        server.close()
+
+
 def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitStack) -> list[Connection]:
     """Open an idle connection to each node, by each address of the service."""
     made: dict[tuple[str, str], Connection] = {}
@@ -86,13 +101,13 @@ def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
         with ExitStack() as ends, suppress(ConnectionRefusedError):
             client = ends.enter_context(open_socket(lab, "client", address))
             client.connect((address, PORT))
-            (ready, *_), _, _ = select(list(listening), [], [], WAIT_S)
-            server = ends.enter_context(ready.accept()[0])
+            node, server = accept_client(listening)
+            ends.enter_context(server)
             server.settimeout(WAIT_S)
             server.sendall(b"hello")
             assert client.recv(5) == b"hello"
-            if (listening[ready], address) not in made:
-                made[listening[ready], address] = Connection(listening[ready], client, server)
+            if (node, address) not in made:
+                made[node, address] = Connection(node, client, server)
                 stack.push(ends.pop_all())
         missing = [node for node in listening.values() if (node, address) not in made]
         return f"no connection to {address} has reached {missing}" if missing else None

@@ -157,7 +157,8 @@ class Lab:
                 check()
                 nodes = [node.name for node in (*topology.node_instances, *topology.lbs[: self.options.colocated])]
                 missing = view.missing_for_routing(watch.latest, servers, nodes)
-                if missing is None and topology.layout.floating and not view.holder(list(watch.latest.values())):
+                floats = topology.layout.floating or topology.layout.routed
+                if missing is None and floats and not view.holder(list(watch.latest.values())):
                     missing = "no load balancer holds the floating address"
                 if missing is None:
                     return
