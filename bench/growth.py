@@ -1,21 +1,23 @@
 """Compares the packet path's speed with that of another revision. Run `python -m bench.growth [REVISION]` as root.
 
 The default revision is the one whose figures are committed. `--open-flows` compares only the packets of open flows,
-which may cost at most 3 % more, and needs a quiet machine.
+which may cost at most 3 % more. It is precise enough for that, and gives each figure with its uncertainty.
 """
 
 import argparse
 import json
+import math
 import os
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from statistics import median, median_low
+from statistics import fmean, stdev
 from typing import Any
 
 ROOT = Path(__file__).parent.parent
@@ -31,6 +33,10 @@ ROUNDS, PACKETS, LOADS = 20, 20_000, 3
 USED = "new, where others have been"
 OPEN_FLOWS = "established", "back to the client", "back, verified by the card"
 OPEN_FLOWS_GROWTH = 1.03
+OPEN_FLOWS_LOADS = 40
+"""One load differs from the next by about 3 %, and this many reduce the uncertainty to about 1 %."""
+OPEN_FLOWS_CAPACITY = 1 << 10
+"""The comparison of open flows uses one flow at a time, and small tables are quicker to create."""
 MOVED = "slot has moved"
 CASES = *OPEN_FLOWS, MOVED, "new", USED
 QUIET = "established, after a quiet second"
@@ -54,15 +60,35 @@ class Growth:
     case: str
     ns: int
     then_ns: int
-    factor: float = GROWTH
-    slack_ns: int = ROUNDING_NS
 
     @property
     def too_much(self) -> bool:
-        return self.ns > self.factor * self.then_ns + self.slack_ns
+        return self.ns > GROWTH * self.then_ns + ROUNDING_NS
 
     def __str__(self) -> str:
         line = f"{self.case:<46}{self.then_ns:>5} -> {self.ns:>4} ns"
+        return f"{line}, TOO MUCH" if self.too_much else line
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """A Ratio compares one case's time above the floor with that of the other revision, which takes `then_ns`.
+
+    `margin` is twice the standard error of `ratio`, so the true ratio is that close to it in about 19 of 20 runs.
+    """
+
+    case: str
+    then_ns: float
+    ratio: float
+    margin: float
+
+    @property
+    def too_much(self) -> bool:
+        return self.ratio > OPEN_FLOWS_GROWTH
+
+    def __str__(self) -> str:
+        times = f"{self.then_ns:>5.1f} -> {self.then_ns * self.ratio:>5.1f} ns"
+        line = f"{self.case:<46}{times}{self.ratio - 1:>+8.1%} ± {self.margin:.1%}"
         return f"{line}, TOO MUCH" if self.too_much else line
 
 
@@ -75,12 +101,10 @@ def compare_minima(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth
     return Growth(case, min(whole for whole, _ in now) - floor, min(whole for whole, _ in then) - floor)
 
 
-def compare_pairs(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
-    """Compare by the median ratio of adjacent runs. This resolves small differences that one lucky run would hide."""
-    before, after = ([max(whole - floor, 1) for whole, floor in runs] for runs in (then, now))
-    then_ns = median_low(before)
-    ratio = median(new / old for old, new in zip(before, after, strict=True))
-    return Growth(case, round(ratio * then_ns), then_ns, OPEN_FLOWS_GROWTH, 0)
+def compare_loads(case: str, loads: Sequence[tuple[float, float]]) -> Ratio:
+    """Compare by the mean ratio. Each of at least two loads has the nanoseconds of the other revision and of this."""
+    ratios = [now / then for then, now in loads]
+    return Ratio(case, fmean(then for then, _ in loads), fmean(ratios), 2 * stdev(ratios) / math.sqrt(len(ratios)))
 
 
 def revision_of_figures() -> str:
@@ -113,8 +137,8 @@ def _git(*arguments: str) -> bytes:
 class PathProcess:
     """A PathProcess is a child process that has loaded the packet path of one source tree."""
 
-    def __init__(self, tree: Path, mode: str) -> None:
-        command = [sys.executable, "-P", __file__, "--serve", str(tree), mode]
+    def __init__(self, tree: Path, mode: str, capacity: int = 0) -> None:
+        command = [sys.executable, "-P", __file__, "--serve", str(tree), mode, str(capacity)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdin
         assert self._process.stdout
@@ -134,13 +158,12 @@ class PathProcess:
         self._process.communicate()
 
 
-def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, open_flows: bool = False) -> list[Growth]:
+def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> list[Growth]:
     """Compare the cases of one mode between this tree and the tree `then`.
 
     The two alternate, so the machine's speed does not matter. Each is loaded several times, because a program's
     position in memory makes a difference of a few nanoseconds.
     """
-    cases, compare = (OPEN_FLOWS, compare_pairs) if open_flows else (CASES, compare_minima)
     runs: dict[str, tuple[list[Run], list[Run]]] = {}
     for _ in range(loads):
         with ExitStack() as stack:
@@ -149,12 +172,44 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS, open
                 stack.callback(side.close)
             for version, protocol in FAMILIES:
                 known = [side.call("prepare", version, protocol) for side in sides]
-                for case in (case for case in cases if all(case in supported for supported in known)):
+                for case in (case for case in CASES if all(case in supported for supported in known)):
                     both = runs.setdefault(f"{mode} IPv{version} {protocol} {case}", ([], []))
                     for _ in range(rounds):
                         for side, side_runs in zip(sides, both, strict=True):
                             side_runs.append(side.call("run", case))
-    return [compare(case, *both) for case, both in runs.items()]
+    return [compare_minima(case, *both) for case, both in runs.items()]
+
+
+def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Ratio]:
+    """Compare the packets of open flows in one mode between this tree and the tree `then`.
+
+    The two take very short turns (turns.py), so other work on the machine hardly matters. What remains is the position
+    of the programs and maps in memory, so both are loaded many times.
+    """
+    from bench.turns import SIDE_PACKETS, Turns  # A child process must not import this tree's modules.
+
+    turns = Turns()
+    results: dict[str, list[tuple[float, float]]] = {}
+
+    def timed(case: str, floor: bool) -> tuple[float, float]:
+        (hook, first, frame), (_, second, _) = (side.call("aim", case, floor) for side in sides)
+        return turns.run(hook, (first, second), bytes.fromhex(frame))
+
+    with ExitStack() as stack:
+        sides = [stack.enter_context(closing(PathProcess(tree, mode, OPEN_FLOWS_CAPACITY))) for tree in (then, ROOT)]
+        for load in range(loads):
+            for side in sides if load else ():
+                side.call("load")
+            for version, protocol in FAMILIES:
+                known = [side.call("prepare", version, protocol) for side in sides]
+                for case in (case for case in OPEN_FLOWS if all(case in supported for supported in known)):
+                    floor = fmean(timed(case, floor=True))  # It is the same program on both sides.
+                    then_ns, ns = timed(case, floor=False)
+                    for side in sides:
+                        side.call("check_verdicts", case, SIDE_PACKETS)
+                    label = f"{mode} IPv{version} {protocol} {case}"
+                    results.setdefault(label, []).append((then_ns - floor, ns - floor))
+    return [compare_loads(case, times) for case, times in results.items()]
 
 
 class UsedTables:
@@ -200,16 +255,22 @@ class PathRunner:
     this class uses in them must stay the same in every revision.
     """
 
-    def __init__(self, packet: Any, packet_rig: Any, mode: str) -> None:
+    def __init__(self, packet: Any, packet_rig: Any, mode: str, capacity: int) -> None:
         self._packet = packet
         self._family = packet_rig.Family
         options = {"floating": True} if mode == "floating" else {}
-        self._rig = packet_rig.Rig("l4" if options else mode, packet.CAPACITY, **options)
+        self._new_rig = partial(packet_rig.Rig, "l4" if options else mode, capacity or packet.CAPACITY, **options)
+        self._rig = self._new_rig()
         self._sources = [self._rig.sources] if options else []
+        self._counters: dict[str, int] = {}
         self._cases: dict[str, Any] = {}
         self._used: UsedTables | None = None
         self._moved = False
         self._sent_at = 0.0
+
+    def load(self) -> None:
+        """Load the programs and create their maps again, which puts them elsewhere in memory."""
+        self._rig = self._new_rig()
 
     def prepare(self, version: int, protocol: str, flows: int = 1) -> list[str]:
         """Open this many flows, and return the names of the cases that can be run."""
@@ -256,13 +317,30 @@ class PathRunner:
         whole, floor = timing.runs[case][0]
         return whole, floor
 
+    def aim(self, name: str, floor: bool) -> tuple[str, int, str]:
+        """Set up a case or its floor for another process to run. Return the hook, the program's ID and the frame."""
+        from gale.linux.bpf.syscall import program_info
 
-def serve(tree: str, mode: str) -> None:
+        rig = self._rig
+        case = self._cases[name]
+        rig.run(case.program, case.floor if floor else case.target, case.frame, case.first, case.flows, 1)
+        self._counters = rig.counters()
+        hook = "xdp" if case.target == "gale_public" else "tc"
+        return hook, program_info(rig.program.fds[case.program]).id, case.frame.hex()
+
+    def check_verdicts(self, name: str, packets: int) -> None:
+        """Exit unless this many packets have got the case's verdicts since `aim`."""
+        counted = {verdict: count - self._counters[verdict] for verdict, count in self._rig.counters().items()}
+        if sum(counted[verdict] for verdict in self._cases[name].verdicts) < packets:
+            raise SystemExit(f"{name}: the packets ended in {dict(item for item in counted.items() if item[1])}")
+
+
+def serve(tree: str, mode: str, capacity: str) -> None:
     """Load the packet path of a tree, and carry out the calls that arrive on standard input."""
     sys.path.insert(0, tree)
     from bench import packet, packet_rig
 
-    served = PathRunner(packet, packet_rig, mode)
+    served = PathRunner(packet, packet_rig, mode, int(capacity))
     for line in sys.stdin:
         request, *arguments = json.loads(line)
         print(json.dumps(getattr(served, request)(*arguments)), flush=True)
@@ -273,10 +351,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("revision", nargs="?")
     parser.add_argument("--open-flows", action="store_true")
+    parser.add_argument("--mode", choices=MODES, action="append", help="only this one")
+    parser.add_argument("--loads", type=int, help="how often each revision is loaded; more is slower and more precise")
     options = parser.parse_args()
+    compare, loads = (open_flows, OPEN_FLOWS_LOADS) if options.open_flows else (growth, LOADS)
     revision = options.revision or revision_of_figures()
     with tree_of(revision) as then:
-        grown = [result for mode in MODES for result in growth(mode, then, open_flows=options.open_flows)]
+        modes = options.mode or MODES
+        grown = [result for mode in modes for result in compare(mode, then, loads=options.loads or loads)]
     print(f"over the floor, from {revision[:12]} to this tree:", *grown, sep="\n")
     return any(result.too_much for result in grown)
 

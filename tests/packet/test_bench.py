@@ -12,7 +12,7 @@ import pytest
 
 from bench.capacity import RandomClients
 from bench.frames import frames, live_frames_refused
-from bench.growth import compare_minima, growth, revision_of_figures, tree_of
+from bench.growth import compare_loads, compare_minima, growth, open_flows, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
@@ -34,11 +34,19 @@ def test_a_figure_may_grow_by_a_fifth(case_ns: int, too_much: bool) -> None:
     assert (grown.then_ns, grown.too_much) == (100, too_much)
 
 
+@pytest.mark.parametrize(("ns", "ratio", "too_much"), [(40.8, 1.02, False), (41.6, 1.04, True)])
+def test_a_packet_of_an_open_flow_may_cost_3_percent_more(ns: float, ratio: float, too_much: bool) -> None:
+    compared = compare_loads("any", [(40, ns - 0.4), (40, ns + 0.4)])
+    assert (compared.ratio, compared.margin) == pytest.approx((ratio, 0.02))
+    assert compared.too_much == too_much
+
+
 @pytest.mark.usefixtures("bpf")
 def test_the_revision_of_the_recorded_figures_is_measured_beside_this_one() -> None:
     with tree_of(revision_of_figures()) as then:
         grown = growth("l4", then, rounds=1, loads=1)
-    assert len(grown) == 10
+        compared = open_flows("l4", then, loads=2)
+    assert (len(grown), len(compared)) == (10, 6)
     assert min(figure.ns for figure in grown) > 0
 
 
