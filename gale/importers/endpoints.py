@@ -55,6 +55,8 @@ class EndpointPlanner:
         self._others += [vip.address for vip in vips if vip.address not in (*self._own, *self._others)]
         self._served = _Ports()
         self._named = _Ports()  # Some service binds these ports on a specific address.
+        self._taken: set[tuple[str, BoundAddress]] = set()  # Each comes with its file.
+        self._shared: set[tuple[str, BoundAddress]] = set()  # Services with server names have these.
         self._count = 0
         for service in services:
             for endpoint in _distinct(service.endpoints, self._own):
@@ -72,7 +74,7 @@ class EndpointPlanner:
                 )
                 if service.keys.mode == "l4":
                     self._require_server(endpoint, servers)
-                self._occupy(endpoint)
+                self._occupy(endpoint, service)
             except ValueError as refusal:
                 self._notes.add(service.file, endpoint.line, text, str(refusal))
                 continue
@@ -100,16 +102,23 @@ class EndpointPlanner:
         elif all(":" in server.host for server in servers):
             raise ValueError("in mode l4, IPv4 clients need servers with IPv4: add those, and then the address")
 
-    def _occupy(self, endpoint: BoundAddress) -> None:
+    def _occupy(self, endpoint: BoundAddress, service: ForeignService) -> None:
         """Reserve an endpoint. Raises ValueError with the reason if gale cannot serve it."""
         addresses = (endpoint.address,) if endpoint.address else self._own
-        count = self._count + len(addresses) * (endpoint.last_port - endpoint.first_port + 1)
+        # Services with server names follow the others of their frontend, and share the endpoint with those.
+        is_named = bool(service.keys.server_names)
+        is_shared = is_named and (service.file, endpoint) in self._taken
+        listeners = 2 if is_named and (service.file, endpoint) not in self._shared else 1
+        count = self._count + listeners * len(addresses) * (endpoint.last_port - endpoint.first_port + 1)
         rivals = (self._served,) if endpoint.address else (self._served, self._named)
-        if any(ports.overlaps(address, endpoint) for ports in rivals for address in addresses):
+        if not is_shared and any(ports.overlaps(address, endpoint) for ports in rivals for address in addresses):
             raise ValueError("another line has this address and port")
         if count > LISTENERS_MAX:
             raise ValueError(f"gale serves {LISTENERS_MAX} addresses and ports at most")
         self._count = count
+        self._taken.add((service.file, endpoint))
+        if is_named:
+            self._shared.add((service.file, endpoint))
         for address in addresses:
             self._served.add(address, endpoint)
 

@@ -1,6 +1,6 @@
 """Reads haproxy.cfg, and converts each frontend that only forwards connections into a service with its servers."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import groupby
@@ -11,19 +11,30 @@ from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.haproxy_lines import Line, Section, sections
+from gale.importers.haproxy_name_routes import (
+    OTHER_NAME,
+    WITHOUT_NAME,
+    NameRules,
+    most_specific,
+    names_text,
+    reads_names,
+)
+from gale.importers.haproxy_names import Hello
 from gale.importers.haproxy_pools import SERVER_KEYWORDS, Pool, read_pool
 from gale.importers.haproxy_settings import defaults_of, idle_timeout_ms
 from gale.importers.keepalived_blocks import ReadIncluded
-from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
+from gale.importers.model import NAMES_LOST, BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
 
 _NEEDS_HAPROXY = f"{BEHIND}, because of the lines that need it"
+_NOBODY = ("0.0.0.0/0", "::/0")
 
 
 def read_haproxy(files: JoinedFiles, environment: Mapping[str, str], included: ReadIncluded) -> Imported:
     """Read a configuration. `environment` has the variables that it may use, and `included` reads its ACL files."""
     ledger = Ledger(files.names[0])
     all_sections = sections(files, environment, ledger)
-    proxies = _Proxies(ledger, files, all_sections, AccessReader(ledger.file, included))
+    backends = dict.fromkeys(section.name for section in all_sections if section.kind in ("backend", "listen"))
+    proxies = _Proxies(ledger, files, all_sections, AccessReader(ledger.file, included, backends))
     frontends = [section for section in all_sections if section.kind in ("frontend", "listen")]
     services = tuple(files.service(service) for section in frontends for service in proxies.services_of(section))
     proxies.report_other_sections()
@@ -38,6 +49,8 @@ class _Route(NamedTuple):
     allow: tuple[str, ...]
     deny: tuple[str, ...]
     proxied: bool  # The `bind` line has `accept-proxy`.
+    servers: tuple[str, ...] = ()  # `use-server` rules choose the first healthy one of these.
+    names: tuple[str, ...] = ()  # The route is only for these server names. Without any, it is for all others.
 
 
 class _Proxies:
@@ -64,6 +77,7 @@ class _Proxies:
                     self._backends.setdefault((file, section.name), section)
         self._global_lines = [line for section in all_sections if section.kind == "global" for line in section.lines]
         self._pools: dict[int, Pool] = {}
+        self._name_rules: dict[int, NameRules] = {}
         # This has the first line number of each section whose lines have all been converted or noted.
         self._done: set[int] = set()
 
@@ -142,15 +156,99 @@ class _Proxies:
     def _routes(self, section: Section, endpoint: BoundAddress, proxied: bool) -> Iterator[tuple[_Route, BoundAddress]]:
         """Split an endpoint into the ranges of ports that have the same route. Raises NotByAddressError."""
 
-        def route(port: int) -> _Route:
-            return self._route(section, Situation(endpoint.address, port, proxied))
+        def routes(port: int) -> list[_Route]:
+            situation = Situation(endpoint.address, port, proxied)
+            if self._rules_by_name(section).names and not proxied:
+                return self._routes_by_name(section, situation, endpoint.line)
+            return [self._route(section, situation)]
 
         if endpoint.first_port == endpoint.last_port or not self._tests_ports:
-            yield route(endpoint.first_port), endpoint
+            yield from ((route, endpoint) for route in routes(endpoint.first_port))
             return
-        for common, same in groupby(range(endpoint.first_port, endpoint.last_port + 1), route):
+        for common, same in groupby(range(endpoint.first_port, endpoint.last_port + 1), routes):
             ports = list(same)
-            yield common, replace(endpoint, first_port=ports[0], last_port=ports[-1])
+            yield from ((route, replace(endpoint, first_port=ports[0], last_port=ports[-1])) for route in common)
+
+    def _rules_by_name(self, section: Section) -> NameRules:
+        """Return the index of the rules by server name of a frontend, and of the backends that it may use."""
+        number = section.head.number
+        if number not in self._name_rules:
+            settings = self._settings[number]
+            names = [
+                settings.default_backend,
+                *(line.words[1] for line in settings.access if line.words[0] == "use_backend"),
+            ]
+            backends = [backend for name in names if (backend := self._backend(section, name))]
+            if any("%[" in name for name in names):
+                backends += self._backends.values()
+            proxies = {proxy: self._settings[proxy].access for proxy in (number, *_numbers(backends))}
+            self._name_rules[number] = NameRules(self._access.names, proxies)
+        return self._name_rules[number]
+
+    def _routes_by_name(self, section: Section, situation: Situation, bind: int) -> list[_Route]:
+        """Return the routes of an address and port whose rules read the server name. Raises NotByAddressError.
+
+        If only some names have a route that gale cannot follow, these get a note and the others are imported.
+        """
+        ledger, rules = self._ledger, self._rules_by_name(section)
+        known: dict[Hashable, _Route | NotByAddressError | None] = {}
+
+        def route_of(hello: Hello) -> _Route | NotByAddressError | None:
+            if (results := rules.results(hello)) not in known:
+                try:
+                    route = self._route(section, replace(situation, hello=hello))
+                    known[results] = route if route.backends and route.deny != _NOBODY else None
+                except NotByAddressError as error:
+                    known[results] = error
+            return known[results]
+
+        routes: dict[str, _Route | None] = {}
+        lost: dict[NotByAddressError, list[str]] = {}
+        for name in rules.names:
+            if isinstance(outcome := route_of(Hello.matching(name)), NotByAddressError):
+                lost.setdefault(outcome, []).append(name)
+            else:
+                routes[name] = outcome
+        outcomes = {"clients with other server names": route_of(OTHER_NAME)}
+        outcomes |= {clients: route_of(hello) for clients, hello in WITHOUT_NAME.items()}
+        rest = next((outcome for outcome in outcomes.values() if outcome), None)
+        if isinstance(rest, NotByAddressError):
+            lost.setdefault(rest, [])
+            rest = None
+        if lost and not rest and not any(routes.values()):
+            raise next(iter(lost))
+        for error, names in lost.items():
+            ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
+            if names:
+                ledger.note(bind, names_text(names), f"{_NEEDS_HAPROXY}; {NAMES_LOST}", Effect.LOST)
+        for clients, outcome in outcomes.items():
+            if outcome != rest:
+                fate = f"sends them to {self._sections[rest.backends[0]].title}" if rest else "resets them"
+                advice = f"gale treats all clients alike that match no server name, and {fate}"
+                ledger.note(bind, clients, advice, Effect.DIFFERS if rest else Effect.LOST)
+        for line, advice in rules.differences:
+            ledger.note(line.number, line.text, advice, Effect.DIFFERS)
+        named = most_specific(routes, rest, lambda route: route._replace(allow=(), deny=_NOBODY))
+        if named:
+            self._note_waiting(section, bind, serves_silent=isinstance(route_of(Hello(is_tls=False)), _Route))
+        return [*filter(None, [rest]), *(route._replace(names=tuple(sorted(names))) for route, names in named.items())]
+
+    def _note_waiting(self, section: Section, bind: int, serves_silent: bool) -> None:
+        """Say how gale differs in waiting for a client's first bytes."""
+        settings = self._settings[section.head.number]
+        waiting = [settings]
+        if not reads_names(settings.access):
+            waiting += (self._settings[number] for number in self._rules_by_name(section).sections)
+        delay = next((proxy.inspect_delay for proxy in waiting if proxy.waits_for_content), None)
+        if delay is None:
+            advice = (
+                "without tcp-request inspect-delay and a tcp-request content rule, HAProxy may choose before the name"
+                " has arrived, but gale always waits for it"
+            )
+            self._ledger.note(bind, section.title, advice, Effect.DIFFERS)
+        elif serves_silent:
+            advice = "gale does not pass on clients that send nothing, so a server that speaks first gets none"
+            self._ledger.note(delay.number, delay.text, advice, Effect.DIFFERS)
 
     @cached_property
     def _tests_ports(self) -> bool:
@@ -160,9 +258,18 @@ class _Proxies:
         """Evaluate the rules of a frontend, first with all backends up, and then with each chosen one down."""
         settings = self._settings[section.head.number]
         chain: dict[str, Section] = {}
+
+        def rules_of(number: int) -> Sequence[Line]:
+            lines = self._settings[number].access
+            return (
+                lines
+                if situation.hello is None
+                else self._rules_by_name(section).relevant(number, lines, situation.hello)
+            )
+
         while True:
             assumed = replace(situation, down=frozenset(chain), asked={})
-            name = self._access.backend(settings.access, assumed) or settings.default_backend
+            name = self._access.backend(rules_of(section.head.number), assumed) or settings.default_backend
             backend = self._backend(section, name)
             if backend is None or backend.name in chain:
                 break
@@ -170,13 +277,15 @@ class _Proxies:
                 raise NotByAddressError((difference(obstacle.words) or ("", _NEEDS_HAPROXY))[1], obstacle)
             chain[backend.name] = backend
             _require_known(assumed, chain)
-        rules = {number: self._settings[number].access for number in (section.head.number, *_numbers(chain.values()))}
+        rules = {number: rules_of(number) for number in (section.head.number, *_numbers(chain.values()))}
         for backend in list(chain.values())[1:]:
             for line in rules[backend.head.number] if backend is not section else ():
                 raise NotByAddressError("gale has the same access list for a service and its backups", line)
         allow, deny = self._access.lists(rules.values(), situation)
+        backends = _numbers(chain.values())
+        servers = self._access.servers(rules[backends[0]], situation) if backends else ()
         _require_known(situation, chain if len(chain) == 1 else ())
-        return _Route(_numbers(chain.values()), allow, deny, situation.proxied)
+        return _Route(backends, allow, deny, situation.proxied, servers)
 
     def _backend(self, frontend: Section, name: str) -> Section | None:
         """Return the backend of that name, preferably from the frontend's file. A `listen` is its own default."""
@@ -190,8 +299,18 @@ class _Proxies:
         lines = dict.fromkeys(endpoint.line for endpoint in bound)
         backends = [self._sections[number] for number in route.backends if not self._settings[number].disabled]
         pools = [self._pool(backend) for backend in backends]
+        if pools and pools[0].servers:
+            access = self._settings[backends[0].head.number].access
+            choosable = {line.words[1] for line in access if line.words[0] == "use-server"}
+            pools[0] = pools[0].with_chosen(route.servers, choosable)
+            if not (pools[0].servers or route.servers or route.names):
+                return  # All its servers are for certain names, and HAProxy refuses the other clients too.
         if not pools or not pools[0].servers:
-            ledger.note(lines, section.title, "it has no server that gale can use", Effect.LOST)
+            if route.names:
+                advice = f"it has no server that gale can use; {NAMES_LOST}"
+                ledger.note(lines, names_text(route.names), advice, Effect.LOST)
+            else:
+                ledger.note(lines, section.title, "it has no server that gale can use", Effect.LOST)
             return
         pool = pools[0]
         for backend, fallback in zip(backends[1:], pools[1:], strict=True):
@@ -205,6 +324,7 @@ class _Proxies:
             pool.keys,
             allow=route.allow,
             deny=route.deny,
+            server_names=route.names,
             idle_timeout_ms=idle_timeout_ms(settings, backend_settings),
             log=settings.logs_connections(self._global_lines),
         )
@@ -220,6 +340,8 @@ class _Proxies:
             advice = "gale spreads connections and not requests, and sends no error pages"
             ledger.note(line, "mode http", advice, Effect.DIFFERS)
         name = section.name or backends[0].name
+        if route.names:
+            name = "refused" if route.deny == _NOBODY else next(iter(route.servers), backends[0].name)
         number = section.head.number
         balance_line = backend_settings.balance_line
         yield ForeignService(ledger.file, number, name, tuple(bound), pool.servers, keys, balance_line)
@@ -247,10 +369,11 @@ class _Proxies:
         self._done.add(section.head.number)
         self._ledger.keep(section.head.number)
         settings = self._settings.get(section.head.number)
+        by_name = settings and reads_names(settings.access)
         for line in section.lines:
             if settings and not settings.http and is_for_http(line.words):
                 self._ledger.note(line.number, line.text, "HAProxy ignores it in mode tcp", Effect.NOTHING)
-            elif has_counterpart(line.words):
+            elif has_counterpart(line.words) or (by_name and line.words[:2] == ("tcp-request", "inspect-delay")):
                 self._ledger.keep(line.number)
             elif advice := difference(line.words):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])

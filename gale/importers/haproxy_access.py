@@ -1,7 +1,8 @@
-"""Evaluates those conditions of HAProxy's rules that read no content.
+"""Evaluates those conditions of HAProxy's rules that gale has an equivalent for.
 
-Rules that accept or reject become a service's `allow` or `deny`, and `use_backend` chooses its servers. A condition may
-test the client's address, the address and port that it connected to, and whether a backend has a healthy server.
+Rules that accept or reject become a service's `allow` or `deny`, and `use_backend` and `use-server` choose its servers.
+A condition may test the client's address, the address and port that it connected to, its TLS server name, and whether a
+backend has a healthy server.
 
 The rules are evaluated on sets of client addresses. Such a set is a sorted tuple of numbers, which are alternately the
 start of a range and its end (exclusive). IPv6 addresses are numbered after all IPv4 addresses.
@@ -10,7 +11,8 @@ start of a range and its end (exclusive). IPv6 addresses are numbered after all 
 import glob
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_network, summarize_address_range
 
@@ -18,6 +20,7 @@ from gale.core.access.networks import network
 from gale.errors import ConfigError
 from gale.importers.addresses import is_ip
 from gale.importers.haproxy_lines import Line
+from gale.importers.haproxy_names import Hello, NameReader, is_computed_from_name, reads_hello
 from gale.importers.keepalived_blocks import ReadIncluded
 
 Clients = tuple[int, ...]
@@ -45,6 +48,7 @@ class Situation:
     address: str  # Clients connect to this address. It is empty for a wildcard.
     port: int
     proxied: bool  # Connections begin with a PROXY header, which replaces the addresses.
+    hello: Hello | None = None  # This is None if the frontend has no rule that tells server names apart.
     down: frozenset[str] = frozenset()  # These backends have no healthy server.
     asked: dict[str, Line] = field(default_factory=dict)  # Evaluation adds each backend whose health a line tests.
 
@@ -67,44 +71,78 @@ def is_access_rule(words: Words) -> bool:
 
 
 def is_switch(words: Words) -> bool:
-    """Return whether a line is a `use_backend` with a fixed name."""
-    return words[0] == "use_backend" and len(words) > 1 and "%[" not in words[1]
+    """Return whether a line chooses a backend or a server by a fixed name, or a backend by the server name."""
+    if words[0] not in ("use_backend", "use-server") or len(words) < 2:
+        return False
+    return "%[" not in words[1] or (words[0] == "use_backend" and is_computed_from_name(words[1]))
 
 
-def _condition_of(line: Line) -> Words:
+def condition_of(line: Line) -> Words:
     """Return the words of a rule from its `if` or `unless` on. A rule without a condition has none."""
     return next((line.words[at:] for at, word in enumerate(line.words) if at > 1 and word in ("if", "unless")), ())
 
 
-def _acls(lines: Sequence[Line]) -> dict[str, list[Words]]:
-    acls: dict[str, list[Words]] = {}
+def operands(condition: Words) -> Iterator[str | Words]:
+    """Yield the parts of a condition: "!", "or", the name of an ACL, or the words of a test in braces."""
+    words = deque(condition)
+    while words:
+        word = words.popleft()
+        name = word.lstrip("!")
+        yield from "!" * (len(word) - len(name))
+        if name == "{" and "}" in words:
+            yield tuple(iter(words.popleft, "}"))
+        elif name:
+            yield name
+
+
+def acl_lines(lines: Sequence[Line]) -> dict[str, list[Line]]:
+    """Return the lines of each ACL, by its name."""
+    acls: dict[str, list[Line]] = {}
     for line in lines:
         if line.words[0] == "acl":
-            acls.setdefault(line.words[1], []).append(line.words[2:])
+            acls.setdefault(line.words[1], []).append(line)
     return acls
+
+
+def _acls(lines: Sequence[Line]) -> dict[str, list[Words]]:
+    return {name: [line.words[2:] for line in same] for name, same in acl_lines(lines).items()}
 
 
 class AccessReader:
     """An AccessReader evaluates the access rules of one file, within a limit on the total work."""
 
-    def __init__(self, file: str, included: ReadIncluded) -> None:
+    def __init__(self, file: str, included: ReadIncluded, backends: Collection[str] = ()) -> None:
+        self.names = NameReader(self._read, backends)
         self._file = file
         self._included = included
         self._work = 0
         self._sources: dict[Words, Clients] = {}
 
     def backend(self, lines: Sequence[Line], situation: Situation) -> str:
-        """Return the backend of the first `use_backend` rule that holds, if any. Raises NotByAddressError."""
+        """Return the backend of the first `use_backend` rule that holds, if any. Raises NotByAddressError.
+
+        If that rule computes a name that no backend has, HAProxy tries no further rule.
+        """
+        line = next(self._holding("use_backend", lines, situation), None)
+        if line is None or "%[" not in line.words[1]:
+            return line.words[1] if line else ""
+        with _blaming(line):
+            return self.names.backend(line.words[1]).evaluate(_hello(situation, line))
+
+    def servers(self, lines: Sequence[Line], situation: Situation) -> Words:
+        """Return the servers of all `use-server` rules that hold, in order. Raises NotByAddressError."""
+        return tuple(dict.fromkeys(line.words[1] for line in self._holding("use-server", lines, situation)))
+
+    def _holding(self, keyword: str, lines: Sequence[Line], situation: Situation) -> Iterator[Line]:
         self._spend(len(lines))
         acls = _acls(lines)
         for line in lines:
-            if line.words[0] == "use_backend":
+            if line.words[0] == keyword:
                 matching = self._matching(line, acls, situation)
                 if matching == EVERYBODY:
-                    return line.words[1]
-                if matching:
+                    yield line
+                elif matching:
                     raise NotByAddressError("gale sends all clients of an address and port to the same servers", line)
-        return ""
 
     def lists(self, proxies: Iterable[Sequence[Line]], situation: Situation) -> tuple[Words, Words]:
         """Return the service's `allow` and `deny` lists, of which at least one is empty.
@@ -141,22 +179,23 @@ class AccessReader:
 
     def _matching(self, line: Line, acls: dict[str, list[Words]], situation: Situation) -> Clients:
         """Return the clients for which a rule's condition holds. Terms are joined by "or", and ACLs by "and"."""
-        condition = _condition_of(line)
+        condition = condition_of(line)
         keyword = condition[0] if condition else "if"
-        words = deque(condition[1:])
         result = Clients()
         term = EVERYBODY
         negated = False
-        while words:
-            word = words.popleft()
-            name = word.lstrip("!")
-            negated ^= (len(word) - len(name)) % 2 == 1
-            if name.lower() in ("or", "||"):
+        for operand in operands(condition[1:]):
+            if operand == "!":
+                negated = not negated
+            elif isinstance(operand, str) and operand.lower() in ("or", "||"):
                 result = self._union(result, term)
                 term = EVERYBODY
-            elif name:
-                inline: list[Words] = [tuple(iter(words.popleft, "}"))] if name == "{" and "}" in words else []
-                tests = inline or acls.get(name) or _PREDEFINED.get(name) or [(name,)]
+            else:
+                tests = (
+                    [operand]
+                    if isinstance(operand, tuple)
+                    else acls.get(operand) or _PREDEFINED.get(operand) or [(operand,)]
+                )
                 matching = self._union(*(self._test(test, line, situation) for test in tests))
                 term = self._intersection(term, _complement(matching) if negated else matching)
                 negated = False
@@ -178,11 +217,16 @@ class AccessReader:
             holds = bool(self._intersection(self._addresses(words, line), _clients(situation.address, line)))
         elif sample == "dst":
             raise NotByAddressError("write the addresses into the bind line, and import again", line)
+        elif reads_hello(sample):
+            with _blaming(line):
+                holds = bool(self.names.test(words).evaluate(_hello(situation, line)))
         elif counted := re.fullmatch(r"nbsrv\(([^()]+)\)", sample):
             situation.asked.setdefault(counted[1], line)
             holds = self._has_count(_numbers(words[1:], line), counted[1] not in situation.down, line)
         else:
-            raise NotByAddressError("gale can test only addresses and ports, and whether a backend is up", line)
+            raise NotByAddressError(
+                "gale can test only addresses, ports and TLS server names, and whether a backend is up", line
+            )
         return EVERYBODY if holds else ()
 
     def _has_count(self, wanted: Sequence[range], is_up: bool, line: Line) -> bool:
@@ -205,13 +249,19 @@ class AccessReader:
             word = words.popleft()
             value = words.popleft() if word in ("-f", "-m", "-u") and words else ""
             if word == "-f":
-                texts = [text for _, text in self._included(self._file, glob.escape(value))]
-                if not texts:
-                    raise NotByAddressError(f"{value} is not on this machine: import the file where HAProxy runs", line)
-                self._spend(len(texts[0]) // 4)
-                yield from filter(None, (raw.partition("#")[0].strip() for raw in texts[0].split("\n")))
+                with _blaming(line):
+                    text = self._read(value)
+                yield from filter(None, (raw.partition("#")[0].strip() for raw in text.split("\n")))
             elif word not in ("-i", "-n", "-u", "--") and (word, value) != ("-m", "ip"):
                 yield word
+
+    def _read(self, name: str) -> str:
+        """Return the text of a file of patterns, or of a map. Raises ValueError."""
+        texts = [text for _, text in self._included(self._file, glob.escape(name))]
+        if not texts:
+            raise ValueError(f"{name} is not on this machine: import the file where HAProxy runs")
+        self._spend(len(texts[0]) // 4)
+        return texts[0]
 
     def _union(self, *sets: Clients) -> Clients:
         self._spend(sum(map(len, sets)))
@@ -239,7 +289,27 @@ class AccessReader:
     def _spend(self, work: int) -> None:
         self._work += work
         if self._work > WORK_MAX:
-            raise ConfigError(f"{self._file}: its rules by src are too many: collect their addresses in one acl")
+            raise ConfigError(f"{self._file}: its rules are too many: collect their addresses or names in one acl")
+
+
+@contextmanager
+def _blaming(line: Line) -> Iterator[None]:
+    """Turn a ValueError into a NotByAddressError about this line."""
+    try:
+        yield
+    except ValueError as error:
+        raise NotByAddressError(str(error), line) from None
+
+
+def _hello(situation: Situation, line: Line) -> Hello:
+    """Return what a rule sees of the client's first bytes. Raises ValueError if gale cannot see the same."""
+    if situation.proxied:
+        raise ValueError("gale reads no PROXY header, so it cannot find the server name behind one")
+    if line.words[0] == "http-request" or line.words[:2] in (("tcp-request", "connection"), ("tcp-request", "session")):
+        raise ValueError("HAProxy cannot see the server name in such a rule: use tcp-request content")
+    if situation.hello is None:
+        raise ValueError("gale tells TLS clients from others only by a list of their server names")
+    return situation.hello
 
 
 def _spans(clients: Clients) -> Iterator[tuple[int, int]]:

@@ -1,6 +1,6 @@
 """Reads the servers of a backend in haproxy.cfg, and the settings that say how clients are spread over them."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -27,6 +27,27 @@ class Pool(NamedTuple):
         first = 1 + max(server.priority for server in self.servers)
         later = (replace(server, priority=first + server.priority) for server in other.servers)
         return self._replace(servers=(*self.servers, *later))
+
+    def with_chosen(self, chosen: Sequence[str], choosable: Container[str]) -> "Pool":
+        """Return the pool for clients whose `use-server` rules name the `chosen` servers, in this order.
+
+        HAProxy takes the first of those that is up, or else balances as usual. `choosable` has the servers of all such
+        rules, which often have the weight 0 to keep other clients away.
+        """
+        by_name = {server.name: server for server in self.servers}
+        first: list[ForeignServer] = []
+        for name in chosen:
+            if name not in by_name:
+                return self._replace(servers=tuple(first))
+            first.append(replace(by_name[name], weight=1, priority=len(first)))
+            if not by_name[name].on_failure:  # A server without a check is always up.
+                return self._replace(servers=tuple(first))
+        others = (
+            replace(server, priority=len(first) + server.priority)
+            for server in self.servers
+            if server.name not in chosen and (server.weight or server.name not in choosable)
+        )
+        return self._replace(servers=(*first, *others))
 
 
 def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Settings) -> Pool:

@@ -35,12 +35,18 @@ class Settings:
     logs: tuple[Line, ...] = ()  # These are the `log` lines.
     server_options: Mapping[str, str] = field(default_factory=dict)
     access: tuple[Line, ...] = ()  # These are the ACLs, and the rules that accept, reject or choose a backend.
+    inspect_delay: Line | None = None
     obstacle: Line | None = None  # This is the first line that keeps the proxy from being imported.
 
     @property
     def affinity(self) -> bool:
         by_cookie = self.cookie and bool(self.http)
         return self.sticks or by_cookie or self.balance.startswith(("source", "hash src", "rdp-cookie"))
+
+    @property
+    def waits_for_content(self) -> bool:
+        """Return whether the proxy waits for a client's first bytes before it chooses a backend or a server."""
+        return bool(self.inspect_delay) and any(line.words[:2] == ("tcp-request", "content") for line in self.access)
 
     @property
     def algorithm(self) -> str:
@@ -108,6 +114,8 @@ class Settings:
                 self.timeouts_ms = {**self.timeouts_ms, side: milliseconds(time)}
             case ("log", _, *_):
                 self.logs += (line,)
+            case ("tcp-request", "inspect-delay", _):
+                self.inspect_delay = line
             case ("no", "log"):
                 self.logs = ()
             case ("http-check", "disable-on-404"):

@@ -9,13 +9,23 @@ from gale.config.services import DEFAULT_SERVICE
 from gale.core.access.networks import NETWORKS_MAX
 from gale.core.services.change import SERVICES_MAX
 from gale.core.services.ports import PORT_MAX, ranges
+from gale.core.services.server_names import SERVER_NAMES_MAX
 from gale.core.services.service import FloatingAddress, Service
 from gale.errors import ConfigError
 from gale.importers.addresses import is_ip
 from gale.importers.endpoints import EndpointPlanner, floating_addresses
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
-from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Note, PlanNotes
+from gale.importers.model import (
+    NAMES_LOST,
+    BoundAddress,
+    Effect,
+    ForeignServer,
+    ForeignService,
+    Imported,
+    Note,
+    PlanNotes,
+)
 
 MEMBERS_MAX = 100_000  # This limit is for all services together.
 ADDRESSES_MAX = 256  # This limit is for one service, which must fit into one entry of the log.
@@ -60,7 +70,8 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
         if servers := members.servers_of(service):
             usable.append((service, servers))
         else:
-            notes.add(service.file, service.line, service.name, "none of its servers can be a node")
+            advice = "none of its servers can be a node" + (f"; {NAMES_LOST}" if service.keys.server_names else "")
+            notes.add(service.file, service.line, service.name, advice)
     services = [service for service, _ in usable]
     vips = [vip for file in files for vip in file.vips]
     floating = tuple(floating_addresses(vips, services, sources, notes))
@@ -128,6 +139,7 @@ class _Planner:
         self._notes = notes
         self._count = 0  # This counts the members of all services.
         self._networks = 0
+        self._server_names = 0
         self.services: list[Service] = []
         self.origins: dict[str, str] = {}
 
@@ -168,6 +180,9 @@ class _Planner:
             raise ConfigError(
                 f"the services have more than {NETWORKS_MAX} networks in their lists: import a part of them"
             )
+        self._server_names += len(foreign.keys.server_names)
+        if self._server_names > SERVER_NAMES_MAX:
+            raise ConfigError(f"the services have more than {SERVER_NAMES_MAX} server names: import a part of them")
         port = listener.ports[0]
         servers = [
             replace(server, port=port + server.port_offset) if server.port_offset else server for server in servers

@@ -15,5 +15,9 @@ def remarks(plan: ImportPlan) -> Iterator[str]:
         yield "HTTP checks speak HTTP/1.1, and send the server's address as Host unless the check has a host"
     if any(service.proxy_protocol and (check is None or check.is_bare) for service, check in checked):
         yield "a check that only connects sends no PROXY header, which a server may log as an error"
+    if any(service.server_names for service in plan.services):
+        yield "server names match whatever their case, and also with a trailing dot"
+    if any(service.checked_name and check and check.tls and not check.host for service, check in checked):
+        yield "a check over TLS without a host sends the shortest of its service's server_names"
     if any(service.idle_timeout_ms for service in plan.services):
         yield "TCP keepalives count as traffic, so idle_timeout does not end a connection that has them"
