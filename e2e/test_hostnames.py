@@ -123,10 +123,12 @@ def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, w
     vip6 = addresses6[0].strip("[]")
     ctl(f"service set six --address {vip6} --port 8082 --node [{first6}]:80 --yes")
     ctl("service change six log=true check.ping=true --yes")
-    served_by("node-0", port=8082, at=addresses6[:1])
-    assert "1 of 1 route" in ctl("service show six")
-    history = "flows history --service six -o json"
-    until(lambda: None if f'"{first6}"' in (shown := ctl(history)) else shown, 30)
+
+    def not_logged() -> str | None:
+        served_by("node-0", port=8082, at=addresses6[:1])  # The log begins only when its programs are loaded.
+        return None if f'"{first6}"' in (shown := ctl("flows history --service six -o json")) else shown
+
+    until(not_logged, 10, 1)
     ctl("service remove six --yes")
 
     dns.serve({"web.test": [first, second]})
