@@ -80,6 +80,7 @@ class PageData:
             "clock_s": snapshot.clock_s,
             "unready": local.not_ready_reasons,
             "troubles": local.problems,
+            "warnings": local.warnings,
             "cluster": {
                 "leader": local.consensus.leader or "",
                 "quorum": local.consensus.quorum,

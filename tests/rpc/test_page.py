@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from gale.lb.connection_log.recorder import DROPPING
 from gale.net.tls import Identity, Role
 from gale.web.http import Request, Response
 from gale.web.page_data import NODES_MAX, NodeFilter, PageData, Snapshot
@@ -186,6 +187,10 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
         assert await page.value("document.images.length") == 0
         assert "gale-ctl node drain" in await page.value(text("#rights"))
         assert await page.value("document.querySelectorAll('#node-rows button').length") == 0
+        assert await page.value("document.getElementById('warnings').hidden")
+        box.controller.conditions.report(DROPPING.because("the connection log has dropped 7 records"))
+        await page.until(f"{text('#warnings')}.includes('dropped 7 records')")
+        assert not await page.value("document.getElementById('warnings').hidden")
         box.consensus.quorum = False
         await page.until(f"{text('#wrong')}.includes('No quorum')")
         box.consensus.quorum = True

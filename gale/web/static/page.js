@@ -137,15 +137,22 @@ function listFailures(services) {
   return [...many, ...[...failures.values()].map(({ member, reason, names }) => `Member ${member} has failed in ${some(names)}: ${reason}`)];
 }
 
+// Fills the list of a section, and hides the section if there is nothing to say.
+function showList(section, lines) {
+  const list = section.querySelector("ul");
+  section.hidden = lines.length === 0;
+  if (list.dataset.said === lines.join("\n")) return;
+  list.dataset.said = lines.join("\n");
+  list.replaceChildren(...lines.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
+}
+
 function showProblems(shown) {
-  const wrong = listProblems(shown), list = $("wrong").querySelector("ul"), more = $("more-problems");
+  const wrong = listProblems(shown), more = $("more-problems");
   const listed = wrong.slice(0, allProblems ? PROBLEMS_MAX : PROBLEMS_SHOWN);
   if (allProblems && wrong.length > listed.length) listed.push(`There are ${formatCount(wrong.length - listed.length)} more.`);
-  $("wrong").hidden = wrong.length === 0;
-  if (list.dataset.said !== listed.join("\n")) {
-    list.dataset.said = listed.join("\n");
-    list.replaceChildren(...listed.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
-  }
+  showList($("wrong"), listed);
+  const warnings = shown.warnings.slice(0, PROBLEMS_SHOWN), others = shown.warnings.length - warnings.length;
+  showList($("warnings"), others ? [...warnings, `gale-ctl cluster status lists ${formatCount(others)} more.`] : warnings);
   more.hidden = wrong.length <= PROBLEMS_SHOWN;
   setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(wrong.length - PROBLEMS_SHOWN)} more`);
   document.title = wrong.length ? `gale: ${counted(wrong.length, "problem")}` : "gale";
