@@ -73,6 +73,6 @@ static __always_inline void write_outer6(struct ipv6hdr *outer, __u8 class, __u3
     outer->payload_len = bpf_htons(inner_length);
     outer->nexthdr = protocol;
     outer->hop_limit = TUNNEL_TTL;
-    *(union address *)&outer->saddr = (union address){.halves = {SOURCE6_0, SOURCE6_1}};
-    *(union address *)&outer->daddr = *destination;
+    load_address((union address *)&outer->saddr, &(union address){.halves = {SOURCE6_0, SOURCE6_1}});
+    load_address((union address *)&outer->daddr, destination);
 }

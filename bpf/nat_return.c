@@ -88,6 +88,8 @@ static __always_inline void track_reply(const struct packet *packet, const struc
         else if (packet->tcp_flags & TCP_RST && is_plausible_reset(tcp, tcp_state, word))
             new_flags = ENDED;
     }
+    if (likely((word & (ANSWERED | ENDED)) == ANSWERED && needs_no_update(packet, word, now)))
+        return;
     if (packet->tcp_flags & TCP_SYN) {
         track_synack(packet, reply, now);
         return;
@@ -133,15 +135,16 @@ static __always_inline __u32 transport_frame_offset(const struct packet *packet)
  */
 static __always_inline void update_l4_checksum_tc(struct __sk_buff *skb, const struct packet *packet,
                                                   struct csum_changes changes, const int version) {
+    if (bpf_csum_level(skb, BPF_CSUM_LEVEL_QUERY) >= 0) {
+        update_l4_checksum(packet, changes);
+        return;
+    }
+
     bool udp = packet->protocol == IPPROTO_UDP, later = packet->fragment == NON_FIRST_FRAGMENT;
     __u32 check_at = transport_frame_offset(packet) + (udp ? UDP_CHECK : TCP_CHECK);
     __u64 zero_stays = udp ? BPF_F_MARK_MANGLED_0 : 0,
           unsummed = version == 6 ? changes.addresses + HOP_LIMIT_CHANGE : 0;
 
-    if (bpf_csum_level(skb, BPF_CSUM_LEVEL_QUERY) >= 0) {
-        update_l4_checksum(packet, changes);
-        return;
-    }
     if (unlikely(udp && !later && !((const struct udphdr *)packet->transport)->check))
         unsummed += changes.ports;
     if (likely(!later)) {

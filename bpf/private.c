@@ -160,6 +160,8 @@ long private_fast(struct __sk_buff *skb) {
         verdict = private_plain(skb, &packet, 4);
     else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = private_plain(skb, &packet, 6);
+    if (likely(verdict == RETURNED))
+        return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
     if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && verdict == FLOW_AWAITED))
         return NO_ACTION;
     return finish_private(skb, verdict);
