@@ -102,6 +102,15 @@ async def test_priorities_and_timeouts_change_at_run_time_and_are_shown(box):
     await ctl(box, f"member add api {A} --no-backup")
     assert serving(box, "api") == {A}
 
+    for change, whose in (
+        ("check.protocol=smtp", "service"),
+        (f'nodes=[{{node="{B}",check={{protocol="redis"}}}}]', "member"),
+    ):
+        await ctl(box, f"service change api '{change}'")
+        meaning = explanation_message(ADDRESS, PacketQuery(C, 1, A, 8000, "tcp"), opened, box.consensus.state).meaning
+        assert f"the {whose}'s check is " in meaning
+        assert ("redis" in meaning) == (whose == "member")
+
 
 async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(box):
     before = box.consensus.state.shared

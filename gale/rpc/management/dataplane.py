@@ -5,6 +5,7 @@ from dataclasses import asdict
 from typing import Any
 
 from gale.config.reading import ip_address
+from gale.core.services.check import Check
 from gale.core.services.keys import duration_text
 from gale.core.services.service import RESET, Service
 from gale.core.state import ClusterState
@@ -85,8 +86,8 @@ def explanation_message(
         message.meaning = "; ".join(
             (message.meaning, *_lifetime_remarks(state, service, answer.node, question.protocol))
         )
-    if service and service.check and (service.check.dialogue or service.check.body):
-        message.meaning += f"; the service's check is {service.check}"
+    for check in _checks_that_talk(state, service, answer.node) if service else ():
+        message.meaning += f"; the {'service' if service and check is service.check else 'member'}'s check is {check}"
     if service is not None and service.log and answer.verdict in ("opened", "forwarded", "returned"):
         message.meaning += "; the connection is logged"
     if service and service.syn_cookies == "auto" and answer.verdict == "opened" and question.protocol == "tcp":
@@ -95,6 +96,20 @@ def explanation_message(
         fields = [pb.Field(name=name, value=value) for name, value in header.fields.items()]
         message.headers.add(name=header.name, fields=fields)
     return message
+
+
+def _checks_that_talk(state: ClusterState, service: Service, number: int | None) -> list[Check]:
+    """Return the checks with steps or a body that decide on a flow's member, or without one on the service's."""
+    node = next((node for node in state.nodes.values() if number in node.numbers), None)
+    checks = [service.check]
+    for member in state.members_of(service, node) if node else ():
+        if member.number == number and member.node:
+            is_inherited = service.check and member.check == service.check.on(member.port)
+            checks = [
+                service.check if is_inherited else member.check,
+                *member.node.info.requirements(state.shared).machine,
+            ]
+    return [check for check in checks if check and (check.dialogue or check.body)]
 
 
 def _lifetime_remarks(state: ClusterState, service: Service, number: int | None, protocol: str) -> Iterator[str]:
