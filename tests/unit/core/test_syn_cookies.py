@@ -46,18 +46,18 @@ def test_always_gets_a_warning_if_the_server_speaks_first(keys: dict[str, object
 
 
 def reported(looks: str) -> str:
-    """Return for each look, half a second apart, whether a flood is reported. An x is a look above the limit."""
+    """Return for each look, half a second apart, whether a flood is reported. A + is a look above the limit."""
     sightings: dict[str, Sighting] = {}
     result = ""
     for number, look in enumerate(looks):
-        sightings = next_sightings(sightings, ["web"] if look == "x" else [], 500 * number)
+        sightings = next_sightings(sightings, ["web"] if look == "+" else [], 500 * number)
         result += "F" if any(sighting.is_flood for sighting in sightings.values()) else "."
     return result
 
 
 def test_short_bursts_are_not_reported() -> None:
-    assert reported("xx.xx.x.xx.") == "..........."
+    assert reported("++.++.+.++.") == "..........."
 
 
 def test_a_flood_with_pauses_is_reported_once_and_ends_after_ten_seconds() -> None:
-    assert reported("xxx.....x" + 21 * "." + "x") == "..FFFFFFF" + 19 * "F" + "..."
+    assert reported("+++.....+" + 21 * "." + "+") == "..FFFFFFF" + 19 * "F" + "..."
