@@ -188,9 +188,13 @@ class FloatingAddresses(Feature):
     @property
     def _awaits_first_holder(self) -> bool:
         """Return whether a new cluster has not assigned any address yet. A later failover does not count."""
-        if self._was_served or not self._addresses or self._is_routed or self._unheld.held:
+        state = self._consensus.state
+        if self._was_served or not self._addresses or self._unheld.held:
             return False
-        return not any(floating.holder for floating in self._consensus.state.floating.values())
+        services = state.in_force(self._controller.me.shared).services
+        if self._is_routed and not any(service.mode == "l4" for service in services):
+            return False  # Only source addresses float then, and the other modes need none.
+        return not any(floating.holder for floating in state.floating.values())
 
     def conditions(self) -> Iterator[Condition]:
         if self._awaits_first_holder:

@@ -14,6 +14,7 @@ from gale.core.floating.without_quorum import (
     UNTIL_REPLACED_QUIETLY_MS,
     UnheldAddresses,
 )
+from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -213,6 +214,19 @@ async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:
     await box.turn()
     assert not_ready_reasons(box.floating.conditions()) == ("no load balancer holds a floating address yet",)
     await box.begin()
+    assert not_ready_reasons(box.floating.conditions()) == ()
+
+
+@pytest.mark.parametrize(("mode", "waits"), [("l4", True), ("l3", False)])
+async def test_a_new_routed_cluster_is_not_ready_while_its_flows_have_no_source(mode: str, waits: bool) -> None:
+    address = replace(ONE, routed=True)
+    shared = SharedConfig(services=(Service("web", 80, mode=mode, addresses=address.public),), floating=(address,))
+    box = Box()
+    box.start(shared)
+    await box.consensus.propose(announce(ME, shared))
+    await box.turn()
+    assert bool(not_ready_reasons(box.floating.conditions())) == waits
+    await box.consensus.propose(Assign(0, address.name, box.index(address), ME, 0, True, "it is new"))
     assert not_ready_reasons(box.floating.conditions()) == ()
 
 
