@@ -18,6 +18,7 @@ from gale.web.page_services import OUT_MAX, ServiceRows
 NODES_MAX = 100
 EVENTS_MAX = 30
 FIND_MAX = 64
+WORDS_MAX = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +58,12 @@ class PageData:
         self._lock = asyncio.Lock()
 
     async def draw(
-        self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False, service: str = ""
+        self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False, service: str = "", search: str = ""
     ) -> dict[str, Any]:
         """Return the page's data, with the details of the service called `service`.
 
-        `with_clients` says whether the visitor may learn the addresses of clients.
+        `with_clients` says whether the visitor may learn the addresses of clients. `search` has words that the page
+        looks for in server names, because it does not get all of those.
         """
         state, local = snapshot.state, snapshot.local
         by_service: dict[str, list[FailedMember]] = {}
@@ -71,7 +73,8 @@ class PageData:
                 by_service.setdefault(failure.service, []).append(failure)
                 by_node.setdefault(failure.node, []).append(failure)
             rows = ServiceRows(state, local, snapshot.counters, snapshot.opened, by_service)
-            services = [rows.summary(entry) async for entry in in_slices(state.shared.services)]
+            words = search[:FIND_MAX].lower().split()[:WORDS_MAX]
+            services = [rows.summary(entry, words) async for entry in in_slices(state.shared.services)]
             details = await rows.details(service)
         phases, matching, shown = await self._nodes(snapshot, wanted, by_node)
         return {

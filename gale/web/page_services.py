@@ -3,10 +3,12 @@
 import heapq
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from itertools import chain
 from typing import Any
 
 from gale.core.services.failed_members import FailedMember
 from gale.core.services.owners import owner_of
+from gale.core.services.server_names import normalised, patterns_for
 from gale.core.services.service import with_port
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, MemberState, Phase
@@ -15,7 +17,10 @@ from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 
 OUT_MAX = 5
 MEMBERS_MAX = 100
-HIDDEN_KEYS = frozenset(("addresses", "port", "ports", "protocols", "nodes", "more_nodes", "allow", "deny", "check"))
+ROW_NAMES_MAX, NAMES_MAX = 3, 100  # A service's row has this many server names, and its details this many.
+HIDDEN_KEYS = frozenset(
+    ("addresses", "port", "ports", "protocols", "server_names", "nodes", "more_nodes", "allow", "deny", "check")
+)
 """These keys are not among the settings. The page shows them elsewhere, or they are not for every visitor."""
 
 
@@ -37,8 +42,10 @@ class ServiceRows:
         self._failed = failed
         self._backups = [node for node in state.nodes.values() if node.info.backup]
 
-    def summary(self, service: Service) -> dict[str, Any]:
-        """Return the row of one service."""
+    def summary(self, service: Service, words: Sequence[str] = ()) -> dict[str, Any]:
+        """Return the row of one service. `words` are those that the visitor searches for."""
+        found = {word: name for word in words if (name := _server_name_for(service, word))}
+        names = dict.fromkeys((*found.values(), *service.server_names[:ROW_NAMES_MAX]))
         state, failed = self._state, self._failed.get(service.name, ())
         serving = state.slot_owners(service.name)
         if service.members or service.check or service.drained_nodes or state.shared.nodes:
@@ -55,6 +62,9 @@ class ServiceRows:
             "port": service.port,
             "ports": service.ports,
             "protocols": service.protocols,
+            "server_names": list(names)[:ROW_NAMES_MAX],
+            "server_name_count": len(service.server_names),
+            "found_words": list(found),
             "mode": service.mode,
             "owner": owner_of(state, f"service {service.name}"),
             "out": [f"{member.name} {member.state if member.node else 'joining'}" for member in out[:OUT_MAX]],
@@ -81,6 +91,7 @@ class ServiceRows:
         return {
             "name": name,
             "settings": {key: text for key, text in service.pairs.items() if key not in HIDDEN_KEYS},
+            "server_names": service.server_names[:NAMES_MAX],
             "found": len(rows),
             "members": heapq.nsmallest(MEMBERS_MAX, rows, key=lambda row: (ranks.get(row["state"], 1), row["name"])),
         }
@@ -113,6 +124,13 @@ class ServiceRows:
         floating = self._state.shared.floating_by_address
         held = (self._state.floating.get(floating[ip].name) for ip in service.addresses if ip in floating)
         return sorted({address.holder for address in held if address} - {"", self._local.address})
+
+
+def _server_name_for(service: Service, word: str) -> str:
+    """Return a server name of the service that is, covers or contains the word, or an empty string."""
+    names = service.server_names
+    matching = (name for name in patterns_for(normalised(word)) if name in names)
+    return next(chain(matching, (name for name in names if word in name)), "") if names else ""
 
 
 def _stands_by(member: MemberState, serving: frozenset[int]) -> bool:

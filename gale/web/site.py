@@ -82,6 +82,7 @@ class Site:
             NodeFilter.of(request.query),
             self._may_see_clients(request, snapshot),
             request.query.get("service", ""),
+            request.query.get("search", ""),
         )
         data["may_order"] = may_send_commands(request.who)
         data["who"] = str(request.who or "")

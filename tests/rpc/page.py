@@ -42,6 +42,7 @@ def many_services(count: int) -> SharedConfig:
             443,
             ("2001:db8:1234:5678:9abc:def0:1234:5678",),
             ports=("8000-8100",),
+            server_names=("*.wild.example", *(f"{'long' * 15}{number}.example" for number in range(5))),
             nodes=(Member("web-1"),),
         ),
         Service("only-on-web-4", 25, 25, ("203.0.113.200",), nodes=(Member("web-4"),)),

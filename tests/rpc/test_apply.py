@@ -67,9 +67,13 @@ async def test_an_unchanged_apply_at_the_present_revision_adds_no_entry(box):
 
 @pytest.mark.parametrize(
     ("keys", "shown"),
-    [("--set balance=round_robin", "round_robin"), ("--set proxy_protocol=true --set proxy_version=1", "v1")],
+    [
+        ("--set balance=round_robin", "round_robin"),
+        ("--set proxy_protocol=true --set proxy_version=1", "v1"),
+        ("""--set 'server_names=["DB.example", "a", "b", "c"]'""", "server names: a, b, c, db.example"),
+    ],
 )
-async def test_round_robin_and_the_text_header_wait_for_the_last_upgrade(box, keys, shown):
+async def test_new_keys_and_values_wait_for_the_last_upgrade(box, keys, shown):
     async def announce(version):
         shared = box.consensus.state.shared
         await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", version, shared, False, False))

@@ -274,6 +274,11 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert await page.value("document.querySelector('#service-rows polyline').points.length") > 0
         await enter("sort", "name", "change")
         assert await enter("search", "SHOP 203.0.113.199:", "input") == [f"shop-{n}" for n in range(198, 1_000, 199)]
+        for word, first in (("ONG4.ex", "long" * 15 + "4.example"), ("a.b.wild.example", "*.wild.example")):
+            await enter("search", word, "input")
+            await page.until(f"{text('#service-rows')}.includes(',8000-8100{first}, ')")
+            assert await page.value(names) == ["x" * 64]
+        assert "and 3 more" in await page.value(text("#service-rows"))
         assert await enter("search", "8050", "input") == ["x" * 64]
         assert await page.value(fits)
         assert await enter("search", "backup", "input") == ["with-backup"]

@@ -19,6 +19,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 Plain = Mapping[str, Any]
 ALL = 100  # This is the percentage of its weight that a member has after its slow start.
+NAMES_LISTED = 3
 CHANGES = {
     "set": LazyCommand("config_changes:service_set", "Add a service, or replace its whole definition."),
     "change": LazyCommand("member:service_change", "Change some keys of a service, and keep the others."),
@@ -75,6 +76,8 @@ async def service_show(session: Session, name: str) -> CommandResult:
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
         yield endpoint_table(service["load_balancers"])
+        if len(service["server_names"]) > NAMES_LISTED:
+            yield escape(f" server names: {', '.join(service['server_names'])}")
         if service["check_summary"]:
             yield escape(f" check: {service['check_summary']}")
         yield share_table("node", service["shares"], {name: service["slots"]})
@@ -115,7 +118,7 @@ def service_table(services: Iterable[Plain]) -> Table:
         table.add_row(
             escape(status["name"]),
             _mode(status),
-            escape(_endpoints(status) + _access_lists(status)),
+            escape(_endpoints(status) + _server_names(status) + _access_lists(status)),
             _health(status),
             str(status["target_port"]),
             escape(status["owner"]),
@@ -146,6 +149,13 @@ def _endpoints(service: Plain) -> str:
     addresses = [f"[{address}]" if ":" in address else address for address in service["addresses"]]
     ports = ", ".join([str(service["port"]), *service["ports"]])
     return f"{', '.join(addresses) or 'own addresses'} port {ports}/{'+'.join(service['protocols'])}"
+
+
+def _server_names(service: Plain) -> str:
+    """Name the first few server names on a line of their own, and count the others."""
+    names = service["server_names"]
+    more = f" and {len(names) - NAMES_LISTED} more" if len(names) > NAMES_LISTED else ""
+    return f"\nserver names {', '.join(names[:NAMES_LISTED])}{more}" if names else ""
 
 
 def _access_lists(service: Plain) -> str:

@@ -26,12 +26,23 @@ def endpoints_of(service: Service) -> Iterator[Endpoint]:
 
 
 @dataclass(slots=True)
-class _Names:
-    """_Names holds the server names at one endpoint."""
+class _OwnedNames:
+    """_OwnedNames holds the server names at one port. Each value maps an owner to one of its names and services."""
 
-    services: dict[str, Service] = field(default_factory=dict)  # by server name
-    # For each wildcard that would cover one of the names, this has one such name of each owner.
-    covered: dict[str, dict[str, str]] = field(default_factory=dict)
+    listed: dict[str, dict[str, tuple[str, Service]]] = field(default_factory=dict)  # by the name itself
+    covered: dict[str, dict[str, tuple[str, Service]]] = field(default_factory=dict)  # by a wildcard that covers it
+
+    def add(self, name: str, service: Service, owner: str) -> tuple[str, Service] | None:
+        """Add a name, and return a name of another owner that overlaps it, with its service, if there is one."""
+        wildcards = list(covering_wildcards(name))
+        self.listed.setdefault(name, {}).setdefault(owner, (name, service))
+        for wildcard in wildcards:
+            self.covered.setdefault(wildcard, {}).setdefault(owner, (name, service))
+        for by_owner in (*map(self.listed.get, (name, *wildcards)), self.covered.get(name)):
+            for other, overlapping in by_owner.items() if by_owner else ():
+                if other != owner:
+                    return overlapping
+        return None
 
 
 class EndpointClaims:
@@ -46,7 +57,8 @@ class EndpointClaims:
         self._routed = routed
         self._owners = owners
         self._nameless: dict[Endpoint, Service] = {}
-        self._named: dict[Endpoint, _Names] = {}
+        self._named: dict[Endpoint, dict[str, Service]] = {}  # The inner keys are server names.
+        self._by_port: dict[int, _OwnedNames] = {}
         self._listeners = 0
         self._name_entries = 0
 
@@ -70,6 +82,8 @@ class EndpointClaims:
                 yield from self._claim_names(service, endpoint)
             else:
                 self._nameless[endpoint] = service
+        for port in ports if service.server_names and self._owners else ():
+            yield from self._require_no_foreign_names(service, port)
         # The kernel needs one more listener for each shared endpoint, where it reads the name.
         self._add_listeners(service, len(self._named) - shared_before, ports)
 
@@ -96,7 +110,7 @@ class EndpointClaims:
                 f" {other.mode}, and only services in mode l4 can share them by server_names"
             )
         if service.mode != "l4" and endpoint in self._named:
-            named = next(iter(self._named[endpoint].services.values()))
+            named = next(iter(self._named[endpoint].values()))
             return (
                 f"a service with server_names has this port and address ({_text(endpoint)}): {self._describe(named)};"
                 " use mode l4 to share them"
@@ -106,34 +120,32 @@ class EndpointClaims:
         return ""
 
     def _claim_names(self, service: Service, endpoint: Endpoint) -> Steps[None]:
-        """Give a service its names at one endpoint.
-
-        One owner's wildcard may not cover another owner's name, or the second could take clients from the first.
-        """
-        names = self._named.setdefault(endpoint, _Names())
-        owner = self._owners.get(service.name, "")
+        """Give a service its names at one endpoint."""
+        taken = self._named.setdefault(endpoint, {})
         for batch in name_batches(service.server_names):
             for name in batch:
-                if other := names.services.get(name):
+                if other := taken.get(name):
                     rule = f"another service has this name at this port and address ({_text(endpoint)})"
                     rule = "is there twice" if other is service else f"{rule}: {self._describe(other)}"
                     raise InvalidKeyError("server_names", name, rule)
-                names.services[name] = service
-                if self._owners and (overlapping := self._foreign_overlap(names, name, owner)):
+                taken[name] = service
+            yield
+
+    def _require_no_foreign_names(self, service: Service, port: int) -> Steps[None]:
+        """Refuse a name that overlaps another owner's, because one of the two would take clients from the other.
+
+        This holds whatever the addresses are, since only each load balancer knows which addresses are its own.
+        """
+        names, owner = self._by_port.setdefault(port, _OwnedNames()), self._owners.get(service.name, "")
+        for batch in name_batches(service.server_names):
+            for name in batch:
+                if overlapping := names.add(name, service, owner):
                     rule = (
-                        f"overlaps {overlapping} of service {self._describe(names.services[overlapping])}, and names of"
-                        " different owners may not: choose another name, or let one owner have both services"
+                        f"overlaps {overlapping[0]} of service {self._describe(overlapping[1])}, and names of different"
+                        " owners at one port may not: choose another name, or let one owner have both services"
                     )
                     raise InvalidKeyError("server_names", name, rule)
             yield
-
-    def _foreign_overlap(self, names: _Names, name: str, owner: str) -> str:
-        """Record the wildcards that cover a name, and return a name of another owner that it overlaps, if any."""
-        for wildcard in covering_wildcards(name):
-            names.covered.setdefault(wildcard, {}).setdefault(owner, name)
-            if wildcard in names.services and self._owners.get(names.services[wildcard].name, "") != owner:
-                return wildcard
-        return next((covered for other, covered in names.covered.get(name, {}).items() if other != owner), "")
 
     def _describe(self, service: Service) -> str:
         owner = self._owners.get(service.name)

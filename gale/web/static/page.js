@@ -196,10 +196,17 @@ function endpoints(service) {
 }
 
 // Every word must occur in what the service's row says, in the name of a failed member, or be a port in its ranges.
+// gale-lb searches the server names, because there may be thousands.
 function matches(service, words) {
   const said = [service.name, ...endpoints(service), service.mode, ...service.protocols, ownerOf(service), ...service.failures.map((failure) => failure.member)].join(" ").toLowerCase();
   const inRange = (port) => service.ports.map((range) => range.split("-").map(Number)).some(([first, last]) => first <= port && port <= last);
-  return words.every((word) => said.includes(word) || inRange(Number(word)));
+  return words.every((word) => said.includes(word) || service.found_words.includes(word) || inRange(Number(word)));
+}
+
+// Lists the server names that the page has of a service, and counts the others.
+function serverNames(service, names = service.server_names) {
+  const more = service.server_name_count - names.length;
+  return names.join(", ") + (more > 0 ? ` and ${formatCount(more)} more` : "");
 }
 
 const chartSpan = () => `last ${chartS < 100 ? `${Math.round(chartS)} s` : `${Math.round(chartS / 60)} min`}`;
@@ -227,7 +234,7 @@ function showServices(shown) {
   for (const head of document.querySelectorAll("[data-sort]")) head.ariaSort = head.dataset.sort !== order ? null : ["name", "address"].includes(order) ? "ascending" : "descending";
   rows($("service-rows"), listed, (service) => service.name, [
     (service, cell) => fillName(cell, service),
-    (service) => [[some(endpoints(service))], [[service.protocols.join(" and "), service.mode, ownerOf(service)].filter(Boolean).join(" · "), "faint"],
+    (service) => [[some(endpoints(service))], [serverNames(service)], [[service.protocols.join(" and "), service.mode, ownerOf(service)].filter(Boolean).join(" · "), "faint"],
       [service.held_by.length ? `traffic goes to ${service.held_by.join(", ")}` : "", "faint"]],
     (service) => memberCounts(service),
     (service) => (service.mode === "l4" ? formatCount(service.open) : ["not counted", "faint"]),
@@ -295,7 +302,8 @@ function showDetails(shown) {
   const details = service && shown.details?.name === chosen ? shown.details : { settings: {}, members: [], found: null };
   setContent($("details-head"), chosen);
   setContent($("details-state"), service ? memberCounts(service) : ["This service has been removed.", "bad"]);
-  facts($("settings"), service ? [["address", endpoints(service).join(", ")], ["protocols", service.protocols.join(", ")], ...Object.entries(details.settings), ["owner", service.owner]] : []);
+  facts($("settings"), service ? [["address", endpoints(service).join(", ")], ["protocols", service.protocols.join(", ")],
+    ...(service.server_name_count ? [["server names", serverNames(service, details.server_names)]] : []), ...Object.entries(details.settings), ["owner", service.owner]] : []);
   $("details-chart").parentNode.hidden = !service;
   if (service) setContent($("details-scale"), [[`${chartSpan()}, peak ${formatBits(chart($("details-chart"), service))}`], ...trafficParts(service)]);
   setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
@@ -440,7 +448,7 @@ async function poll() {
   const mine = (request = new AbortController());
   const late = setTimeout(() => mine.abort(), LATE_MS);
   try {
-    const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value, service: chosen });
+    const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value, service: chosen, search: $("search").value });
     const answer = await fetch(`/page.json?${wanted}`, { signal: mine.signal });
     if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
     const shown = await answer.json();
@@ -474,7 +482,7 @@ for (const head of document.querySelectorAll("thead th")) head.setAttribute("rol
 for (const form of document.querySelectorAll("[role=search]")) form.addEventListener("submit", (event) => event.preventDefault());
 const redraw = (change) => () => { change(); if (now) show(now); };
 const fromTheTop = redraw(() => (servicesShown = SERVICES_STEP));
-$("search").addEventListener("input", fromTheTop);
+$("search").addEventListener("input", () => { fromTheTop(); if (now?.services.some((service) => service.server_name_count)) poll(); });
 $("sort").addEventListener("change", fromTheTop);
 for (const head of document.querySelectorAll("[data-sort]")) head.addEventListener("click", () => { $("sort").value = head.dataset.sort; fromTheTop(); });
 $("more-services").addEventListener("click", redraw(() => (servicesShown *= 2)));
