@@ -25,8 +25,11 @@ from gale.linux.bpf.package_build import compile_into
 from tests.packet.builds import NAMES, NODE, OTHERS_LIMIT, SETTINGS, bound, shipped_builds
 
 WITHIN_S = 3000  # In CI, the guests get only the processor time that the end-to-end tests leave.
-_QEMU = "-smp", "1", "-nic", "none"
-"""The guest has one processor. With several, a kernel that patches its own code occasionally panics."""
+_QEMU = "-smp", "1", "-cpu", "qemu64", "-nic", "none"
+"""The guest has one processor. With several, a kernel that patches its own code occasionally panics.
+
+That processor has few features, which qemu emulates so much faster that a load takes less than half the time.
+"""
 
 Result = tuple[str, str, int | str]
 """A Result has the build, the program, and either the verified instructions or the reason for a rejection."""
