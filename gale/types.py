@@ -132,6 +132,8 @@ class Counters:
     nodes: Mapping[int, Traffic] = field(default_factory=dict)  # The key is the node's number.
     # For each service of l2 or l3, this counts the slots that have moved recently.
     moved: Mapping[str, int] = field(default_factory=dict)
+    # This counts the connections that were reset because no service has their server name, for some recent names.
+    unknown_names: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,7 @@ class PacketQuery:
     destination_port: int
     protocol: str = "tcp"  # The alternative is "udp".
     opening: bool = False  # This selects the first packet of a flow (a SYN in TCP) instead of a later one (an ACK).
+    server_name: str = ""  # The client sends this normalised TLS server name, or none.
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +191,7 @@ class Explanation:
     flow: FlowEntry | None = None
     interface: str = ""  # The packet leaves through this interface.
     headers: tuple[Header, ...] = ()  # These are the headers of the packet that leaves, the outermost first.
+    name_match: str = ""  # At a port with server names, this says which service the name selects, and why.
 
 
 @dataclass(frozen=True, slots=True)

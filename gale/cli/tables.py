@@ -3,6 +3,7 @@
 The functions take the same dictionaries that `-o json` prints, so scripts can read everything that people see.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,6 +13,7 @@ from rich.table import Column, Table
 from gale.cli.rates import summed
 from gale.core.services.edits import join_some
 
+UNKNOWN_NAMES_MAX = 10
 ROLE_STYLES = {
     "leader": "bold green",
     "follower": "green",
@@ -141,6 +143,15 @@ def verdict_table(parts: Sequence[Mapping[str, Any]]) -> Table:
     return table
 
 
+def unknown_name_tables(parts: Sequence[Mapping[str, Any]]) -> list[Table]:
+    """Lay out the most frequent server names that no service has. There is no table if clients have sent none."""
+    counts = sum((Counter(part["unknown_names"]) for part in parts), Counter[str]())
+    table = Table(Column("unknown server name", overflow="fold"), Column("resets", justify="right"), box=None)
+    for name, count in counts.most_common(UNKNOWN_NAMES_MAX):
+        table.add_row(escape(name), str(count))
+    return [table] if counts else []
+
+
 def traffic_table(kind: str, parts: Sequence[Mapping[str, Any]]) -> Table:
     """Lay out the traffic by "service" or by "node", summed over all load balancers that answered."""
     columns = {"in_packets": "packets in", "in_bytes": "bytes in", "out_packets": "out", "out_bytes": "bytes out"}
@@ -167,6 +178,7 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
     rows = {
         "meaning": f"{part['meaning']} ({part['action']})",
         "packet": f"{'the first' if part['opening'] else 'in the middle'} of a flow, on the {part['side']} side",
+        "server name": part.get("name_match", ""),
         "service": f"{part['service']}, {part['mode']}" if part["service"] else "",
         "slot": "" if part["slot"] is None else str(part["slot"]),
         "node": f"{node} at {part['node_address']}" if part["node_address"] else node,

@@ -54,6 +54,7 @@ def request(question: PacketQuery, here: bool = False) -> pb.ExplainRequest:
         destination=question.destination,
         destination_port=question.destination_port,
         protocol=question.protocol,
+        server_name=question.server_name,
         here=here,
     )
 
@@ -80,6 +81,7 @@ async def test_a_packet_is_explained_as_part_of_its_flow_or_else_as_a_first_pack
     mine, gone = explanations_to_dicts(answer.load_balancers)
     assert mine == {
         "warning": "",
+        "name_match": "",
         "address": ADDRESS,
         "error": "",
         "opening": True,
@@ -126,6 +128,9 @@ async def test_steps_that_a_packet_does_not_reach_are_absent(box: Box) -> None:
         (replace(MIDDLE, source_port=0), "port 0: 1 to 65535 is allowed"),
         (replace(MIDDLE, destination_port=70_000), "port 70000: 1 to 65535 is allowed"),
         (replace(MIDDLE, protocol="sctp"), "protocol 'sctp': tcp or udp is allowed"),
+        (replace(MIDDLE, server_name="*.example"), "a client sends no wildcard"),
+        (replace(MIDDLE, server_name="\x1b[2J"), "server name '\\x1b[2J': not a server name"),
+        (replace(MIDDLE, protocol="udp", server_name="a.example"), "gale reads server names only in TCP"),
     ],
 )
 async def test_an_invalid_packet_is_refused(box: Box, question: PacketQuery, words: str) -> None:

@@ -9,9 +9,9 @@ import click
 from gale.cli.command import Session, error_lines, is_port, query, require_answer
 from gale.cli.output import CommandResult
 from gale.cli.rates import with_rates
-from gale.cli.tables import explanation_table, traffic_table, verdict_table
+from gale.cli.tables import explanation_table, traffic_table, unknown_name_tables, verdict_table
 from gale.config.reading import ip_address
-from gale.rpc.management.dataplane import explanations_to_dicts
+from gale.rpc.management.dataplane import client_name, explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -32,14 +32,24 @@ def endpoint(context: click.Context, parameter: click.Parameter, value: str) -> 
     raise click.BadParameter(f"{value!r}: write e.g. 192.0.2.1:40000 or [2001:db8::1]:40000")
 
 
+def tls_name(context: click.Context, parameter: click.Parameter, value: str | None) -> str:
+    try:
+        return client_name(value) if value else ""
+    except ValueError as error:
+        raise click.BadParameter(str(error).removeprefix("server name ")) from None
+
+
 @click.command()
 @click.argument("source", metavar="SRC:PORT", callback=endpoint)
 @click.argument("destination", metavar="DST:PORT", callback=endpoint)
 @click.option(
     "--protocol", type=click.Choice(["tcp", "udp"]), default="tcp", show_default=True, help="Protocol of the packet."
 )
+@click.option("--server-name", metavar="NAME", callback=tls_name, help="The TLS server name that the client sends.")
 @query(timeout_s=35.0)
-async def explain(session: Session, source: Endpoint, destination: Endpoint, protocol: str) -> CommandResult:
+async def explain(
+    session: Session, source: Endpoint, destination: Endpoint, protocol: str, server_name: str
+) -> CommandResult:
     """Show what the load balancers would do with a packet.
 
     Each load balancer runs its real forwarding program on a test packet, with its live maps. Nothing is sent or
@@ -51,6 +61,7 @@ async def explain(session: Session, source: Endpoint, destination: Endpoint, pro
     \b
     Examples:
       gale-ctl explain 198.51.100.7:40000 192.0.2.10:443
+      gale-ctl explain --server-name shop.example.com 198.51.100.7:40000 192.0.2.10:443
       gale-ctl explain --protocol udp [2001:db8:1::7]:40000 [2001:db8::10]:53
     """
     if (":" in source[0]) != (":" in destination[0]):
@@ -61,6 +72,7 @@ async def explain(session: Session, source: Endpoint, destination: Endpoint, pro
         destination=destination[0],
         destination_port=destination[1],
         protocol=protocol,
+        server_name=server_name,
     )
     answer = await session.ask("Explain", request)
     parts = explanations_to_dicts(answer.load_balancers)
@@ -80,7 +92,8 @@ async def explain(session: Session, source: Endpoint, destination: Endpoint, pro
 async def counters(session: Session, interval: float) -> CommandResult:
     """Show packet counts by verdict, and traffic by service and node.
 
-    A verdict is what gale did with a packet. docs/TROUBLESHOOTING.md explains each one.
+    A verdict is what gale did with a packet. docs/TROUBLESHOOTING.md explains each one. The server names of
+    recent clients that no service has are listed too.
 
     In modes l2 and l3, nodes reply to clients directly. gale therefore counts no replies there, and counts each SYN as
     a new flow. With --watch, rates cover the time since the previous output, so the first output has none.
@@ -97,6 +110,7 @@ async def counters(session: Session, interval: float) -> CommandResult:
             verdict_table(parts),
             traffic_table("service", parts),
             traffic_table("node", parts),
+            *unknown_name_tables(parts),
             *error_lines(parts),
         ),
     )

@@ -7,6 +7,7 @@ from typing import Any
 from gale.config.reading import ip_address
 from gale.core.services.check import Check
 from gale.core.services.keys import duration_text
+from gale.core.services.server_names import server_name
 from gale.core.services.service import RESET, Service
 from gale.core.state import ClusterState
 from gale.rpc.to_dict import to_dict
@@ -19,7 +20,9 @@ TRAFFIC = ("in_packets", "in_bytes", "out_packets", "out_bytes", "flows")
 
 async def counters_message(address: str, time_ms: int, counters: Counters, state: ClusterState) -> pb.Counters:
     names = {node.number: name for name, node in state.nodes.items()}
-    message = pb.Counters(address=address, time_ms=time_ms, verdicts=counters.verdicts)
+    message = pb.Counters(
+        address=address, time_ms=time_ms, verdicts=counters.verdicts, unknown_names=counters.unknown_names
+    )
     for service, traffic in counters.services.items():
         message.services[service].CopyFrom(traffic_message(traffic))
     async for number, traffic in in_slices(counters.nodes.items()):
@@ -44,7 +47,21 @@ def packet_query(request: pb.ExplainRequest) -> PacketQuery:
             raise ValueError(f"port {port}: 1 to 65535 is allowed")
     if request.protocol not in ("tcp", "udp"):
         raise ValueError(f"protocol {request.protocol!r}: tcp or udp is allowed")
-    return PacketQuery(str(source), request.source_port, str(destination), request.destination_port, request.protocol)
+    name = client_name(request.server_name) if request.server_name else ""
+    if name and request.protocol != "tcp":
+        raise ValueError("gale reads server names only in TCP: leave the name out")
+    ends = str(source), request.source_port, str(destination), request.destination_port
+    return PacketQuery(*ends, request.protocol, server_name=name)
+
+
+def client_name(text: str) -> str:
+    """Validate and normalise a server name that a client may send. Raises ValueError."""
+    try:
+        if "*" in text:
+            raise ValueError('a client sends no wildcard: write e.g. "www.example.com"')
+        return server_name(text)
+    except ValueError as error:
+        raise ValueError(f"server name {text[:80]!r}: {error}") from None
 
 
 def explanation_message(
@@ -63,6 +80,7 @@ def explanation_message(
         slot=answer.slot,
         flow=pb.FlowEntry(**asdict(answer.flow)) if answer.flow else None,
         interface=answer.interface,
+        name_match=answer.name_match,
     )
     if answer.node is not None:
         nodes = (node.info for node in state.nodes.values() if answer.node in node.numbers)

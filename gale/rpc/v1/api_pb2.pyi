@@ -1024,6 +1024,26 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnknownNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
@@ -1032,6 +1052,7 @@ class Counters(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     OPEN_BY_SERVICE_FIELD_NUMBER: _builtins.int
     OPEN_BY_NODE_FIELD_NUMBER: _builtins.int
+    UNKNOWN_NAMES_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -1052,6 +1073,10 @@ class Counters(_message.Message):
 
     @_builtins.property
     def open_by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def unknown_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """This counts the connections that were reset because no service has their TLS server name, for some recent names."""
+
     def __init__(
         self,
         *,
@@ -1063,10 +1088,11 @@ class Counters(_message.Message):
         nodes: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
         open_by_service: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         open_by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        unknown_names: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1191,6 +1217,7 @@ class Explanation(_message.Message):
     INTERFACE_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    NAME_MATCH_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     opening: _builtins.bool
@@ -1211,6 +1238,8 @@ class Explanation(_message.Message):
     """The packet would leave through this interface."""
     warning: _builtins.str
     """This says why such a packet may never reach a load balancer. It is empty if no reason is known."""
+    name_match: _builtins.str
+    """At a port with server names, this says which service a new connection's name selects, and why."""
     @_builtins.property
     def flow(self) -> Global___FlowEntry: ...
     @_builtins.property
@@ -1236,10 +1265,11 @@ class Explanation(_message.Message):
         interface: _builtins.str = ...,
         headers: _abc.Iterable[Global___Header] | None = ...,
         warning: _builtins.str = ...,
+        name_match: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "flow", b"flow", "slot", b"slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "meaning", b"meaning", "mode", b"mode", "node", b"node", "node_address", b"node_address", "opening", b"opening", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "meaning", b"meaning", "mode", b"mode", "name_match", b"name_match", "node", b"node", "node_address", b"node_address", "opening", b"opening", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flow: _TypeAlias = _typing.Literal["flow"]  # noqa: Y015
     _WhichOneofArgType__flow: _TypeAlias = _typing.Literal["_flow", b"_flow"]  # noqa: Y015
