@@ -182,7 +182,5 @@ class MachineMonitor(Feature):
 
 
 def _own_addresses() -> set[str]:
-    """Return this machine's IPv4 addresses, without loopback and floating addresses."""
-    return {
-        assigned.address for assigned in dumps.addresses() if assigned.version == 4 and assigned.scope != _SCOPE_HOST
-    }
+    """Return this machine's addresses, without loopback and floating addresses."""
+    return {assigned.address for assigned in dumps.addresses() if assigned.scope != _SCOPE_HOST}

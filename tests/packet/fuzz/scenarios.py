@@ -112,6 +112,9 @@ class Scenario:
             world.set_node(number, node)
         for service in self.settings.services:
             world.slots[service] = slots(rng)
+        # The IPv6 clients of one l4 service have a table of their own, which events leave alone.
+        for service in sorted({to.service for to in world.listeners if to.mode == "l4" and len(to.address) == 16})[:1]:
+            world.slots[f"{service}/IPv6"] = world.slots[service][::-1]
         return world
 
 
@@ -220,7 +223,7 @@ def event(rng: Random, now: World) -> Change:
         return "floating", 0
     roll = rng.random()
     if roll < 0.4:
-        service = rng.choice(sorted(now.slots))
+        service = rng.choice(sorted(name for name in now.slots if "/" not in name))
         now.set_slots(service, slots(rng))
         return "slots", service
     if roll < 0.5:
