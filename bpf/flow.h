@@ -26,13 +26,20 @@
 #define FLOW_WAYS 8 /* This is the number of entries in a set. */
 
 /*
- * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags and a
- * 16-bit version.
+ * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags, a
+ * 15-bit version and the flag SPLICED.
  */
 #define WORD_TIMESTAMP 0xffffffffULL /* This is the mask of the timestamp. */
 #define WORD_GENERATION 32           /* This is the shift of the generation. */
 #define WORD_FLAGS 40                /* This is the shift of the flags. */
 #define WORD_VERSION (1ULL << 48)    /* Adding this increments the version. */
+#define VERSION_MASK (0x7fff * WORD_VERSION)
+
+/*
+ * This flag says that the flow has an entry in `splices` (splice.h). Older releases used the bit for the version, so it
+ * means nothing if the state of that entry is NOT_SPLICED.
+ */
+#define SPLICED (1ULL << 63)
 
 /*
  * These are the flags. gale/dataplane/flows/entry_state.py reads their names from this file. ENDED without USED has a
@@ -52,6 +59,12 @@
  * replayed SYN cookies.
  */
 #define COOKIES_EXPIRED CLIENT_FIN
+
+/*
+ * In `flows`, this bit marks the flows of NAMED listeners. A packet does not reveal which of them it belongs to, so
+ * their index is computed with NO_LISTENER in place of their listener.
+ */
+#define NAMED_FLOW NODE_FIN
 
 /* Return a state word with version 0. */
 static __always_inline __u64 make_word(__u32 now, __u8 generation, __u64 flags) {
@@ -92,7 +105,7 @@ static __always_inline __u64 read_word(__u64 *word) {
 
 /* Return the word that marks an entry as free. It has the next version, so that readers notice the change. */
 static __always_inline __u64 freed_word(__u64 word) {
-    return (word & ~(WORD_VERSION - 1)) + WORD_VERSION;
+    return (word + WORD_VERSION) & VERSION_MASK;
 }
 
 /*
@@ -100,7 +113,7 @@ static __always_inline __u64 freed_word(__u64 word) {
  * then writes the entry and unlocks it.
  */
 static __always_inline bool lock_entry(__u64 *word, __u64 seen) {
-    __u64 locked = (seen & ~(WORD_VERSION - 1)) + WORD_VERSION + LOCKED;
+    __u64 locked = freed_word(seen) | LOCKED;
 
     return !(seen & LOCKED) && __sync_val_compare_and_swap(word, seen, locked) == seen;
 }
@@ -109,7 +122,7 @@ static __always_inline bool lock_entry(__u64 *word, __u64 seen) {
 static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
     __u64 locked = read_word(word);
 
-    new_word |= locked & ~(WORD_VERSION - 1);
+    new_word |= locked & VERSION_MASK;
 #if defined(__x86_64__) && !defined(WEAK_MEMORY_ORDER)
     *(volatile __u64 *)word = new_word;
 #else

@@ -15,6 +15,7 @@
  */
 #pragma once
 #include "address.h"
+#include "splice.h"
 
 #define HELLO_LIMIT 16384 /* gale keeps this many bytes of a connection, and the server name must end within them. */
 #define HELLO_PIECE 1536  /* At most this many bytes may be copied to or from the buffer at once. */
@@ -76,6 +77,7 @@ struct hello {
     __u8 zero[7];
     struct byte_run runs[HELLO_RUNS]; /* The run that changed last comes first, as in a SACK option. */
     struct hello_reader reader;
+    struct opening opening;
 
     /* Opening an entry clears everything before this point. */
     struct server_name name;

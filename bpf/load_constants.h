@@ -41,10 +41,17 @@
 #define SERVES_IPV6 LOAD_SWITCH(10)      /* Some listener or floating address uses IPv6. */
 #define HAS_SOURCE6 LOAD_SWITCH(11)      /* The load balancer has an IPv6 address of its own. */
 #define PRIVATE_ETHERNET LOAD_SWITCH(12) /* This is 0 for a private interface such as WireGuard. */
+#define SPLICING LOAD_SWITCH(45)         /* gale may answer handshakes itself, or has done so for open flows. */
+
+/* These two key gale's own SYN cookies. They are the same on all load balancers. */
+#define SPLICE_KEY_0 LOAD_CONST(46)
+#define SPLICE_KEY_1 LOAD_CONST(47)
+#define CLOCK_OFFSET LOAD_CONST(43) /* Adding this to bpf_ktime_get_boot_ns() gives the time of day. */
 
 /* These are the sizes of the maps that maps.h declares as SIZED_AT_LOAD. They are powers of two. */
 #define FLOW_ENTRIES LOAD_CONST32(13)
 #define RETURN_ENTRIES LOAD_CONST32(14)
+#define SPLICES LOAD_CONST32(44)
 #define PINNED_CONNECTIONS LOAD_CONST32(15)
 #define LOGGED_FLOWS LOAD_CONST32(24)
 #define FINISHED_RECORDS LOAD_CONST32(25)
@@ -74,4 +81,6 @@
 #define DIRECTORY LOAD_VALUE(128, directory)
 #define SUSPECTS LOAD_VALUE(140, suspects)
 #define HAIRPIN LOAD_VALUE(133, hairpin)
+#define SPLICE_CONTROL LOAD_VALUE(151, splice_control)
+#define FLOODS LOAD_VALUE(150, floods)
 #define UPLINK LOAD_VALUE(129, uplink)

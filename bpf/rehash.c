@@ -23,7 +23,7 @@ int gale_flow_indexes(struct xdp_md *ctx) {
 
         union address client = flow->client;
 
-        flow->word = flow_index(&client, flow->client_port, flow->listener);
+        flow->word = flow_index(&client, flow->client_port, flow->word & NAMED_FLOW ? NO_LISTENER : flow->listener);
     }
     return XDP_PASS;
 }

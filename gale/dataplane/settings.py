@@ -29,6 +29,8 @@ MODES = {"l2": 2, "l3": 3, "l4": 4}
 """These are the values of `enum mode` in bpf/abi.h."""
 LOG = "log"
 """Programs have room for the connection log only if they are loaded with this feature."""
+SPLICE = "splice"
+"""Programs can answer handshakes themselves (bpf/splice.h) only if they are loaded with this feature."""
 
 
 class ListenerOption(IntFlag):

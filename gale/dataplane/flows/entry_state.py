@@ -1,8 +1,8 @@
 """Interprets the 64-bit state word of a flow entry (bpf/flow.h).
 
-From the highest bits to the lowest, the word holds a version (16 bits), flags (8), the generation of the node (8), and
-the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that they have only one
-definition.
+From the highest bits to the lowest, the word holds the flag SPLICED, a version (15 bits), flags (8), the generation of
+the node (8), and the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that
+they have only one definition.
 """
 
 import re
@@ -49,5 +49,5 @@ def same_version(before: int, after: int) -> bool:
 
 def emptied(word: int) -> int:
     """Return the word for an entry that is no longer in use. It has the next version, so that readers notice."""
-    next_version = ((word >> _VERSION_SHIFT) + 1) & 0xFFFF
+    next_version = ((word >> _VERSION_SHIFT) + 1) & 0x7FFF
     return next_version << _VERSION_SHIFT

@@ -8,6 +8,7 @@ import os
 import secrets
 import struct
 import sys
+import time
 import weakref
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,7 +17,7 @@ from types import MappingProxyType
 
 from gale.dataplane.address import packed
 from gale.dataplane.programs.builds import packet_path_flags
-from gale.dataplane.settings import LOG, MODES, DataplaneSettings, required_features
+from gale.dataplane.settings import LOG, MODES, SPLICE, DataplaneSettings, required_features
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies, program_cache
 from gale.linux.bpf.bpf_map import BpfMap
@@ -62,7 +63,7 @@ FINISHED_RECORDS = 1 << 18
 HELLOS = 4096
 """This many connections can wait for their server name or their node at once (bpf/hello.h). Each takes 18 KiB."""
 HELLO_WAYS = 8
-"""Without server names, the table is a single set of this many entries."""
+"""Without the feature SPLICE, the table is a single set of this many entries."""
 DEBTS_PER_HELLO = 16
 """Clients' networks share the counters that decide on evictions, so there are many more counters than entries."""
 
@@ -70,6 +71,7 @@ _SIZES = {
     "flows": "FLOW_ENTRIES",
     "returns": "RETURN_ENTRIES",
     "sequences": "RETURN_ENTRIES",
+    "splices": "SPLICES",
     "strays": "PINNED_CONNECTIONS",
     "logged_flows": "LOGGED_FLOWS",
     "finished": "FINISHED_RECORDS",
@@ -275,7 +277,7 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
     served = [listener.address for listener in settings.listeners]
     served += [address for floating in settings.floating for address in (*floating.public, *floating.source)]
     own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
-    hellos = HELLOS if "names" in modes else HELLO_WAYS
+    hellos = HELLOS if SPLICE in modes else HELLO_WAYS
     return {
         "SECRET_0": secrets.first,
         "SECRET_1": secrets.second,
@@ -293,6 +295,11 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
         "FLOW_ENTRIES": FLOW_ENTRIES_PER_FLOW * flows,
         "RETURN_ENTRIES": RETURN_ENTRIES_PER_FLOW * flows,
+        "SPLICING": int(SPLICE in modes),
+        "SPLICES": RETURN_ENTRIES_PER_FLOW * flows if SPLICE in modes else 1,
+        "SPLICE_KEY_0": int.from_bytes(_digest(secrets, b"cookies 0")),
+        "SPLICE_KEY_1": int.from_bytes(_digest(secrets, b"cookies 1")),
+        "CLOCK_OFFSET": (time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)) % (1 << 64),
         "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
         "LOGGED_FLOWS": min(RETURN_ENTRIES_PER_FLOW * settings.flows, LOGGED_FLOWS_MAX) if LOG in modes else 1,
         "FINISHED_RECORDS": FINISHED_RECORDS if LOG in modes else 1,

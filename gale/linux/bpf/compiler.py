@@ -30,6 +30,7 @@ PARTS = (
     "explain.c",
     "local_macs.c",
     "listeners.c",
+    "syn_flood.c",
     "handshake_counters.c",
     "slots.c",
     "pinned_connections.c",
