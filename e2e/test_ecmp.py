@@ -13,10 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from e2e.faults import helpers
 from e2e.labs import lenient_lab
 from e2e.tools.clients import keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
+from gale.core.floating.assignment import SETTLED_MS
 from gale.lab.cluster import Lab
 
 pytestmark = [
@@ -108,11 +110,13 @@ def test_connections_survive_when_the_router_redistributes_them(
 ) -> None:
     lab.run("client", ["ip", "route", "delete", SERVICE])  # Remove the static route that the lab has added.
     lab.run("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"])
-    until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S)
+    # A load balancer that has lost its source address in a stall gets one again only after SETTLED_MS.
+    until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S + SETTLED_MS / 1_000)
     until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
+    copies = sum(helpers.received_flows(lab)) + FLOWS * (len(LOAD_BALANCERS) - 1)
     with keep_flows(lab, f"{SERVICE}:8080", FLOWS, interval_s=0.2) as flows:
         until(lambda: None if flows.last and flows.last.alive == FLOWS else "all flows to be open", STARTS_WITHIN_S)
-        time.sleep(0.5)
+        until(lambda: None if sum(helpers.received_flows(lab)) >= copies else "copies of the flows", STARTS_WITHIN_S)
 
         faults.isolate("lb-1")  # This simulates the death of its machine.
         lab.kill("lb-1")

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.thorough("labs that other tests share")
 COLOCATED = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
 ROUTED = lenient_lab(routed=True)
 SERVICE, PORT, SERVERS_PORT = "ending", 7000, 7001
+ROUTE_LASTS_S = 5.0  # A load balancer that stalls loses its source address, and a real router would then use another.
 
 
 class Connection(NamedTuple):
@@ -100,7 +101,12 @@ def connect_to_each(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
             route_through(lab, helpers.holder(lab))
         with ExitStack() as ends, suppress(ConnectionRefusedError):
             client = ends.enter_context(open_socket(lab, "client", address))
-            client.connect((address, PORT))
+            client.settimeout(ROUTE_LASTS_S if lab.options.routed else WAIT_S)
+            try:
+                client.connect((address, PORT))
+            except TimeoutError:
+                return f"{address} does not answer"
+            client.settimeout(WAIT_S)
             node, server = accept_client(listening)
             ends.enter_context(server)
             server.settimeout(WAIT_S)

@@ -1,6 +1,5 @@
 """Tests three load balancers on the lab's site, with every mode, both IP versions, and clients behind routers."""
 
-import re
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -49,14 +48,8 @@ def outcome(download: HTTPResponse) -> str:
         return repr(error)
 
 
-def copied(lab: Lab) -> list[float]:
-    """Return how many flows each load balancer has received from the others."""
-    pages = (lab.run(lb.name, ["curl", "-s", f"http://{lb.private}:5556/metrics"]).stdout for lb in lab.topology.lbs)
-    return [float(re.findall(r"(?m)^gale_flows_heard_total (.*)", page)[0]) for page in pages]
-
-
 def missing_copies(lab: Lab, before: list[float], flows: int) -> str | None:
-    behind = sum(now - then < flows for now, then in zip(copied(lab), before, strict=True))
+    behind = sum(now - then < flows for now, then in zip(helpers.received_flows(lab), before, strict=True))
     return "copies of the flows at all but the holder" if behind > 1 else None
 
 
@@ -67,7 +60,7 @@ def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     The clients continue to read only when the yielded function is called.
     """
     cases = [(client, *cell) for client in CLIENTS for cell in MATRIX]
-    before = copied(lab)
+    before = helpers.received_flows(lab)
     with ExitStack() as stack:
         downloads = {case: stack.enter_context(closing(start_download(lab, *case))) for case in cases}
         until(lambda: missing_copies(lab, before, sum("l4" in case for case in cases)), within_s=10)

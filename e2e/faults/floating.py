@@ -78,7 +78,7 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
 def under_replicated_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[FailoverLoad]:
     """Work like `under_flows`, but first wait until every load balancer has the connections.
 
-    Tests that use this do not cover connections that were too young to be replicated, which the new holder rebuilds.
+    gale promises to keep only those. It rebuilds the others if it can, and resets them otherwise.
     """
     with under_flows(lab, count, answer_within_s) as load:
         until(lambda: missing_replication(lab), within_s=30)

@@ -103,6 +103,17 @@ def holder(lab: Lab, other_than: str = "") -> str:
     return names[seen[-1]]
 
 
+def metric(lab: Lab, name: str, series: str) -> float:
+    """Return the value of one series in a load balancer's metrics."""
+    page = lab.run(name, ["curl", "-s", f"http://{lab.topology.instance(name).private}:5556/metrics"]).stdout
+    return float(re.findall(rf"(?m)^{re.escape(series)} (.*)", page)[0])
+
+
+def received_flows(lab: Lab) -> list[float]:
+    """Return how many flows each load balancer has received from the others."""
+    return [metric(lab, lb.name, "gale_flows_heard_total") for lb in lab.topology.lbs]
+
+
 def name_of(lab: Lab, private: str | None) -> str:
     return next(lb.name for lb in lab.topology.lbs if lb.private == private)
 

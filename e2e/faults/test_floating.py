@@ -16,6 +16,7 @@ from e2e.faults.floating import (
     holder,
     is_leader,
     missing_new_holder,
+    under_flows,
     under_replicated_flows,
     wait_for_holder,
 )
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.thorough("a lab of its own")
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 SETTLES_S = 3.0
+DERIVED = 'gale_packets_total{action="redirect",verdict="derived"}'
 DOWNLOAD = 200 << 20  # A download of this size takes seconds.
 
 
@@ -73,6 +75,32 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
         if role_loads:
             how = f"{count} connections, {role}, rounds: {len(role_loads)}"
             check(results, role_loads, "the holder's machine dies", how, bound_s)
+
+
+def test_connections_that_were_not_replicated_continue_or_are_reset(
+    lab: Lab, faults: HostFaults, results: Results, count: int
+) -> None:
+    victim = wait_for_holder(lab)
+    survivors = helpers.others(lab, victim)
+
+    def rebuilt() -> float:
+        return sum(helpers.metric(lab, name, DERIVED) for name in survivors)
+
+    before = rebuilt()
+    faults.block_replication(victim)
+    with under_flows(lab, count) as load:
+        faults.isolate(victim)
+        until(partial(missing_new_holder, lab, victim), within_s=20)
+    assert rebuilt() - before >= count, "the flows were replicated after all"
+    hung = sum(broken.kind != "reset" for broken in load.flows.broken)
+    crossed = load.flows.rounds[-1].crossed
+    results.check(
+        "failover",
+        f"the holder's machine dies: {count} connections that it has not replicated",
+        "most continue, and the others are reset; none gets another's data",
+        f"{load.broken - hung} were reset, {hung} hung; {crossed} responses went to the wrong client",
+        load.broken < count / 2 and not hung and not crossed,
+    )
 
 
 @pytest.mark.long_form

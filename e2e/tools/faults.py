@@ -8,6 +8,7 @@ from gale.errors import LabError
 from gale.lab import switch_ports
 from gale.lab.cluster import Lab
 from gale.lab.faults import Faults
+from gale.lab.topology import API_PORT
 
 
 class HostFaults(Faults):
@@ -16,6 +17,7 @@ class HostFaults(Faults):
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab)
         self._unplugged: list[tuple[str, str]] = []
+        self._silenced: list[str] = []
 
     def drop_packets(self, source: str, target: str, percent: int = 100) -> None:
         """Drop this percentage of the frames from `source` to `target`. The other direction is not affected."""
@@ -39,7 +41,19 @@ class HostFaults(Faults):
         self._unplugged.append((name, interface))
         switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
 
+    def block_replication(self, name: str) -> None:
+        """Drop what a load balancer's API sends to other machines. It keeps its leases, but nobody gets its flows."""
+        self._silenced.append(name)
+        self._block_api(name, "add")
+
+    def _block_api(self, name: str, action: str) -> None:
+        result = self._lab.run(name, ["ip", "rule", action, "ipproto", "tcp", "sport", str(API_PORT), "blackhole"])
+        if result.returncode:
+            raise LabError(f"{name}: ip rule {action}: {result.stderr.strip()}")
+
     def repair(self) -> None:
+        while self._silenced:
+            self._block_api(self._silenced.pop(), "delete")
         while self._unplugged:
             name, interface = self._unplugged.pop()
             switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
