@@ -258,6 +258,8 @@ class FlowSender:
                     self._put(part)
             except DataplaneError as error:
                 failure = str(error)
+                # A signal can interrupt the kernel after it has marked flows as exported, which loses them.
+                self.restart_sync()
         self.conditions.report(FLOWS_UNREADABLE.because(failure))
         return busy_s
 

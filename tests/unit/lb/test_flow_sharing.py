@@ -1,7 +1,8 @@
 """Tests flow synchronisation: when a load balancer has received enough, and in which order flows are sent."""
 
+import asyncio
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import aclosing, closing
 from dataclasses import replace
 
 import pytest
@@ -16,13 +17,14 @@ from gale.core.floating.flow_sharing import (
 )
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.core.state import ClusterState, LoadBalancer
+from gale.errors import DataplaneError
 from gale.lb.floating import flow_sender
 from gale.lb.floating.flow_receiver import PINNED_PER_PART, split_batch
-from gale.lb.floating.flow_sender import PeerQueue
+from gale.lb.floating.flow_sender import FlowSender, PeerQueue
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.types import SHARED_FLOW_SIZE, SHARED_PINNED_SIZE, SharedFlows
 from tests.fakes import MemorySharing
-from tests.timeouts import eventually
+from tests.timeouts import WAIT_S, eventually
 
 A, B, ME = "192.168.1.2:9090", "192.168.1.3:9090", "192.168.1.4:9090"
 IN_PROGRESS, COMPLETE, SILENT = SyncProgress.IN_PROGRESS, SyncProgress.COMPLETE, SyncProgress.SILENT
@@ -72,6 +74,25 @@ async def test_all_flows_are_received_again_after_the_programs_are_replaced() ->
             follower.step(state, set(), serves=False)
             await eventually(lambda: 7 in tables[-1].adopted)
             tables.append(MemorySharing())
+
+
+async def test_flows_that_an_interrupted_poll_has_lost_are_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    flows = MemorySharing()
+
+    def interrupted() -> Iterator[SharedFlows]:
+        monkeypatch.undo()
+        flows.own.add(7)  # The flow exists, but no later poll returns it.
+        yield changes()
+        raise DataplaneError("gale_export cannot be run: Interrupted system call")
+
+    with closing(FlowSender(lambda: flows, lambda: False)) as sender:
+        sender.serves = True
+        async with asyncio.timeout(WAIT_S), aclosing(sender.stream(A)) as messages:
+            while not (await anext(messages)).complete:
+                pass
+            monkeypatch.setattr(flows, "changes", interrupted)
+            while numbers((await anext(messages)).flows) != [7]:
+                pass
 
 
 def test_polling_for_changes_takes_at_most_three_percent_of_a_cpu() -> None:
