@@ -41,8 +41,11 @@ struct shared_flow {
     __be16 vlan[2];
     __u8 tags;
     __u8 unused[5];
+
+    /* Its state is SPLICE_OPEN for a spliced flow, and otherwise it is all zeroes. Messages carry it separately too. */
+    struct splice splice;
 };
-_Static_assert(sizeof(struct shared_flow) == 32 + 16, "the size must match gale/types.py");
+_Static_assert(sizeof(struct shared_flow) == 32 + 16 + 16, "the size must match gale/types.py");
 
 /* This header precedes the records in the frame. It holds the cursor and the results from one run to the next. */
 struct sync_header {
@@ -97,20 +100,39 @@ static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u16 
     return updated == word ? 0 : updated;
 }
 
-/* Add a flow's return route to its exported form. */
-static __always_inline void export_return_route(struct shared_flow *exported, const struct listener *listener,
-                                                const struct node *node) {
+/* Return the entry of `splices` that belongs to a return path. Return NULL if these programs do not splice. */
+static __always_inline struct splice *splice_beside(const struct return_path *path) {
+    __u32 index = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
+
+    return SPLICING ? splices.lookup(&index) : NULL;
+}
+
+/*
+ * Add a flow's return route and its splice to its exported form. Return false for a spliced flow whose splice is not
+ * complete, because the other load balancers would forward its segments with the wrong numbers.
+ */
+static __always_inline bool export_return_path(struct shared_flow *exported, const struct listener *listener,
+                                               const struct node *node, bool is_spliced) {
     struct flow_match match = {.source_port = exported->source_port, .source = exported->source};
     __u64 word;
-    const struct return_path *path =
-        path_of(&match, &exported->client, exported->client_port, listener, exported->listener, listener->protocol,
-                node, is_mapped(&exported->client) ? 4 : 6, &word);
+    struct return_path *path = path_of(&match, &exported->client, exported->client_port, listener, exported->listener,
+                                       listener->protocol, node, is_mapped(&exported->client) ? 4 : 6, &word);
 
     if (!path)
-        return;
+        return !is_spliced;
     __builtin_memcpy(exported->mac, path->macs, sizeof(exported->mac));
     __builtin_memcpy(exported->vlan, path->vlan, sizeof(exported->vlan));
     exported->tags = path->tags & FRAME_TAGS;
+
+    const struct splice *splice = word & SPLICED ? splice_beside(path) : NULL;
+
+    if (!splice || splice->state == NOT_SPLICED)
+        return true;
+    if (splice->state != SPLICE_OPEN)
+        return false;
+    read_word(&path->word); /* The numbers must be loaded after the state. */
+    exported->splice = *splice;
+    return same_version(word, read_word(&path->word));
 }
 
 /* These are the arguments and the result of export_flow(). */
@@ -161,8 +183,8 @@ long export_flow(struct export_step *export) {
     exported->node_address = node->address;
     exported->ended = !!(word & ENDED);
     exported->source = FLOW_SOURCE(flow);
-    if (!exported->ended)
-        export_return_route(exported, listener, node);
+    if (!exported->ended && !export_return_path(exported, listener, node, word & SPLICED))
+        return false;
     if (export->all)
         return same_version(word, read_word(&flow->word));
     /* If the word has changed meanwhile, the next scan exports the flow. */
@@ -241,7 +263,7 @@ static __always_inline bool is_stale(__u16 listener, __u32 source, const struct 
  * that was imported longest ago is evicted.
  */
 static __always_inline void evict_stale_flow(const struct return_path *remote, __u32 now) {
-    __u32 first = flow_index(&remote->client, remote->client_port, remote->listener);
+    __u32 first = first_index(&remote->client, remote->client_port, remote->listener);
     struct flow *oldest = NULL;
     __u64 oldest_word = 0;
 
@@ -266,17 +288,33 @@ static __always_inline void evict_stale_flow(const struct return_path *remote, _
         __sync_val_compare_and_swap(&oldest->word, oldest_word, freed_word(oldest_word));
 }
 
-/* Insert a flow that another load balancer has opened. Return false if there is no space for it. */
-static __always_inline bool insert_imported(const struct return_path *remote, __u8 generation, __u32 now) {
+/*
+ * Return true if an entry translates sequence numbers as an imported flow needs it. If it does not, it is left from an
+ * earlier connection with the same ports.
+ */
+static __always_inline bool has_same_splice(__u64 word, const struct splice *local, const struct splice *remote) {
+    if (!local || !(word & SPLICED))
+        return remote->state == NOT_SPLICED;
+    return local->state == remote->state && local->cookie == remote->cookie && local->seq_delta == remote->seq_delta;
+}
+
+/*
+ * Insert a flow that another load balancer has opened. Return false if there is no space for it, or if it is spliced
+ * and these programs cannot splice.
+ */
+static __always_inline bool insert_imported(const struct return_path *remote, const struct splice *remote_splice,
+                                            __u8 generation, __u32 now) {
     __u32 index = return_index(return_base(remote->node, remote->node_port, remote->protocol), remote->source_port);
     struct return_path *path = returns.lookup(&index);
+    struct splice *splice = splice_beside(remote);
+    __u64 spliced = remote_splice->state == NOT_SPLICED ? 0 : SPLICED;
 
-    if (!path)
+    if (!path || (spliced && !splice))
         return false;
 
     __u64 word = read_word(&path->word);
 
-    if (refresh_if_known(path, remote, word, now)) {
+    if (has_same_splice(word, splice, remote_splice) && refresh_if_known(path, remote, word, now)) {
         forget_sequences(remote);
         return true;
     }
@@ -291,14 +329,16 @@ static __always_inline bool insert_imported(const struct return_path *remote, __
     if (word & USED)
         update_flow(path, 0, 0, true);
     __builtin_memcpy(path, remote, __builtin_offsetof(struct return_path, word));
+    if (splice)
+        *splice = *remote_splice;
     forget_sequences(remote);
     evict_stale_flow(remote, now);
 
     bool entered = insert_flow(remote, generation, now, false);
 
     if (entered)
-        update_flow(remote, ESTABLISHED | EXPORTED_ESTABLISHED, 0, false);
-    unlock_entry(&path->word, entered ? make_word(now, generation, USED | ANSWERED | ESTABLISHED) : 0);
+        update_flow(remote, ESTABLISHED | EXPORTED_ESTABLISHED | spliced, 0, false);
+    unlock_entry(&path->word, entered ? make_word(now, generation, USED | ANSWERED | ESTABLISHED | spliced) : 0);
     return entered;
 }
 
@@ -376,8 +416,10 @@ static __always_inline bool import_flow(const struct shared_flow *flow, __u32 no
         end_imported(&remote, flow->ended == KILLED_BY_HOLDER, now);
         return true;
     }
+    if (flow->splice.state != SPLICE_OPEN && (flow->splice.state != NOT_SPLICED || listener->splicing & NAMED))
+        return false;
     import_return_route(&remote, flow);
-    return insert_imported(&remote, node->birth, now);
+    return insert_imported(&remote, &flow->splice, node->birth, now);
 }
 
 /* Import the next flow from the frame, and count it if that fails. */

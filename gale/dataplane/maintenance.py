@@ -16,6 +16,7 @@ from gale.dataplane.flows.cleanup import PinnedConnectionSweeper, RetiredListene
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_headers import PendingHeaders
 from gale.dataplane.flows.pinned_connections import PinnedConnections
+from gale.dataplane.flows.stalled_openings import StalledOpenings
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries
@@ -57,6 +58,7 @@ class Maintenance:
         if "l4" in maps.directory.modes:
             self._client_routes = ClientRoutes(program.maps, public, lambda: maps.directory)
         self._headers = PendingHeaders(program.maps)
+        self._openings = StalledOpenings(tables)
         self._sweeper = PinnedConnectionSweeper(pinned, maps)
         self.retired = RetiredListeners(maps, program.maps)
         self._is_being_replaced = is_being_replaced
@@ -91,6 +93,7 @@ class Maintenance:
             for descriptor in self._nodes.filenos():
                 self._loop.remove_reader(descriptor)
             self._loop = None
+        self._openings.close()
         self._public_socket.close()
         self._local_macs.close()
         if self._client_routes:
@@ -105,6 +108,7 @@ class Maintenance:
         self._nodes.read_mtu_reports()
         self._nodes.tracker.sweep()
         self._headers.repeat()
+        self._openings.prompt()
         self._advance_jobs()
 
     def _advance_jobs(self) -> None:

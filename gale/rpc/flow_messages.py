@@ -7,6 +7,7 @@ from gale.types import (
     SHARED_FLOW_SIZE,
     SHARED_PINNED_SIZE,
     SHARED_ROUTE_SIZE,
+    SHARED_SPLICE_SIZE,
     FlowSyncMessage,
     SharedFlows,
 )
@@ -32,6 +33,7 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         strays=flows.strays,
         ways=flows.ways,
         cookies=flows.cookies,
+        splices=flows.splices,
     )
 
 
@@ -41,6 +43,7 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
         (batch.entries, SHARED_FLOW_SIZE),
         (batch.strays, SHARED_PINNED_SIZE),
         (batch.cookies, SHARED_COOKIE_SIZE),
+        (batch.splices, SHARED_SPLICE_SIZE),
     ):
         if len(entries) % size:
             raise RemoteError(f"it sent {len(entries)} bytes: flows have {size} bytes each")
@@ -49,5 +52,7 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
     listeners = {
         number: (listener.address, listener.port, listener.protocol) for number, listener in batch.listeners.items()
     }
-    flows = SharedFlows(listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies)
+    flows = SharedFlows(
+        listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies, batch.splices
+    )
     return FlowSyncMessage(flows, batch.complete)

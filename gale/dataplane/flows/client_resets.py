@@ -121,14 +121,14 @@ class ClientResets:
         """Send a frame. Wait for a busy interface, unless sending has failed just before. Raises OSError."""
         for _ in range(0 if self._conditions.text_of(CANNOT_RESET) else BUSY_TRIES):
             with suppress(BlockingIOError):
-                self._send(packet)
+                self.send(packet)
                 return
             yield BUSY_S
-        self._send(packet)
+        self.send(packet)
 
-    def _send(self, packet: bytes) -> None:
+    def send(self, packet: bytes) -> None:
         """Send a frame through the hairpin, on the public interface, or by the kernel's routes if it has no MAC
-        addresses.
+        addresses. Raises OSError.
         """
         interface = self._interface()
         self._out = self._out or socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)

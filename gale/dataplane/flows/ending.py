@@ -28,10 +28,11 @@ from gale.core.flow_rules import EndCause, EndedFlow, FlowRules, Reason
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.client_resets import ClientResets, Destination
-from gale.dataplane.flows.entry_state import flags, flags_of, generation_of
+from gale.dataplane.flows.entry_state import SPLICED, flags, flags_of, generation_of
 from gale.dataplane.flows.idle import IdleSearch, tcp_timeouts_s
 from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
 from gale.dataplane.flows.server_resets import Server, ServerResets
+from gale.dataplane.flows.splices import as_client_sees
 from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
@@ -273,11 +274,12 @@ class FlowEnder:
     ) -> WaitingSteps[None]:
         """End these flows of a slice. `requests` has the operator's request for those that one has chosen."""
         indexes, now = list(endings), jiffies.now()
-        is_own = cache(tables.is_own)
+        is_own, splices = cache(tables.is_own), tables.program.maps["splices"]
         for first in range(0, len(indexes), KILLED_AT_ONCE):
             reasons = {index: endings[index].reason for index in indexes[first : first + KILLED_AT_ONCE]}
+            entries = {index: as_client_sees(part.entry(index), part.first + index, splices) for index in reasons}
             for index in tables.kill(part, reasons):
-                own = self._finish(part.entry(index), endings[index], is_own, now, scan)
+                own = self._finish(entries[index], endings[index], is_own, now, scan)
                 if own and index in requests:
                     requests[index].count += 1
                     self.killed += 1
@@ -331,10 +333,11 @@ class FlowEnder:
 def _is_connected(entry: Any, state: str) -> bool:
     """Decide whether either end may still have a TCP connection for this flow.
 
-    That includes an established flow that has timed out, because it continues with its next packet.
+    That includes an established flow that has timed out, because it continues with its next packet. The client of a
+    spliced flow has its connection before the node has answered.
     """
     bits, flag = flags_of(entry.word), flags()
     if entry.protocol != PROTOCOL_TCP or bits & flag["ended"]:
         return False
-    is_answered = bits & flag["answered"] and state == "opening"
+    is_answered = (bits & flag["answered"] or entry.word & SPLICED) and state == "opening"
     return bool(bits & flag["established"] or is_answered)

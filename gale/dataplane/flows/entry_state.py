@@ -14,6 +14,8 @@ _TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) TICKS\((?P<seconds>\d+)
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
 _GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
 WORD = 8  # bytes
+SPLICED = 1 << 63
+"""This flag says that the flow may have an entry in `splices`. Releases before 0.5.0 used the bit for the version."""
 
 
 @cache

@@ -11,6 +11,7 @@ from typing import Any
 
 from gale.dataplane.address import is_ipv6
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of
+from gale.dataplane.flows.splices import SpliceCopier
 from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
 from gale.dataplane.programs.program import Program, Secrets, load_source
@@ -123,11 +124,14 @@ class TableMigration:
         program: Program,
         changes: FingerprintChanges | None = None,
         idle_timeouts_s: Mapping[int, int] | None = None,
+        splices: SpliceCopier | None = None,
     ) -> None:
         """`program` is the new packet path. `changes` is None if it has the same secrets as the old one.
 
-        `idle_timeouts_s` has the `idle_timeout` of each listener that has one.
+        `idle_timeouts_s` has the `idle_timeout` of each listener that has one. `splices` is needed for `returns`, if
+        the old table may have spliced flows.
         """
+        self._splices = splices
         self._idle_timeouts_s = idle_timeouts_s or {}
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
@@ -173,6 +177,8 @@ class TableMigration:
                 not_copied.add(_key(entry))
                 if _priority(entry.word) == 0:
                     self.broken.add(_key(entry))
+        if self._splices:
+            self._splices.catch_up(self._copied)
         self.broken -= copied
         lost |= not_copied
         lost -= copied  # A client's port may have an older return path besides the current one.
@@ -302,6 +308,8 @@ class TableMigration:
         target, data, word = self._new.raw(free), bytes(entry), self._new.leaf.word.offset
         target[:word] = data[:word]
         target[word + WORD :] = data[word + WORD :]
+        if self._splices:
+            self._splices.copy(entry.word, old_index, free)
         self._new_words[free] = entry.word  # The word comes last, because the entry does not exist without it.
         self._copied[old_index] = free
         return True

@@ -7,6 +7,9 @@ the network.
 
 Each load balancer numbers its listeners and sources in its own way, so a message says what its numbers mean, and the
 receiver translates them.
+
+A spliced flow (bpf/splice.h) is useless without its splice. It is therefore sent under a listener that no version
+without splicing has, so that those ignore it.
 """
 
 import itertools
@@ -24,6 +27,7 @@ from gale.dataplane.flows.cookie_sharing import CookieTransfer
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.pinned_sharing import PinnedConnectionTransfer
 from gale.dataplane.flows.sources import numbered_sources
+from gale.dataplane.flows.splices import SPLICE_OPEN, has_splices
 from gale.dataplane.listeners import Directory, Key, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import EXPIRE_PROGRAM, EXPORT_PROGRAM, IMPORT_PROGRAM, Program
@@ -31,13 +35,20 @@ from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
-from gale.types import SHARED_FLOW_SIZE, SHARED_ROUTE_SIZE, SharedFlows
+from gale.types import SHARED_FLOW_SIZE, SHARED_ROUTE_SIZE, SHARED_SPLICE_SIZE, SharedFlows
 
 _HEAD = struct.Struct("=14x4I")
 """A frame begins with an Ethernet header and `struct sync_header` of bpf/flow_sync.c."""
-_RECORD_SIZE = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
-"""This is the size of `struct shared_flow`, which is a flow followed by the route to its client."""
-_FLOWS_PER_FRAME = 64
+_SPLICE_AT = SHARED_FLOW_SIZE + SHARED_ROUTE_SIZE
+_RECORD_SIZE = _SPLICE_AT + SHARED_SPLICE_SIZE
+"""This is the size of `struct shared_flow`, which is a flow followed by the route to its client and by its splice."""
+_SPLICE_STATE_AT = 12
+"""This is the offset of the state in `struct splice`."""
+_HAS_SPLICE = 0x8000
+"""In a message, this bit of a flow's listener number says that the flow has a splice."""
+SPLICED = "spliced"
+"""In a message, this replaces the protocol of such a listener. That of a named service is followed by ":SERVICE"."""
+_FLOWS_PER_FRAME = 48
 """A frame holds at most this many flows, because it must fit on one page."""
 _RUNS_PER_STEP = 256
 """The kernel runs a program this many times in a row, which takes well below a millisecond."""
@@ -93,7 +104,7 @@ class FlowTransfer:
             yield from self._cookies.changes()  # A flow must not arrive before the cookie of its handshake.
             while self._kills:  # Nor may it arrive before the end of an earlier flow with the same ports.
                 kills = [self._kills.popleft() for _ in range(min(len(self._kills), _FLOWS_PER_FRAME))]
-                yield self._message(b"".join(kills), bytes(len(kills) * SHARED_ROUTE_SIZE))
+                yield self._message(b"".join(kill.ljust(_RECORD_SIZE, b"\0") for kill in kills))
             yield part
 
     def everything(self) -> Iterator[SharedFlows]:
@@ -103,7 +114,8 @@ class FlowTransfer:
     def adopt(self, flows: SharedFlows) -> int:
         """Enter another load balancer's flows and cookies, and return how many flows could not be entered."""
         self._cookies.adopt(flows.cookies)
-        numbers = translation(flows.listeners, self._listeners())
+        remote = {number & ~_HAS_SPLICE: _without_mark(key) for number, key in flows.listeners.items()}
+        numbers = translation(remote, self._listeners())
         sources = None
         if flows.sources:
             own = {addresses: number for number, addresses in self._sources.items()}
@@ -115,11 +127,12 @@ class FlowTransfer:
 
             Flows from before a change of the target port or the PROXY header belong to the previous listener.
             """
+            number &= ~_HAS_SPLICE
             if number not in numbers:
                 return 0
-            return self._by_variant.get((flows.listeners[number], variant), numbers[number])
+            return self._by_variant.get((remote[number], variant), numbers[number])
 
-        entries = renumbered(_join_routes(flows), number_here, sources)
+        entries = renumbered(_join_records(flows), number_here, sources)
         refused = 0
         for begin in range(0, len(entries), _FLOWS_PER_FRAME * _RECORD_SIZE):
             part = entries[begin : begin + _FLOWS_PER_FRAME * _RECORD_SIZE]
@@ -157,17 +170,20 @@ class FlowTransfer:
         while index < size:
             head = (index, 0, int(everything), 0)
             index, count, records = self._run(EXPORT_PROGRAM, head, buffer, repeat=_RUNS_PER_STEP)
-            yield self._message(*_split_routes(records[: count * _RECORD_SIZE]))
+            yield self._message(records[: count * _RECORD_SIZE])
 
-    def _message(self, flows: bytes, routes: bytes) -> SharedFlows:
-        """Return these flows together with the meaning of their numbers."""
-        numbers = set(memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2])
-        listeners = self._listeners() if flows else {}
+    def _message(self, records: bytes) -> SharedFlows:
+        """Return these records of `struct shared_flow` as a message, together with the meaning of their numbers."""
+        listeners = self._listeners() if records else {}
+        flows, routes, splices = _split_records(_with_variants(records, self._variants))
+        numbers = set(_listener_numbers(flows))
+        known = {number: key for number in numbers if (key := listeners.get(number & ~_HAS_SPLICE))}
         return SharedFlows(
-            {number: listeners[number] for number in numbers if number in listeners},
-            _with_variants(flows, self._variants),
+            {number: _with_mark(key) if number & _HAS_SPLICE else key for number, key in known.items()},
+            flows,
             self._sources,
             ways=routes,
+            splices=splices,
         )
 
     def _listeners(self) -> Listeners:
@@ -176,12 +192,17 @@ class FlowTransfer:
         if directory is not self._known[0]:
             # The served listeners come last, because `translation` takes the last of several with the same destination.
             entries = sorted(directory.entries.items(), key=lambda item: item[1].served)
-            listeners = {number: entry.key for number, entry in entries if entry.floating}
+            listeners = {number: _shared_key(entry, directory) for number, entry in entries if entry.floating}
             self._known = directory, listeners
-            self._destinations = frozenset(listeners.values())
+            self._destinations = frozenset((*listeners.values(), *self._spliced_destinations(listeners)))
             self._variants = {number: _variant(entry) for number, entry in entries if entry.floating}
             self._by_variant = {(listeners[number], variant): number for number, variant in self._variants.items()}
         return listeners
+
+    def _spliced_destinations(self, listeners: Listeners) -> Iterator[Key]:
+        """Yield the listeners as messages name them for spliced flows, if these programs can take such flows."""
+        if has_splices(self._program.maps):
+            yield from map(_with_mark, listeners.values())
 
     def _run(self, name: str, head: tuple[int, int, int, int], flows: bytes, repeat: int) -> tuple[int, int, bytes]:
         """Run a program on a frame. Return the index where it has stopped, its count, and the flows in the frame."""
@@ -247,6 +268,22 @@ def translation(remote: Listeners, local: Listeners) -> dict[int, int]:
     return {number: numbers[key] for number, key in remote.items() if key in numbers}
 
 
+def _shared_key(entry: ListenerEntry, directory: Directory) -> Key:
+    """Return what identifies a listener on all load balancers. Named services share their address and port."""
+    return entry.key
+
+
+def _with_mark(key: Key) -> Key:
+    """Return the key under which a listener's spliced flows are sent."""
+    address, port, protocol = key
+    return address, port, SPLICED if protocol == "tcp" else protocol
+
+
+def _without_mark(key: Key) -> Key:
+    address, port, protocol = key
+    return address, port, "tcp" if protocol == SPLICED else protocol
+
+
 def _variant(entry: ListenerEntry) -> int:
     """Return a number, never 0, that tells a listener from the previous ones at the same address and port."""
     settings = (entry.mode, entry.target_port, entry.source, ListenerOption.PROXY_PROTOCOL in entry.options)
@@ -254,33 +291,48 @@ def _variant(entry: ListenerEntry) -> int:
     return zlib.crc32(repr((*settings, "text") if is_text else settings).encode()) % 0xFFFF + 1
 
 
-def _with_variants(flows: bytes, variants: Mapping[int, int]) -> bytes:
-    """Write the variant of its listener into each flow. Versions before 0.5.0 ignore it."""
-    words, step = array("H", flows), SHARED_FLOW_SIZE // 2
+def _with_variants(records: bytes, variants: Mapping[int, int]) -> bytes:
+    """Write the variant of its listener into each record. Versions before 0.5.0 ignore it."""
+    words, step = array("H", records), _RECORD_SIZE // 2
     words[_VARIANT_AT // 2 :: step] = array(
         "H", map(variants.get, words[_LISTENER_AT // 2 :: step], itertools.repeat(0))
     )
     return words.tobytes()
 
 
-def _split_routes(flows: bytes) -> tuple[bytes, bytes]:
-    """Split records into their flows and their routes, which a message carries in separate fields."""
-    starts = range(0, len(flows), _RECORD_SIZE)
-    return (
-        b"".join([flows[start : start + SHARED_FLOW_SIZE] for start in starts]),
-        b"".join([flows[start + SHARED_FLOW_SIZE : start + _RECORD_SIZE] for start in starts]),
-    )
+def _listener_numbers(flows: bytes | bytearray) -> memoryview:
+    """Return the listener's number of each flow in a message's entries."""
+    return memoryview(flows).cast("H")[_LISTENER_AT // 2 :: SHARED_FLOW_SIZE // 2]
 
 
-def _join_routes(flows: SharedFlows) -> bytes:
-    """Join each flow of a message with its route. Raises DataplaneError if the data does not consist of whole flows."""
+def _split_records(records: bytes) -> tuple[bytes, bytes, bytes]:
+    """Split records into their flows, routes and splices, which a message carries in separate fields."""
+    starts = range(0, len(records), _RECORD_SIZE)
+    flows = bytearray().join([records[start : start + SHARED_FLOW_SIZE] for start in starts])
+    routes = b"".join([records[start + SHARED_FLOW_SIZE : start + _SPLICE_AT] for start in starts])
+    numbers, splices = _listener_numbers(flows), []
+    for index, start in itertools.compress(enumerate(starts), records[_SPLICE_AT + _SPLICE_STATE_AT :: _RECORD_SIZE]):
+        numbers[index] |= _HAS_SPLICE
+        splices.append(records[start + _SPLICE_AT : start + _RECORD_SIZE])
+    return bytes(flows), routes, b"".join(splices)
+
+
+def _join_records(flows: SharedFlows) -> bytes:
+    """Join each flow of a message with its route and its splice. Raises DataplaneError if they do not fit together."""
     if len(flows.entries) % SHARED_FLOW_SIZE:
         raise DataplaneError(f"{len(flows.entries)} bytes are not a whole number of {SHARED_FLOW_SIZE}-byte flows")
     entries = struct.iter_unpack(f"{SHARED_FLOW_SIZE}s", flows.entries)
-    return b"".join(
+    records = bytearray().join(
         (entry + flows.ways[index * SHARED_ROUTE_SIZE : (index + 1) * SHARED_ROUTE_SIZE]).ljust(_RECORD_SIZE, b"\0")
         for index, (entry,) in enumerate(entries)
     )
+    spliced = [index for index, number in enumerate(_listener_numbers(flows.entries)) if number & _HAS_SPLICE]
+    states = flows.splices[_SPLICE_STATE_AT::SHARED_SPLICE_SIZE]
+    if len(flows.splices) != len(spliced) * SHARED_SPLICE_SIZE or set(states) - {SPLICE_OPEN}:
+        raise DataplaneError(f"{len(spliced)} spliced flows have not come with one complete splice each")
+    for index, (splice,) in zip(spliced, struct.iter_unpack(f"{SHARED_SPLICE_SIZE}s", flows.splices), strict=True):
+        records[index * _RECORD_SIZE + _SPLICE_AT : (index + 1) * _RECORD_SIZE] = splice
+    return bytes(records)
 
 
 def renumbered(

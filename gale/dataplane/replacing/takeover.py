@@ -17,6 +17,7 @@ from gale.dataplane import directory_map, listeners
 from gale.dataplane.flows.migration import FlowKey, TableMigration, copy_fragments, fingerprint_changes
 from gale.dataplane.flows.records import copy_open_records
 from gale.dataplane.flows.sources import write_sources
+from gale.dataplane.flows.splices import SpliceCopier, has_spliced_flows, has_splices
 from gale.dataplane.flows.table import forget
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.dataplane.host.setup import HostSetup
@@ -24,7 +25,7 @@ from gale.dataplane.interface_lock import is_interface_locked
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets, load
-from gale.dataplane.settings import LOG, DataplaneSettings
+from gale.dataplane.settings import LOG, SPLICE, DataplaneSettings
 from gale.dataplane.slot_tables import read_slot_tables
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
@@ -86,11 +87,12 @@ class HotRestart:
         adopt = {
             name: old_maps[name]
             for name in REUSED_MAPS
-            if name in old_maps and not (self._new_secrets and name in TABLES)
+            if name in old_maps and not (self._new_secrets and name in (*TABLES, "splices"))
         }
         # The log keeps its room once it had some, because the previous programs may still add records.
         had_log = "finished" in old_maps and old_maps["finished"].max_entries > 1
-        self.program = _loaded(settings, adopt, self.secrets, directory.modes | ({LOG} if had_log else set()))
+        inherited = ({LOG} if had_log else set()) | ({SPLICE} if _may_have_spliced_flows(old_maps) else set())
+        self.program = _loaded(settings, adopt, self.secrets, directory.modes | inherited)
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
         self.replaces = mode is not None
         """This is set if previous programs are forwarding until these ones are attached."""
@@ -321,13 +323,22 @@ class HotRestart:
                 if any(node.address6)
             }
             changes = fingerprint_changes(nodes, old.secrets, self.program)
+        maps, idle_timeouts_s = self.program.maps, self.maps.directory.idle_timeouts_s
+        splices = {}
+        if has_splices(old.maps) and has_splices(maps) and "returns" not in self.adopted:
+            splices["returns"] = SpliceCopier(old.maps["splices"], maps["splices"])
         return {
-            name: TableMigration(
-                old.maps[name], self.program.maps[name], self.program, changes, self.maps.directory.idle_timeouts_s
-            )
+            name: TableMigration(old.maps[name], maps[name], self.program, changes, idle_timeouts_s, splices.get(name))
             for name in TABLES
             if name in old.maps and name not in self.adopted
         }
+
+
+def _may_have_spliced_flows(old_maps: Mapping[str, BpfMap]) -> bool:
+    """Tell whether the previous programs have spliced flows, or may still open some before they are replaced."""
+    if not has_splices(old_maps):
+        return False
+    return has_spliced_flows(old_maps["returns"])
 
 
 def _loaded(
