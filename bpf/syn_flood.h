@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file defines the counters with which syn_flood.c detects a SYN flood. gale/dataplane/syn_floods.py reads them.
+ * This file defines the counters with which syn_flood.c detects a SYN flood. gale/dataplane/counters.py reads them.
  */
 #pragma once
 #include "abi.h"
@@ -18,7 +18,7 @@ struct flood {
     __u32 tick;        /* This is when `unanswered` was last cleared. */
     __u32 last_cookie; /* This is when gale last answered a SYN itself, or 0 if it never has. */
 };
-_Static_assert(sizeof(struct flood) == 32, "struct floods and gale/dataplane/syn_floods.py rely on this size");
+_Static_assert(sizeof(struct flood) == 32, "struct floods and gale/dataplane/counters.py rely on this size");
 
 /* This has a struct flood for each service. Shared ports that have only named services use the last one together. */
 struct floods {

@@ -1,20 +1,24 @@
 """Reads and maintains the counters of the packet path.
 
-There are three kinds: traffic and verdicts for the metrics, the outcome of handshakes for the search for unanswered
-flows, and the numbers of open connections that `balance = "least_connections"` compares. The kernel keeps most of them
-for each processor, and this module adds them up.
+There are four kinds: traffic and verdicts for the metrics, the outcome of handshakes for the search for unanswered
+flows, the half-open connections that reveal a SYN flood, and the numbers of open connections that
+`balance = "least_connections"` compares. The kernel keeps most of them for each processor, and this module adds them
+up.
 """
 
+import struct
 import sys
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 
 from gale.core.steps import Steps
+from gale.core.syn_floods import SHARED_PORTS
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
+from gale.dataplane.slot_moves import age
 from gale.dataplane.slot_tables import IPV6_TABLES
-from gale.linux.bpf import headers
+from gale.linux.bpf import headers, jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
 from gale.runner import in_slices
@@ -89,6 +93,28 @@ class HandshakeCounters:
                 counts[KINDS[index - first]] = current - self._previous.get(index, Counter())
                 self._previous[index] = current
         return counts
+
+
+class FloodCounters:
+    """FloodCounters tell which services the packet path considers to be under a SYN flood (bpf/syn_flood.c)."""
+
+    _FLOOD = struct.Struct("=Qi4xI12x")  # This reads `decayed`, `half_open` and `limit` of a `struct flood`.
+    _CURRENT_FOR_S = 2  # Only SYNs decay the counters. In this time, the highest count would have fallen to the limit.
+
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._memory = maps["floods"].mapped().memory
+
+    def over_limit(self, services: Sequence[str]) -> set[str]:
+        """Return the services that have too many half-open connections now. `services` has the names by number."""
+        size = self._FLOOD.size
+        floods = self._FLOOD.iter_unpack(bytes(self._memory[: len(services) * size]) + self._memory[-size:])
+        decayed_at = {
+            name: decayed
+            for name, (decayed, half_open, limit) in zip((*services, SHARED_PORTS), floods, strict=True)
+            if half_open > limit and name
+        }
+        now = jiffies.now() if decayed_at else 0
+        return {name for name, decayed in decayed_at.items() if age(decayed, now) < jiffies.ticks(self._CURRENT_FOR_S)}
 
 
 class ConnectionCounts:

@@ -16,7 +16,7 @@ from gale.core.round_robin import round_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.unanswered import HandshakeCounts
 from gale.core.view import View, ipv6_table
-from gale.dataplane.counters import ConnectionCounts, HandshakeCounters, counters, verdicts
+from gale.dataplane.counters import ConnectionCounts, FloodCounters, HandshakeCounters, counters, verdicts
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.explain import egress_interface, explain, explain_unserved, explainers
 from gale.dataplane.floating.announcer import AddressAnnouncer
@@ -59,6 +59,7 @@ class BpfDataplane:
         self._program = self._started.program
         self.secrets = self._started.secrets
         self._handshakes = HandshakeCounters(self._program.maps)
+        self._floods = FloodCounters(self._program.maps)
         self.nodes = NodeEntries(self._started, settings)
         self.ejections = Ejections(self._program.maps)
         self.connection_counts = ConnectionCounts(self._program)
@@ -266,6 +267,10 @@ class BpfDataplane:
         """Return what has become of a service's new flows since the last call."""
         number = self._maps.directory.numbers.get(service)
         return {} if number is None else self._handshakes.take(number)
+
+    def flooded_services(self) -> set[str]:
+        """Return the services that have too many half-open connections at this moment."""
+        return self._floods.over_limit(self._maps.directory.services)
 
     async def explain(self, question: PacketQuery) -> Explanation:
         """Run the packet path on a packet like the given one, without any effect on the maps.
