@@ -24,7 +24,7 @@ from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.sharing import flow_sharing
-from gale.dataplane.listeners import Directory, with_changed_services
+from gale.dataplane.listeners import NO_LISTENER, Directory, with_changed_services
 from gale.dataplane.maintenance import Maintenance
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.programs.program import Program
@@ -42,6 +42,7 @@ log = structlog.get_logger()
 
 # A change of more listeners than this gets new programs, because writing it would block the event loop.
 IN_PLACE_MAX = 4_096
+NAMES_IN_PLACE_MAX = 8_192  # The same holds for this many entries of the map of server names.
 
 
 class BpfDataplane:
@@ -230,6 +231,8 @@ class BpfDataplane:
             directory = with_changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
+            if self._maps.names.count_writes(directory) > NAMES_IN_PLACE_MAX:
+                return False
             self._started.serve(settings, directory)
             self.nodes.use_settings(settings)
             if self.floating:
@@ -286,11 +289,20 @@ class BpfDataplane:
         async with self._explaining:
             if self._explainers is None:
                 self._explainers = await asyncio.to_thread(explainers, self._program)
-        answer = explain(
-            self._explainers, self._settings, question, self.nodes.own_mac() + bytes(6), self._maps.directory.services
-        )
+        chosen, name_match = NO_LISTENER, ""
+        front = self.directory.fronts.get((question.destination, question.destination_port, question.protocol))
+        if front and question.opening:
+            chosen, name_match = self._maps.names.select(self.directory, front, question.server_name)
+        elif question.server_name and not front:
+            name_match = f"{question.server_name}: it plays no part, because no service at this port has server_names"
+        macs = self.nodes.own_mac() + bytes(6)
+        answer = explain(self._explainers, self._settings, question, macs, self.directory.services, chosen)
         next_hops = self.nodes.tracker.next_hops(answer.node) if answer.node is not None else ()
-        return replace(answer, interface=egress_interface(answer, self._settings.public_interface, next_hops))
+        return replace(
+            answer,
+            interface=egress_interface(answer, self._settings.public_interface, next_hops),
+            name_match=name_match,
+        )
 
     def verify(self) -> tuple[str, ...]:
         """Compare the kernel's maps and programs with what they should be, repair them, and return the differences."""

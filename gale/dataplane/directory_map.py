@@ -12,8 +12,16 @@ from dataclasses import replace
 from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.listeners import NO_LISTENER, STAMP_LAG_S, Directory, ListenerEntry, idle_jiffies
-from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption
+from gale.dataplane.listeners import (
+    NO_LISTENER,
+    NO_SERVICE,
+    STAMP_LAG_S,
+    Directory,
+    ListenerEntry,
+    idle_jiffies,
+    service_tag,
+)
+from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption, Splicing
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 
@@ -70,11 +78,17 @@ def read(leaf: Any, now: int = 0) -> Directory:
             options=ListenerOption(getattr(entry, "options", 0)),
             access=getattr(entry, "access", 0),
             idle_timeout_s=max(0, getattr(entry, "idle_timeout", 0) // ticks_per_s - STAMP_LAG_S),
+            splicing=Splicing(getattr(entry, "splicing", 0)),
         )
     # If gale-lb was killed in the middle of a change, a chain may have the same destination twice. Packets find the
     # first one.
     served = {entries[number].key: number for number in reversed(chained) if number in entries}
-    return Directory(entries | {number: replace(entries[number], served=True) for number in served.values()})
+    # The map does not show which named listeners get new flows, so all count as served unless their service is gone.
+    named = [number for number, entry in entries.items() if entry.named and entry.service != NO_SERVICE]
+    entries |= {number: replace(entries[number], served=True) for number in (*served.values(), *named)}
+    tags = memoryview(bytes(getattr(leaf, "service_tags", b""))).cast("Q")
+    services = {entry.service for entry in entries.values() if entry.served and entry.service < len(tags)}
+    return Directory(entries, tags={tags[number]: number for number in services})
 
 
 def chain_of(address: str, port: int) -> int:
@@ -94,11 +108,13 @@ def write(directory: Directory, leaf: Any, own: Mapping[int, str], old: Director
     before = old.entries if old else {}
     value = _Value(leaf, own)
     changed = {number: entry for number, entry in directory.entries.items() if before.get(number) is not entry}
-    linked = {number for number in changed if number in before and before[number].served}
+    linked = {number for number in changed if number in before and before[number].chained}
+    for name, number in directory.numbers.items() - (old.numbers.items() if old else set()):
+        value.tags[number] = service_tag(name)
     for number, entry in changed.items():
         if entry.served:
             value.fill(number, entry)
-            if number not in linked:
+            if entry.chained and number not in linked:
                 value.link(number, entry)
     for number, entry in changed.items():
         if not entry.served:
@@ -110,6 +126,14 @@ def write(directory: Directory, leaf: Any, own: Mapping[int, str], old: Director
         value.listeners[number].protocol = 0
 
 
+def write_named(directory: Directory, leaf: Any, own: Mapping[int, str], old: Directory) -> None:
+    """Write only the new named listeners of a directory. No packet finds them until a server name leads there."""
+    value = _Value(leaf, own)
+    for number in directory.named:
+        if number not in old.entries:
+            value.fill(number, directory.entries[number])
+
+
 class _Value:
     """A _Value gives access to the listeners and hash chains inside one value of the map."""
 
@@ -118,6 +142,7 @@ class _Value:
         self._own = own
         self._first = memoryview(leaf.first).cast("B").cast("H")
         self._changed = memoryview(leaf.changed).cast("B").cast("I")
+        self.tags = memoryview(leaf.service_tags).cast("B").cast("Q")
 
     def fill(self, number: int, entry: ListenerEntry) -> None:
         """Store the fields of one listener, without linking it into a chain."""
@@ -139,7 +164,11 @@ class _Value:
         target.tunnel = entry.tunnel
         target.mode = MODES[entry.mode]
         target.protocol = PROTOCOLS[entry.protocol]
+        # The front's list must not hold for the other services of the port for a moment.
+        target.splicing = entry.splicing | (target.splicing & Splicing.OWN_LIST)
         target.access = entry.access
+        target.rest = number if entry.chained and not entry.is_placeholder else NO_LISTENER
+        target.splicing = entry.splicing
 
     def link(self, number: int, entry: ListenerEntry) -> None:
         """Put a listener at the head of its chain."""

@@ -9,6 +9,7 @@ import struct
 from collections.abc import Sequence
 
 from gale.dataplane.flows.entry_state import flags
+from gale.dataplane.listeners import NO_LISTENER
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.own_ports import conflicts
 from gale.dataplane.packets import build, dissect
@@ -40,18 +41,24 @@ def explainers(program: Program, text: bytes | None = None) -> Program:
 
 
 def explain(
-    program: Program, settings: DataplaneSettings, question: PacketQuery, macs: bytes, names: Sequence[str] = ()
+    program: Program,
+    settings: DataplaneSettings,
+    question: PacketQuery,
+    macs: bytes,
+    names: Sequence[str] = (),
+    chosen: int = NO_LISTENER,
 ) -> Explanation:
     """Run an explaining program on the packet that `question` describes, and interpret the result.
 
     `program` comes from `explainers`, and `macs` are the first bytes of the frame. `names` has the services' names by
-    number, if that differs from their order in the settings. The caller fills in the outgoing interface. It raises
-    DataplaneError if the program cannot run.
+    number, if that differs from their order in the settings. `chosen` is the listener that a new connection's server
+    name selects. The caller fills in the outgoing interface. It raises DataplaneError if the program cannot run.
     """
     side = _side(settings, question)
     name = f"gale_explain_{side}"
     if name not in program.fds:
         raise DataplaneError(f"{question.destination} is this load balancer's own address, and no service uses mode l4")
+    _choose_listener(program, chosen)
     try:
         # A test run of a TC program uses the loopback interface, whose MAC address is all zeroes.
         run = run_program(program.fds[name], build(question, macs if side == "public" else bytes(len(macs))))
@@ -59,10 +66,16 @@ def explain(
         raise DataplaneError(f"{name} cannot be run on a packet: {error.strerror}") from error
     result = program.maps["explanation"][0]
     verdict = verdicts()[result.verdict]
+    services = dict(enumerate(names or settings.services))
+    service = services.get(result.service, "") if result.found & _FOUND_LISTENER else ""
+    listeners = _listeners_for(settings, question)
+    if any(listener.server_names for listener in listeners):
+        listeners = [listener for listener in listeners if listener.service == service]
+        if verdict.name == "cookie_sent":  # The handshake succeeds, and the reset follows the name.
+            unknown = next(verdict for verdict in verdicts() if verdict.name == "unknown_name")
+            return Explanation(unknown.name, unknown.action.value, unknown.meaning, side)
     leaves = verdict.action in (Action.REDIRECT, Action.REPLY)
     modes = {number: mode for mode, number in MODES.items()}
-    services = dict(enumerate(names or settings.services))
-    listeners = _listeners_for(settings, question)
     remarks = [*conflicts(listeners)]
     if leaves and any(listener.options & ListenerOption.PROXY_PROTOCOL for listener in listeners):
         is_text = any(listener.options & ListenerOption.PROXY_TEXT for listener in listeners)
@@ -74,13 +87,21 @@ def explain(
         meaning="; ".join((verdict.meaning, *remarks)),
         side=side,
         mode=modes.get(result.mode, ""),
-        service=services.get(result.service, "") if result.found & _FOUND_LISTENER else "",
+        service=service,
         slot=result.slot if result.found & _FOUND_SLOT else None,
         node=result.node if result.found & _FOUND_NODE else None,
         passed_over=result.passed_over,
         flow=_flow(result.source_port, result.flags, result.age) if result.found & _FOUND_FLOW else None,
         headers=_headers(program, run.packet) if leaves else (),
     )
+
+
+def _choose_listener(program: Program, number: int) -> None:
+    """Make the next dry run treat a SYN like gale's own SYN for this listener. Forwarding does not read that field."""
+    control = program.maps["splice_control"]
+    value = control[0]
+    value.explained = number
+    control.update(0, value)
 
 
 def egress_interface(answer: Explanation, public_interface: str, next_hops: Sequence[NextHop]) -> str:

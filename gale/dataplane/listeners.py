@@ -6,17 +6,22 @@ across restarts and changes of the configuration, so that an open flow is never 
 
 When a listener changes in a way that its open connections cannot follow (`ListenerEntry.is_compatible_with`), it gets a
 new number. Its old entry stays as its previous listener for as long as those connections need it.
+
+Services with server names share a destination. Each has a named listener, which is in no hash chain, and which the name
+selects (server_names.py). The listener in the chain is called their front. It belongs to the service without names, or
+is a placeholder if there is none.
 """
 
 import itertools
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from hashlib import blake2b
 from types import MappingProxyType
 
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
-from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption
+from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -54,7 +59,7 @@ class ListenerEntry:
     connections use that entry.
     """
     served: bool = True
-    """A served listener is in its hash chain, where the packet path looks for the listener of a new flow."""
+    """A served listener gets new flows. The packet path finds it in its hash chain, or by a server name."""
     service: int = NO_SERVICE
     """This is the number of its service."""
     changed: int = 0
@@ -72,10 +77,27 @@ class ListenerEntry:
     """This is the digest of its access list, or 0 if it has none."""
     idle_timeout_s: int = 0
     """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
+    splicing: Splicing = Splicing.NONE
+    server_names: tuple[str, ...] = field(default=(), repr=False)
+    """These are the names of a named listener. The map `directory` does not have them."""
 
     @property
     def key(self) -> Key:
         return (self.address, self.port, self.protocol)
+
+    @property
+    def named(self) -> bool:
+        """Return whether its flows were chosen by a server name. That never changes while it has any."""
+        return bool(self.splicing) and Splicing.NAMED in self.splicing
+
+    @property
+    def chained(self) -> bool:
+        return self.served and not self.named
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Return whether it only reads names, at a destination where every service has some. It has no flows."""
+        return self.served and self.service == NO_SERVICE and not self.target_port
 
     def is_compatible_with(self, other: "ListenerEntry") -> bool:
         """Return whether the flows of this entry can continue with the other one.
@@ -84,6 +106,8 @@ class ListenerEntry:
         In l2 and l3, so must the affinity, because the slot is computed again for each packet.
         """
         if self.mode == "l4":
+            if self.is_placeholder:
+                return other.mode == "l4"
             if (self.options ^ other.options) & (ListenerOption.PROXY_PROTOCOL | ListenerOption.PROXY_TEXT):
                 return False
             return (other.mode, other.target_port, other.source) == ("l4", self.target_port, self.source)
@@ -102,6 +126,8 @@ class Directory:
     services: tuple[str, ...] = field(default=(), compare=False)
     """These are the services' names by number, with an empty name where a number is free. The map itself has no names.
     """
+    tags: Mapping[int, int] = field(default_factory=dict, compare=False)
+    """In a directory that was read from the map, this has the number of each service by its `service_tag`."""
 
     def service_of(self, entry: ListenerEntry) -> str:
         """Return the name of a listener's service, or an empty string if it no longer belongs to any."""
@@ -154,7 +180,7 @@ class Directory:
             (self.service_of(entry), entry.target_port, 6 if ":" in entry.address else 4): number
             for number, entry in self.entries.items()
             if entry.served and (entry.mode, entry.protocol) == ("l4", "tcp")
-            if ListenerOption.IN_RANGE not in entry.options
+            if ListenerOption.IN_RANGE not in entry.options and not entry.is_placeholder
         }
 
     @cached_property
@@ -175,15 +201,32 @@ class Directory:
         return {name: number for number, name in enumerate(self.services) if name}
 
     @cached_property
+    def named(self) -> Sequence[int]:
+        """Return the numbers of the named listeners whose services exist, including those that are not served."""
+        return [number for number, entry in self.entries.items() if entry.named and entry.service != NO_SERVICE]
+
+    @cached_property
+    def fronts(self) -> Mapping[Key, int]:
+        """Return the number of the listener that reads the server names at each destination that has one."""
+        return {
+            entry.key: number
+            for number, entry in self.entries.items()
+            if entry.splicing and entry.served and Splicing.READS_NAMES in entry.splicing
+        }
+
+    @cached_property
+    def features(self) -> frozenset[str]:
+        """Return what the programs must be loaded with for the flows of all entries: their modes, and splicing."""
+        return self.modes | {SPLICE for entry in self.entries.values() if entry.splicing}
+
+    @cached_property
     def access_digests(self) -> Mapping[int, int]:
-        """Return the digest of each listener's access list, by number. A previous listener has its successor's."""
-        digests = {}
-        for number, entry in self.entries.items():
-            if entry.access and entry.served:
-                digests[number] = entry.access
-                if entry.previous:
-                    digests[entry.previous] = entry.access
-        return digests
+        """Return the digest of each listener's access list, by number. That of a removed service does not count."""
+        return {
+            number: entry.access
+            for number, entry in self.entries.items()
+            if entry.access and (entry.served or entry.service != NO_SERVICE)
+        }
 
     @cached_property
     def idle_timeouts_s(self) -> Mapping[int, int]:
@@ -221,6 +264,31 @@ class Directory:
         }
         return replace(self, entries=entries)
 
+    def with_fronts(self) -> "Directory":
+        """Return the directory in which exactly those listeners read server names that share their destination.
+
+        The packet path finds the flows of named listeners only through such a front. So it goes on reading names until
+        a service that has lost its names has also lost those flows.
+        """
+        lists: dict[Key, set[int]] = {}
+        for number in self.named:
+            lists.setdefault(self.entries[number].key, set()).add(self.entries[number].access)
+        if not lists and not self.fronts:
+            return self
+        changed = {}
+        for number, entry in self.entries.items():
+            if (entry.key in lists or entry.splicing) and entry.chained and entry.mode == "l4":
+                shared = lists.get(entry.key, set())
+                splicing, access = entry.splicing & ~(Splicing.READS_NAMES | Splicing.OWN_LIST), entry.access
+                if entry.is_placeholder:
+                    access = min(shared) if len(shared) == 1 else 0
+                if shared:
+                    # A list that all services have also keeps their denied clients from getting a handshake.
+                    splicing |= Splicing.READS_NAMES | (Splicing.NONE if shared == {access} else Splicing.OWN_LIST)
+                if (splicing, access) != (entry.splicing, entry.access):
+                    changed[number] = replace(entry, splicing=splicing, access=access)
+        return replace(self, entries={**self.entries, **changed}) if changed else self
+
     @cached_property
     def modes(self) -> frozenset[str]:
         """Return the modes of all entries. Those that are not served count too, because their flows continue."""
@@ -232,21 +300,27 @@ _NOT_A_FLOATING_ADDRESS = (0, "")
 _NOT_FLOATING: Mapping[str, tuple[int, str]] = MappingProxyType({})
 
 
+def service_tag(name: str) -> int:
+    """Return the number that stands for a service's name in the map. It has 64 bits, and is never 0."""
+    return int.from_bytes(blake2b(name.encode(), digest_size=8).digest()) or 1
+
+
 def number_services(services: Mapping[str, Sequence[Listener]], old: Directory) -> tuple[str, ...]:
     """Return the services' names by number. A service that keeps its number keeps its counters and its moved slots.
 
-    After a restart, or under a new name, a service is recognised by a listener that it had before.
+    After a restart, a service is recognised by its tag. Under a new name, or in the map of an older release, it is
+    recognised by a listener that it had before, unless that has server names.
     """
-    names = {old.numbers[name]: name for name in services if name in old.numbers}
-    unclaimed = {
-        entry.key: entry.service for entry in old.entries.values() if entry.served and entry.service not in names
-    }
-    taken = {*names, *unclaimed.values()}
+    numbers = old.numbers or {name: old.tags[tag] for name in services if (tag := service_tag(name)) in old.tags}
+    names = {numbers[name]: name for name in services if name in numbers}
+    unclaimed = [entry for entry in old.entries.values() if entry.served and entry.service not in names]
+    by_key = {entry.key: entry.service for entry in unclaimed if entry.chained and not entry.is_placeholder}
+    taken = {*names, *(entry.service for entry in unclaimed)}
     free = (number for number in itertools.count() if number not in taken)
     for name, listeners in services.items():
-        if name not in old.numbers:
-            former_numbers = (unclaimed[listener.key] for listener in listeners if listener.key in unclaimed)
-            available = (number for number in former_numbers if number not in names)
+        if name not in numbers:
+            keys = (listener.key for listener in listeners if not listener.server_names)
+            available = (by_key[key] for key in keys if key in by_key and by_key[key] not in names)
             names[next(itertools.chain(available, free))] = name
     return tuple(names.get(number, "") for number in range(max(names, default=-1) + 1))
 
@@ -258,15 +332,49 @@ def with_changed_services(
 
     The entries of all other services stay the same objects, which tells directory_map.py that it need not write them.
     """
+    changed, keys = _with_shared_ports(old, settings, changed)
     numbers = {old.numbers.get(name) for name in changed}
-    affected = Directory({number: entry for number, entry in old.entries.items() if entry.service in numbers})
+    affected = {
+        number: entry
+        for number, entry in old.entries.items()
+        if entry.service in numbers or (keys and entry.service == NO_SERVICE and not entry.named and entry.key in keys)
+    }
     listeners = [listener for name in changed for listener in settings.by_service.get(name, ())]
     services = number_services(settings.by_service, old)
-    new = assign_numbers(
-        listeners, services, affected, old.entries, now, learning, settings.floating_numbers, settings.last_listener
-    )
-    others = {number: entry for number, entry in old.entries.items() if entry.service not in numbers}
-    return replace(new, entries={**others, **new.entries})
+    wanted = _wanted(listeners, keys & settings.shared_keys, services, settings.floating_numbers)
+    floating, last = settings.floating_numbers, settings.last_listener
+    new = _numbered(wanted, services, Directory(affected), old.entries, now, learning, floating, last)
+    others = {number: entry for number, entry in old.entries.items() if number not in affected}
+    return replace(new, entries={**others, **new.entries}).with_fronts()
+
+
+def _with_shared_ports(
+    old: Directory, settings: DataplaneSettings, changed: Collection[str]
+) -> tuple[Collection[str], set[Key]]:
+    """Return the changed services with those that have the fronts of their shared ports, and those destinations.
+
+    A front depends on the other services of its port, and its previous listener may belong to one of them.
+    """
+    shared = old.fronts.keys() | settings.shared_keys
+    if not shared:
+        return changed, set()
+    former_keys: dict[str, list[Key]] = {}
+    front_services: dict[Key, list[str]] = {}
+    for entry in old.entries.values():
+        if entry.key in shared and (service := old.service_of(entry)):
+            former_keys.setdefault(service, []).append(entry.key)
+            if not entry.named:
+                front_services.setdefault(entry.key, []).append(service)
+    names, keys = dict.fromkeys(changed), set[Key]()
+    pending = list(names)
+    while pending:
+        name = pending.pop()
+        own = {*former_keys.get(name, ()), *(listener.key for listener in settings.by_service.get(name, ()))}
+        for key in sorted((own & shared) - keys):
+            keys.add(key)
+            pending += (service for service in front_services.get(key, ()) if service not in names)
+            names.update(dict.fromkeys(pending))
+    return names, keys
 
 
 def assign_numbers(
@@ -286,60 +394,111 @@ def assign_numbers(
     watches for connections from before the change, both in jiffies. `floating` is `DataplaneSettings.floating_numbers`,
     and `last` is the highest number that may be assigned.
     """
+    listeners = tuple(listeners)
+    shared = {listener.key for listener in listeners if listener.server_names}
+    wanted = _wanted(listeners, shared, services, floating)
+    return _numbered(wanted, services, old, used, now, learning, floating, last).with_fronts()
+
+
+def _wanted(
+    listeners: Iterable[Listener], shared: Set[Key], services: tuple[str, ...], floating: Mapping[str, tuple[int, str]]
+) -> list[ListenerEntry]:
+    """Return the entries of these listeners, and a placeholder for each `shared` destination that has no front."""
     numbered = Directory({}, services=services).numbers
-    wanted = {entry.key: entry for entry in (_entry(listener, numbered, floating) for listener in listeners)}
-    numbers_before = {entry.key: number for number, entry in old.entries.items() if entry.served}
-    matched = match_unchanged(wanted, numbers_before, old, now, learning)
+    entries = [_entry(listener, numbered, floating) for listener in listeners]
+    for key in sorted(shared - {entry.key for entry in entries if not entry.named}) if shared else ():
+        entries.append(_entry(Listener("", *key, target_port=0), {"": NO_SERVICE}, floating))
+    return entries
+
+
+def _numbered(
+    entries: Sequence[ListenerEntry],
+    services: tuple[str, ...],
+    old: Directory,
+    used: Container[int],
+    now: int,
+    learning: int,
+    floating: Mapping[str, tuple[int, str]],
+    last: int,
+) -> Directory:
+    """Do the work of `assign_numbers` for these entries, except that the fronts are not marked yet."""
+    wanted = {entry.key: entry for entry in entries if not entry.named}
+    named = {(entry.key, entry.service): entry for entry in entries if entry.named}
+    numbers_before = {entry.key: number for number, entry in old.entries.items() if entry.chained}
+    matched = match_unchanged(wanted, numbers_before, old, now, learning, named)
     matched_keys = {entry.key for entry in matched.values()}
     # These listeners need a number. Each comes with the number of the listener that it replaces, if there is one.
-    new = {key: numbers_before.get(key, NO_LISTENER) for key in wanted if key not in matched_keys}
+    new = [(entry, numbers_before.get(key, NO_LISTENER)) for key, entry in wanted.items() if key not in matched_keys]
+    unmatched = dict(named)
+    for number in sorted(old.named, key=lambda number: not old.entries[number].served):
+        before = old.entries[number]
+        if (entry := unmatched.get((before.key, before.service))) and before.is_compatible_with(entry):
+            matched[number] = unmatched.pop((before.key, before.service))
+    new += ((entry, NO_LISTENER) for entry in unmatched.values())
 
-    predecessors = {entry.previous for entry in matched.values()} | set(new.values())
+    predecessors = {entry.previous for entry in matched.values()} | {previous for _, previous in new}
     retained = retain_in_use(old, matched, predecessors, used)
     for number, entry in matched.items():
-        if entry.previous not in retained:
+        if entry.previous and entry.previous not in retained:
             matched[number] = replace(entry, previous=NO_LISTENER)
 
     numbers, reclaimed = allocate(len(new), matched, retained, used, old, range(1, last + 1))
     added = {
-        number: replace(wanted[key], previous=previous, changed=now if previous else 0)
-        for number, (key, previous) in zip(numbers, new.items(), strict=True)
+        number: replace(entry, previous=previous, changed=now) if previous else entry
+        for number, (entry, previous) in zip(numbers, new, strict=True)
     }
 
     served = matched | added
-    successors = {entry.previous: entry.service for entry in served.values()}
-    idle_timeouts_s = {entry.previous: entry.idle_timeout_s for entry in served.values() if entry.mode == "l4"}
-    unserved = {
-        number: replace(
-            entry,
-            service=successors.get(number, NO_SERVICE),
-            idle_timeout_s=idle_timeouts_s.get(number, entry.idle_timeout_s) if entry.mode == "l4" else 0,
-            floating=floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0],
-        )
-        for number, entry in retained.items()
-        if number not in reclaimed
-    }
+    successors = {entry.previous: entry for entry in served.values()}
+    unserved = {}
+    for number, entry in retained.items():
+        heir = successors.get(number)
+        if entry.named:  # Its flows continue for as long as its service stays at this destination.
+            heir = named.get((entry.key, entry.service), wanted.get(entry.key))
+            heir = heir if heir and (heir.service, heir.mode) == (entry.service, "l4") else None
+        elif heir:  # A service that has got names keeps the flows that it had before.
+            heir = named.get((entry.key, entry.service), heir)
+        if number not in reclaimed:
+            unserved[number] = _retired(entry, heir, floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0])
     return Directory(served | unserved, reclaimed, services)
 
 
+def _retired(entry: ListenerEntry, heir: ListenerEntry | None, floating: int) -> ListenerEntry:
+    """Return a listener that is no longer served. Its flows belong to the service of `heir`, or else to none."""
+    if heir is None or heir.is_placeholder:
+        return replace(entry, service=NO_SERVICE, floating=floating)
+    idle_timeout_s = (heir if heir.mode == "l4" else entry).idle_timeout_s if entry.mode == "l4" else 0
+    return replace(entry, service=heir.service, access=heir.access, idle_timeout_s=idle_timeout_s, floating=floating)
+
+
 def match_unchanged(
-    wanted: Mapping[Key, ListenerEntry], numbers_before: Mapping[Key, int], old: Directory, now: int, learning: int
+    wanted: Mapping[Key, ListenerEntry],
+    numbers_before: Mapping[Key, int],
+    old: Directory,
+    now: int,
+    learning: int,
+    named: Container[tuple[Key, int]] = (),
 ) -> dict[int, ListenerEntry]:
     """Return the wanted listeners that keep a number, by that number.
 
     A listener keeps its number as long as its open flows can continue (`ListenerEntry.is_compatible_with`). If an
     incompatible change is reverted, the listener gets its previous number back, and the two entries swap roles.
+    `named` has the destination and the service of each named listener. Such a service keeps its older flows.
     """
+
+    def can_continue(before: ListenerEntry, entry: ListenerEntry) -> bool:
+        return before.is_compatible_with(entry) and (before.key, before.service) not in named
+
     matched = {}
     for key, entry in wanted.items():
         if key not in numbers_before:
             continue
         number = numbers_before[key]
         before = old.entries[number]
-        if before.is_compatible_with(entry):
+        if can_continue(before, entry):
             has_history = before.previous or before.changed
             matched[number] = replace(entry, previous=before.previous, changed=before.changed) if has_history else entry
-        elif before.previous in old.entries and old.entries[before.previous].is_compatible_with(entry):
+        elif before.previous in old.entries and can_continue(old.entries[before.previous], entry):
             changed = now if entry.mode == "l4" else _reverted_at(before, now, learning)
             matched[before.previous] = replace(entry, previous=number, changed=changed)
     return matched
@@ -422,4 +581,6 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         options=listener.options,
         access=listener.access.digest if listener.access else 0,
         idle_timeout_s=listener.idle_timeout_s,
+        splicing=Splicing.NAMED if listener.server_names else listener.cookies,
+        server_names=listener.server_names,
     )

@@ -1,8 +1,8 @@
 """Writes the BPF maps that tell the packet path its listeners, nodes and outgoing interfaces (bpf/maps.h).
 
 Each write changes one entry, completely or not at all. `Maps` keeps a copy of everything that it has written, so that
-`verify` can compare the kernel's maps with it and repair them. It also owns the slot tables (slot_tables.py) and the
-access rules (access.py), which must change in step with the listeners.
+`verify` can compare the kernel's maps with it and repair them. It also owns the slot tables (slot_tables.py), the
+access rules (access.py) and the server names (server_names.py), which must change in step with the listeners.
 """
 
 import socket
@@ -21,6 +21,7 @@ from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray, describe_value
 from gale.dataplane.programs.program import Program
+from gale.dataplane.server_names import ServerNames
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_tables import SlotTables
@@ -102,6 +103,8 @@ class Maps:
         leaf = self._maps["directory"].Leaf()
         directory_map.write(self.directory, leaf, self._own)
         self._arrays["directory"].write(0, leaf)
+        self.names = ServerNames(self._maps)
+        self.names.add(self.directory)
         self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
         for number, node in self._nodes.items():
             self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=node.generation))
@@ -157,11 +160,20 @@ class Maps:
             if not former_name:
                 self.zero_service(number)
             self.slots.activate(service, number, former_name)
+        directory_map.write_named(directory, self._live_directory, self._own, old)
+        try:
+            self.names.add(directory)
+        except DataplaneError:
+            with suppress(DataplaneError):  # `verify` repairs what is left.
+                self.names.add(old)
+            self.names.remove_outdated()
+            raise
         directory_map.write(directory, self._live_directory, self._own, old)
         copy.raw(0)[:] = memoryview(leaf).cast("B")
         self.directory = directory
         self.access.tightened |= not directory.access_digests.items() <= old.access_digests.items()
         self.slots.use_directory(directory)
+        self.names.remove_outdated()
 
     def zero_service(self, number: int) -> None:
         """Reset the traffic counters of a number that goes to a new service."""
@@ -255,7 +267,7 @@ class Maps:
             if actual != expected and self._repair_link(index, expected):
                 difference = f"{describe_value(actual)} instead of {describe_value(expected)}"
                 differences.append(f"map links, entry {index}: {difference}")
-        return (*differences, *self.slots.repair(), *self.access.verify())
+        return (*differences, *self.slots.repair(), *self.access.verify(), *self.names.verify())
 
     def _repair_link(self, index: int, expected: bytes | None) -> bool:
         """Restore one entry of `links`. Return False if there is nothing to repair.

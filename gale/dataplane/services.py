@@ -12,7 +12,14 @@ from gale.core.interface_checks import LayeredInterface, why_floating_source_uns
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import View
-from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, required_features
+from gale.dataplane.settings import (
+    DataplaneSettings,
+    Destinations,
+    Listener,
+    ListenerOption,
+    Splicing,
+    required_features,
+)
 from gale.errors import DataplaneError, HostError
 from gale.linux.netlink.interfaces import has_ethernet, interface_addresses
 
@@ -129,18 +136,15 @@ def merge_listeners(
     chosen = {name: present.get(name, ()) if new is None else new for name, new in wanted.items()}
     changed = [name for name, new in chosen.items() if new != present.get(name, ())]
     while changed:
-        owners = {listener.key: name for name in chosen.keys() - changed for listener in chosen[name]}
+        taken = Destinations(listener for name in chosen.keys() - changed for listener in chosen[name])
         refused = set[str]()
         for name in changed:
-            if taken := next((listener for listener in chosen[name] if listener.key in owners), None):
-                refusals.append(
-                    f"service {name}: service {owners[taken.key]} has {taken.address}"
-                    f" port {taken.port}/{taken.protocol} on this machine: choose another address or port"
-                )
+            if conflict := next(filter(None, map(taken.conflict, chosen[name])), None):
+                refusals.append(f"service {name}: {conflict} on this machine: choose another address or port")
                 refused.add(name)
                 chosen[name] = present.get(name, ())
             else:
-                owners.update((listener.key, name) for listener in chosen[name])
+                taken.add(chosen[name])
         if not refused:
             break
         # A refused service keeps its old listeners, which the other changes may now collide with.
@@ -165,6 +169,11 @@ def _options(service: Service, port: int) -> ListenerOption:
     return options
 
 
+def _cookies(service: Service, protocol: str) -> Splicing:
+    cookies = {"auto": Splicing.COOKIES_AUTO, "always": Splicing.COOKIES_ALWAYS}
+    return cookies.get(service.syn_cookies, Splicing.NONE) if protocol == "tcp" else Splicing.NONE
+
+
 def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], interface: str) -> tuple[Listener, ...]:
     """Return a listener for each address, protocol and port of each service.
 
@@ -184,6 +193,8 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             tunnel=6 if service.tunnel == "ipv6" else 4,
             affinity=service.affinity == "client",
             options=_options(service, port),
+            cookies=_cookies(service, protocol),
+            server_names=service.server_names,
         )
         for service in services
         for address in service.addresses or public_addresses

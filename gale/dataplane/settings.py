@@ -12,6 +12,7 @@ from functools import cached_property
 
 from gale.core.access.networks import AccessList
 from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.services.server_names import NAME_ENTRIES_MAX
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import canonical, version
@@ -45,6 +46,17 @@ class ListenerOption(IntFlag):
     IN_RANGE = 128
 
 
+class Splicing(IntFlag):
+    """A Splicing flag says why gale answers a listener's handshakes itself, with the same value as in bpf/abi.h."""
+
+    NONE = 0
+    NAMED = 1
+    READS_NAMES = 2  # listeners.py derives this flag and the next one from the other listeners of the port.
+    OWN_LIST = 4
+    COOKIES_ALWAYS = 8
+    COOKIES_AUTO = 16
+
+
 @dataclass(frozen=True, slots=True)
 class Listener:
     """A Listener is an address, a port and a protocol that clients connect to. A service may have several."""
@@ -69,6 +81,10 @@ class Listener:
     access: AccessList | None = None
     idle_timeout_s: int = 0
     """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
+    cookies: Splicing = Splicing.NONE
+    """This is COOKIES_ALWAYS or COOKIES_AUTO for a TCP listener whose service has `syn_cookies`."""
+    server_names: tuple[str, ...] = field(default=(), repr=False)
+    """With these, it gets only the connections with a matching TLS server name, and shares its destination."""
 
     @property
     def key(self) -> tuple[str, int, str]:
@@ -76,9 +92,36 @@ class Listener:
 
 
 def required_features(listeners: Collection[Listener]) -> set[str]:
-    """Return what the programs must be loaded with for these listeners: their modes, "IPv6" and LOG."""
+    """Return what the programs must be loaded with for these listeners: their modes, "IPv6", LOG and SPLICE."""
     features = {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
+    features |= {SPLICE for listener in listeners if listener.server_names or listener.cookies}
     return features | {LOG for listener in listeners if listener.options and ListenerOption.LOGGED in listener.options}
+
+
+class Destinations:
+    """Destinations records which listeners have each address, port and protocol, and finds those that cannot join."""
+
+    def __init__(self, listeners: Iterable[Listener] = ()) -> None:
+        self._nameless: dict[tuple[str, int, str], Listener] = {}
+        self._named: dict[tuple[str, int, str], dict[str, Listener]] = {}
+        self.add(listeners)
+
+    def add(self, listeners: Iterable[Listener]) -> None:
+        for listener in listeners:
+            if listener.server_names:
+                self._named.setdefault(listener.key, {}).update(dict.fromkeys(listener.server_names, listener))
+            else:
+                self._nameless[listener.key] = listener
+
+    def conflict(self, listener: Listener) -> str:
+        """Say which service has what this listener asks for, or return an empty string if it is free."""
+        rival, named, what = self._nameless.get(listener.key), self._named.get(listener.key, {}), ""
+        if listener.server_names and (rival is None or rival.mode == "l4"):
+            name = min(named.keys() & listener.server_names, default="")
+            rival, what = named.get(name), f"{name} at "
+        elif rival is None and listener.mode != "l4":
+            rival = next(iter(named.values()), None)
+        return f"service {rival.service} has {what}{rival.address} port {rival.port}/{rival.protocol}" if rival else ""
 
 
 @dataclass(frozen=True)
@@ -121,10 +164,13 @@ class DataplaneSettings:
     """These are the IPv4 addresses of the public interface, for services that have no addresses of their own."""
 
     def __post_init__(self) -> None:
-        if len(self.listeners) > self.last_listener:
+        # Each shared destination may need a listener of its own, which reads the names.
+        if (count := len(self.listeners) + len(self.shared_keys)) > self.last_listener:
             condition = 'with announce = "route" ' if self._is_routed else ""
+            raise DataplaneError(f"{count} listeners: {condition}at most {self.last_listener} are possible")
+        if (count := sum(len(listener.server_names) for listener in self.listeners)) > NAME_ENTRIES_MAX:
             raise DataplaneError(
-                f"{len(self.listeners)} listeners: {condition}at most {self.last_listener} are possible"
+                f"{count} combinations of server name, address and port: at most {NAME_ENTRIES_MAX} are possible"
             )
         self.require(self.listeners)
         self._require_distinct()
@@ -166,12 +212,27 @@ class DataplaneSettings:
         }
 
     def _require_distinct(self) -> None:
-        destinations = Counter((listener.address, listener.port, listener.protocol) for listener in self.listeners)
+        destinations = Counter(
+            (listener.address, listener.port, listener.protocol)
+            for listener in self.listeners
+            if not listener.server_names
+        )
         for (address, port, protocol), times in destinations.items():
             if times > 1:
                 raise DataplaneError(
                     f"{address} port {port}/{protocol} has {times} listeners, but can belong to only one service"
                 )
+        shared = Destinations()
+        for listener in self.listeners if self.shared_keys else ():
+            if listener.server_names or listener.mode != "l4":
+                if conflict := shared.conflict(listener):
+                    raise DataplaneError(f"service {listener.service}: {conflict}: choose another address or port")
+                shared.add([listener])
+
+    @cached_property
+    def shared_keys(self) -> frozenset[tuple[str, int, str]]:
+        """Return the addresses, ports and protocols at which services are told apart by server name."""
+        return frozenset(listener.key for listener in self.listeners if listener.server_names)
 
     @property
     def _is_routed(self) -> bool:

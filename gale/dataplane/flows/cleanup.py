@@ -140,7 +140,7 @@ class RetiredListeners:
         self._seen = {
             number: entry
             for number, entry in directory.entries.items()
-            if entry.service == NO_SERVICE or (not entry.served and entry.mode == "l4")
+            if not entry.served and (entry.service == NO_SERVICE or entry.mode == "l4")
         }
         due = {number for number, entry in self._seen.items() if seen_before.get(number) is entry}
         removed = {number for number in due if seen_before[number].service == NO_SERVICE}
@@ -163,4 +163,4 @@ class RetiredListeners:
         }
         if removed or detached:
             directory = directory.without(removed | detached.keys())
-            self._maps.write_directory(replace(directory, entries={**directory.entries, **detached}))
+            self._maps.write_directory(replace(directory, entries={**directory.entries, **detached}).with_fronts())

@@ -270,7 +270,7 @@ def translation(remote: Listeners, local: Listeners) -> dict[int, int]:
 
 def _shared_key(entry: ListenerEntry, directory: Directory) -> Key:
     """Return what identifies a listener on all load balancers. Named services share their address and port."""
-    return entry.key
+    return (entry.address, entry.port, f"{SPLICED}:{directory.service_of(entry)}") if entry.named else entry.key
 
 
 def _with_mark(key: Key) -> Key:

@@ -92,7 +92,7 @@ class HotRestart:
         # The log keeps its room once it had some, because the previous programs may still add records.
         had_log = "finished" in old_maps and old_maps["finished"].max_entries > 1
         inherited = ({LOG} if had_log else set()) | ({SPLICE} if _may_have_spliced_flows(old_maps) else set())
-        self.program = _loaded(settings, adopt, self.secrets, directory.modes | inherited)
+        self.program = _loaded(settings, adopt, self.secrets, directory.features | inherited)
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
         self.replaces = mode is not None
         """This is set if previous programs are forwarding until these ones are attached."""

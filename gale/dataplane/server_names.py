@@ -1,0 +1,137 @@
+"""Writes the map in which the packet path looks up TLS server names (bpf/hello.h), and repairs it.
+
+An entry leads from a name and the number of a port's shared listener to the listener of the service with that name. A
+change adds its new entries before it removes the old ones, so a name that moves to another service is never unknown.
+"""
+
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+
+from gale.core.services.server_names import WILDCARD, patterns_for
+from gale.core.steps import Steps
+from gale.dataplane.listeners import NO_LISTENER, Directory
+from gale.linux.bpf.bpf_map import BpfMap
+
+_KEY = struct.Struct("=IH254s")
+_VALUE = struct.Struct("=I")
+_AUDITED_AT_ONCE, _AUDIT_STEPS = 500, 8
+
+Groups = Mapping[tuple[int, int], tuple[str, ...]]
+"""Groups has the names of each pair of a shared listener and a named one."""
+
+
+class ServerNames:
+    """ServerNames holds the names of one set of maps. Its methods raise DataplaneError."""
+
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._map = maps["server_names"]
+        self._groups: Groups = {}
+        self._listeners: dict[int, dict[str, int]] = {}  # what was written, by the shared listener and the name
+        self._outdated: set[tuple[int, str]] = set()  # These entries are about to be removed.
+        self._audit: Steps[None] | None = None
+        self._repairs = 0
+
+    def count_writes(self, directory: Directory) -> int:
+        """Return how many entries have to be written or removed for a directory."""
+        added, removed = self._differences(_groups(directory))
+        return len(added) + len(removed)
+
+    def add(self, directory: Directory) -> None:
+        """Write the names of a directory whose named listeners are in the kernel. `remove_outdated` must follow.
+
+        If it raises, some names may have been written. Calling it with the former directory reverts those.
+        """
+        groups = _groups(directory)
+        added, removed = self._differences(groups)
+        if added or removed:
+            self._audit = None
+        self._outdated = (self._outdated | removed) - added.keys()
+        self._groups = groups
+        for (front, name), number in added.items():
+            self._listeners.setdefault(front, {})[name] = number
+        self._map.update_many({_key(front, name): _VALUE.pack(number) for (front, name), number in added.items()})
+
+    def remove_outdated(self) -> None:
+        """Remove the names that the directory of the last `add` no longer has."""
+        while self._outdated:
+            front, name = self._outdated.pop()
+            del self._listeners[front][name]
+            self._map.delete(_key(front, name))
+
+    def _differences(self, groups: Groups) -> tuple[dict[tuple[int, str], int], set[tuple[int, str]]]:
+        """Return the entries that are new or lead elsewhere, and those that go."""
+        added = dict(_entries((pair, names) for pair, names in groups.items() if self._groups.get(pair) != names))
+        former = dict(_entries((pair, names) for pair, names in self._groups.items() if groups.get(pair) != names))
+        return dict(added.items() - former.items()), former.keys() - added.keys()
+
+    def select(self, directory: Directory, front: int, name: str) -> tuple[int, str]:
+        """Return the listener that the kernel's map selects for a client's normalised name, and a line that says why.
+
+        The listener is NO_LISTENER if the client gets a reset. An empty name stands for a client that sends none.
+        """
+        if value := self._map.lookup(_key(front, name)) if name else None:
+            (number,) = _VALUE.unpack(value)
+            entry = directory.entries.get(number)
+            match = next((match for match in patterns_for(name) if entry and match in entry.server_names), name)
+            how = "has this name" if match == name else f"has {match}, the longest wildcard that covers it"
+            return number, f"{name}: service {directory.service_of(entry) if entry else f'#{number}'} {how}"
+        unmatched = f"{name}: no service at this port has it" if name else "none was given (--server-name)"
+        if directory.entries[front].is_placeholder:
+            return NO_LISTENER, f"{unmatched}, and every service here has server_names"
+        return front, f"{unmatched}, so service {directory.service_of(directory.entries[front])} gets the client"
+
+    def verify(self) -> list[str]:
+        """Compare the map with what was written, and return a line if it had to be repaired.
+
+        With thousands of names, each call continues the comparison where the last one stopped.
+        """
+        self._audit = self._audit or self._run_audit()
+        if len(list(islice(self._audit, _AUDIT_STEPS))) < _AUDIT_STEPS:
+            self._audit = None
+        repairs, self._repairs = self._repairs, 0
+        return [f"map server_names: {repairs} names were missing, wrong or unknown"] if repairs else []
+
+    def _run_audit(self) -> Steps[None]:
+        """Delete the unknown entries of the map, and restore missing or wrong ones."""
+        unseen = {front: names.copy() for front, names in self._listeners.items()}
+        for keys, values in self._map.batches(_AUDITED_AT_ONCE):
+            for entry, (number,) in zip(_KEY.iter_unpack(keys), _VALUE.iter_unpack(values), strict=True):
+                bits, front, text = entry
+                name = _name(text[: max(0, bits // 8 - 2)])
+                if name not in self._listeners.get(front, ()) or _key(front, name)[:4] != _VALUE.pack(bits):
+                    self._repairs += self._map.delete(_KEY.pack(*entry))
+                elif unseen[front].get(name) == number:
+                    del unseen[front][name]
+            yield
+        for front, names in unseen.items():
+            missing = iter(names.items())
+            while portion := list(islice(missing, _AUDITED_AT_ONCE)):
+                self._map.update_many({_key(front, name): _VALUE.pack(number) for name, number in portion})
+                self._repairs += len(portion)
+                yield
+
+
+def _groups(directory: Directory) -> Groups:
+    entries = directory.entries
+    return {
+        (directory.fronts[entries[number].key], number): entries[number].server_names
+        for number in directory.named
+        if entries[number].served
+    }
+
+
+def _entries(groups: Iterable[tuple[tuple[int, int], tuple[str, ...]]]) -> Iterator[tuple[tuple[int, str], int]]:
+    return (((front, name), number) for (front, number), names in groups for name in names)
+
+
+def _key(front: int, name: str) -> bytes:
+    """Return the map's key. The name is stored backwards, and only an exact one ends with a zero byte."""
+    text = name[:0:-1].encode() if name.startswith(WILDCARD) else name[::-1].encode() + b"\0"
+    return _KEY.pack(8 * (2 + len(text)), front, text)
+
+
+def _name(text: bytes) -> str:
+    """Return the name that `_key` has stored as these bytes."""
+    name = text[::-1].decode("latin-1")
+    return name[1:] if name.startswith("\0") else f"*{name}"
