@@ -17,7 +17,7 @@ from gale.core.syn_floods import SHARED_PORTS
 from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.dataplane.slot_moves import age
-from gale.dataplane.slot_tables import IPV6_TABLES
+from gale.dataplane.slot_pages import IPV6_TABLES
 from gale.linux.bpf import headers, jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program

@@ -31,7 +31,7 @@ from gale.dataplane.programs.program import Program
 from gale.dataplane.replacing.attachment_monitor import AttachmentMonitor, MonitorResult
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener, required_features
-from gale.dataplane.slot_tables import IPV6_TABLES
+from gale.dataplane.slot_pages import IPV6_TABLES
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.attach import Attachment

@@ -14,6 +14,8 @@ from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap
 
 PAGE = 256  # slots
+IPV6_TABLES = 8_192
+"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/slots.c)."""
 QUARANTINED = 32
 """The pages of this many freed tables are not reused yet, because packets may still be reading them."""
 _OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # These are the bytes of a page in each of the two maps.

@@ -14,13 +14,10 @@ from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray
 from gale.dataplane.settings import DataplaneSettings
 from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import SlotPages
+from gale.dataplane.slot_pages import IPV6_TABLES, SlotPages
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-
-IPV6_TABLES = 8_192
-"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/slots.c)."""
 
 
 class SlotTables:

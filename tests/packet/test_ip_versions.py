@@ -8,7 +8,7 @@ from gale.core.view import ipv6_table
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.settings import ListenerOption
-from gale.dataplane.slot_tables import IPV6_TABLES
+from gale.dataplane.slot_pages import IPV6_TABLES
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
 from tests.packet.member_selection import open_flows, serve
 from tests.packet.packets import FrameBuilder
