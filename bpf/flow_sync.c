@@ -20,6 +20,8 @@
  */
 #define EXPORTED_ESTABLISHED ANSWERED
 #define EXPORTED_ENDED NODE_FIRST
+/* An open flow has this flag if it was exported only after its SNAT address had moved on. */
+#define EXPORTED_LATE EXPORTED_ENDED
 #define ENTRIES_PER_RUN 128 /* One run scans this many entries. */
 
 #define KILLED_BY_HOLDER 2 /* gale-lb sets this in shared_flow.ended for a flow that only the holder could end. */
@@ -79,10 +81,11 @@ static __always_inline bool is_held(const struct listener *listener, __u32 sourc
 }
 
 /*
- * Return true for an open flow of a routed address that was neither exported nor imported. It is exported even if its
- * SNAT address has moved on, as it does when gale-lb stalls, because the routed build cannot derive flows.
+ * Return true for an open flow of a routed address that no holder has exported. It is exported even if its SNAT address
+ * has moved on, as it does when gale-lb stalls, because the routed build cannot derive flows. Peers often reconnect
+ * after such a stall, so the flow is also part of each pass over all flows, until the new holder has sent it back.
  */
-static __always_inline bool is_known_only_here(const struct listener *listener, __u32 source_number, __u64 word) {
+static __always_inline bool may_be_known_only_here(const struct listener *listener, __u32 source_number, __u64 word) {
     return WITH_ROUTED && !(word & (EXPORTED_ESTABLISHED | ENDED)) &&
            floating_of(listener, source_number) != NOT_FLOATING;
 }
@@ -165,12 +168,16 @@ long export_flow(struct export_step *export) {
 
     if (!listener || !node || node->birth != word_generation(word))
         return false;
-    if (!is_held(listener, FLOW_SOURCE(flow)) &&
-        (export->all || !is_known_only_here(listener, FLOW_SOURCE(flow), word)))
+
+    bool held = is_held(listener, FLOW_SOURCE(flow));
+
+    if (!held && !may_be_known_only_here(listener, FLOW_SOURCE(flow), word))
         return false;
 
     __u64 updated = word_after_export(word, listener->protocol, flow->listener, export->now, export->all);
 
+    if (!held && !export->all)
+        updated = word & EXPORTED_LATE ? 0 : word | EXPORTED_LATE;
     if (!updated)
         return false;
     __builtin_memset(exported, 0, sizeof(*exported));
@@ -243,7 +250,7 @@ static __always_inline bool refresh_if_known(struct return_path *path, const str
         path->tags = remote->tags;
     }
     update_word(&path->word, word, 0, now, JIFFIES_PER_S);
-    update_word(&match.entry->word, match.word, 0, now, JIFFIES_PER_S);
+    update_word(&match.entry->word, match.word, WITH_ROUTED ? EXPORTED_ESTABLISHED : 0, now, JIFFIES_PER_S);
     return true;
 }
 

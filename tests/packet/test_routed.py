@@ -130,7 +130,10 @@ def test_a_flow_is_sent_even_if_its_source_has_moved_first(pair: tuple[Routed, R
     assert [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries] == [0]
     reply = builder.from_node("A", to=source(0, builder), dport=SPORT, seq=10, ack=2)
     assert second.private(reply).verdict == "returned"
-    assert not any(part.entries for part in (*first.sharing.changes(), *first.sharing.everything()))
+    assert not any(part.entries for part in first.sharing.changes())
+    assert any(part.entries for part in first.sharing.everything()), "a peer that reconnects gets it too"
+    assert [first.sharing.adopt(part) for part in second.sharing.everything() if part.entries] == [0]
+    assert not any(part.entries for part in first.sharing.everything()), "the new holder is in charge now"
 
 
 def test_a_late_flow_does_not_take_the_port_of_one_on_the_new_holder(pair: tuple[Routed, Routed]) -> None:
