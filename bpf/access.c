@@ -54,7 +54,12 @@ long check_client(struct packet_meta *meta) {
         return DENIED;
     if (may_be_banned(&meta->source, meta->version) && lookup_access_rule(&meta->source, BAN_LIST, meta->version))
         return BANNED;
-    return allowed_by_list(&meta->source, listener_at(meta->listener), meta->version) ? UNDECIDED : DENIED;
+
+    const struct listener *listener = listener_at(meta->listener);
+
+    if (listener->splicing & OWN_LIST) /* splice_client.c applies the right list once it knows the service. */
+        return UNDECIDED;
+    return allowed_by_list(&meta->source, listener, meta->version) ? UNDECIDED : DENIED;
 }
 
 /*

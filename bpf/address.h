@@ -38,6 +38,13 @@ static __always_inline void load_address(union address *address, const void *fro
     address->halves[1] = ((const __u64 *)from)[1];
 }
 
+/* Return true unless the address is multicast, broadcast or unspecified. */
+static __always_inline bool is_unicast(const union address *address, const int version) {
+    __u8 first = address->bytes[version == 4 ? 12 : 0];
+
+    return first && first < (version == 4 ? 224 : 0xff);
+}
+
 /* Return true if two addresses are equal. */
 static __always_inline bool address_equal(const union address *a, const union address *b) {
     return a->halves[1] == b->halves[1] && a->halves[0] == b->halves[0];

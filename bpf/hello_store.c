@@ -38,7 +38,10 @@ static __always_inline bool ticket_matches(__u32 ticket, __u64 word) {
 static __always_inline struct hello *hello_at(__u32 ticket) {
     struct hello *hello = hello_entry(ticket);
 
-    return hello && ticket_matches(ticket, read_word(&hello->word)) ? hello : NULL;
+    if (hello && !ticket_matches(ticket, read_word(&hello->word)))
+        hello = NULL;
+    asm("" : "+r"(hello)); /* LLVM would test a flag instead of the pointer, which the verifier cannot follow. */
+    return hello;
 }
 
 /* Load both ends of a run at once. The ends of two different runs could enclose another client's bytes. */

@@ -45,7 +45,8 @@ long is_killed_client_segment(struct packet_meta *meta) {
     __u16 previous = listener_at(meta->listener)->earlier;
     __u32 now = bpf_jiffies64();
 
-    return has_killed_entry(meta, meta->listener, now) || (previous && has_killed_entry(meta, previous, now));
+    return has_killed_entry(meta, meta->listener, now) || (previous && has_killed_entry(meta, previous, now)) ||
+           (SPLICING && named_listener_of(meta, meta->listener, true));
 }
 
 #if WITH_FLOATING

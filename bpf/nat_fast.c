@@ -274,7 +274,8 @@ static __always_inline enum verdict open_or_track(struct xdp_md *ctx, struct pac
     struct plain_args args = {.index = index, .listener = packet->listener, .tags = packet->tags, .version = version};
     enum verdict verdict;
 
-    if (listener->options & (FULL_PATH_OPTIONS | (known ? 0 : BALANCING_OPTIONS)) || listener->earlier)
+    if (listener->options & (FULL_PATH_OPTIONS | (known ? 0 : BALANCING_OPTIONS)) || listener->earlier ||
+        (SPLICING && listener->splicing))
         return UNDECIDED;
     if (known)
         verdict = version == 4 ? CALL_ON(track_plain4, ctx, &args) : CALL_ON(track_plain6, ctx, &args);
@@ -326,9 +327,18 @@ long search_other_ways(struct flow_search *search) {
     return search_set(search->first, 1, &search->client, search->client_port, search->listener);
 }
 
+/* splice_fast.c defines these two. */
+static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *front,
+                                               const int version);
+static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct packet *packet, __u16 listener, __u32 index,
+                                                 const int version);
+
 /* Forward an l4 packet on the fast path. Return UNDECIDED to leave it to the full path. */
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
+    if (SPLICING && unlikely(listener->splicing & READS_NAMES))
+        return front_fast(ctx, packet, listener, version);
+
     const union address *client = &packet->source;
     __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;
     bool syn = packet->tcp_flags & TCP_SYN; /* A SYN reads no table here, because open_plain() reads both. */
@@ -350,6 +360,8 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
     }
     if (unlikely(match.word & ENDED))
         return UNDECIDED;
+    if (SPLICING && unlikely(match.word & SPLICED))
+        return spliced_fast(ctx, packet, packet->listener, index, version);
     if (unlikely(!needs_no_update(packet, match.word, bpf_jiffies64())))
         return open_or_track(ctx, packet, listener, index, true, version);
 

@@ -37,6 +37,17 @@ static __always_inline void describe_derived_flow(struct new_flow *new_flow, con
     new_flow->expected = (struct sequences){bpf_ntohl(tcp->seq), bpf_ntohl(tcp->ack_seq)};
 }
 
+/* Return true if a floating address has arrived so recently that its previous holder may still send its flows. */
+static __always_inline bool may_still_arrive(__u32 floating) {
+#if WITH_FLOATING
+    const struct lease *lease = lease_of(floating);
+
+    return lease && bpf_ktime_get_ns() - lease->since < LEASE_GRACE;
+#else
+    return false;
+#endif
+}
+
 /*
  * Decide whether a packet may open a flow. If the result is OPENED or DERIVED, it may, and its SNAT address is in the
  * metadata. Any other result is the packet's verdict.
@@ -62,6 +73,8 @@ long nat_admit(struct call call) {
 
     if (listener->floating)
         verdict = admit_floating(&packet, listener->floating, &source, packet.version);
+    if (verdict == DERIVED && listener->splicing) /* The translation of a spliced flow cannot be derived. */
+        verdict = may_still_arrive(listener->floating) ? FLOW_AWAITED : OPENED;
     if (verdict == TO_HOLDER)
         add_trailer(ctx, meta, sender);
     meta->nat_source = source;
@@ -306,8 +319,12 @@ static __always_inline enum verdict nat_open(struct xdp_md *ctx, struct packet_m
 
     if (verdict != OPENED && verdict != DERIVED)
         return verdict;
+    if (SPLICING && listener_at(meta->listener)->splicing & (NAMED | READS_NAMES) && !is_own_syn(meta))
+        return SPLICE_AWAITED; /* The SYN's old flow has just been deleted, so the next one gets a cookie. */
     meta->verdict = verdict;
     meta->node = verdict == OPENED ? CALL(select_member, meta) : NO_OWNER;
     verdict = CALL_ON(nat_choose, ctx, meta);
-    return verdict == UNDECIDED ? nat_insert(meta) : verdict;
+    if (verdict == UNDECIDED)
+        verdict = nat_insert(meta);
+    return verdict == UNDECIDED && is_own_syn(meta) && !CALL(mark_spliced, meta) ? NO_ROOM : verdict;
 }

@@ -189,6 +189,13 @@ static __always_inline void write_return_macs(const struct packet *packet, const
         eth[word] = reply->macs[word];
 }
 
+/* Return true unless a segment of the spliced flow at this index belongs to the handshake with its node. */
+static __always_inline bool only_needs_renumbering(const struct packet *packet, __u32 index) {
+    const struct splice *splice = splices.lookup(&index);
+
+    return splice && splice->state == SPLICE_OPEN && !(packet->tcp_flags & TCP_SYN);
+}
+
 /*
  * Translate a node's packet and send it to the client of its flow. Both the fast path and the full path use this. On
  * the fast path, UNDECIDED leaves the packet to the full path.
@@ -215,6 +222,9 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         return UNDECIDED; /* derived_flows.c has to see the segment first. */
     if (packet->on_fast_path && unlikely(listener->options & LOGGED))
         return UNDECIDED; /* connection_log.c has to see the packet. */
+    if (packet->on_fast_path && SPLICING && unlikely(reply.word & SPLICED) &&
+        !only_needs_renumbering(packet, reply.index))
+        return UNDECIDED; /* splice_node.c has to see the segment first. */
     if (ttl_of(packet, version) <= 1)
         return TTL_EXPIRED;
     check_return_route(&reply, dry_run);
@@ -242,6 +252,10 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         .destination_port = reply.client_port,
     };
     struct csum_changes changes = rewrite(packet, &tuple, version);
+
+    if (SPLICING && unlikely(reply.word & SPLICED) && packet->fragment != NON_FIRST_FRAGMENT)
+        changes.ports +=
+            CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){reply.index, transport_frame_offset(packet)}));
 
     __u64 renumbered = likely(packet->fragment == UNFRAGMENTED) ? 0 : set_identification(packet, version);
 

@@ -57,6 +57,9 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
         return NOT_A_REPLY;
     if (!is_error_packet(&meta) && CALL_ON(is_host_reply, skb, &meta))
         return NOT_A_REPLY;
+    verdict = splice_from_node(skb, &meta);
+    if (verdict != UNDECIDED)
+        return verdict;
     if (is_retried(skb, &meta))
         return retry_refused(skb, &meta);
     if (is_error_packet(&meta)) {

@@ -124,6 +124,9 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
         return OTHER_HOST;
     if (verdict != UNDECIDED)
         return verdict;
+
+    bool may_splice = SPLICING && meta->flow_protocol == IPPROTO_TCP && listener->mode == L4;
+
     if (listener->earlier) {
         meta->listener = CALL_ON(choose_listener, ctx, meta);
         listener = listener_at(meta->listener);
@@ -136,6 +139,14 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
         CALL(remember_fragment, meta);
     if (!meta->ttl)
         return TTL_EXPIRED;
+    if (may_splice) {
+        verdict = CALL_ON(splice_from_client, ctx, meta);
+        listener = listener_at(meta->listener);
+        if (DRY_RUN)
+            explain_listener(meta->listener, listener);
+        if (verdict != UNDECIDED)
+            return verdict;
+    }
     verdict = listener->mode == L4 ? nat_full(ctx, meta) : dsr_full(ctx, meta);
     if (UNSERVED_VERDICTS >> verdict & 1) {
         meta->verdict = verdict;

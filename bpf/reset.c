@@ -37,13 +37,6 @@ long is_orphan(struct call call) {
     return socket_state(call.ctx, meta) == NO_SOCKET && !machine_forwards(call.ctx, meta->version);
 }
 
-/* Return true unless the address is multicast, broadcast or unspecified. */
-static __always_inline bool is_unicast(const union address *address, const int version) {
-    __u8 first = address->bytes[version == 4 ? 12 : 0];
-
-    return first && first < (version == 4 ? 224 : 0xff);
-}
-
 /*
  * Turn a segment into its reset, and send it back. The kernel's helper writes the checksum, for the reason given in
  * nat_return.c.

@@ -35,12 +35,12 @@ _Static_assert(sizeof(struct splice) == 16, "load balancers exchange it in this 
 
 /* This is what gale must remember about a client until its node has taken over. It is part of a struct hello. */
 struct opening {
+    __u64 answered;     /* This is 1 once a node has sent its SYN/ACK. It is accessed atomically. */
     __u32 cookie;       /* This is as in struct splice. It also holds the options of the client's SYN. */
     __u32 place;        /* This is the index in `returns` of the flow that the latest SYN has opened. */
     __u32 client_stamp; /* This is the client's latest timestamp. */
     __u32 first_call;   /* This is when the first SYN went to a node, in jiffies, or 0. */
     __u32 called;       /* This is the same for the latest SYN. */
-    __u32 answered;     /* This is 1 once a node has sent its SYN/ACK. It is accessed atomically. */
     __u32 node_awaits;  /* This is the latest acknowledgement number of that node. */
     __u16 acked;        /* gale has acknowledged this many of the client's bytes. */
     __u16 window;       /* This is the client's latest receive window. */
@@ -48,7 +48,7 @@ struct opening {
     __u8 stamped;       /* This is 1 if the client uses timestamps. */
     __u8 turns;         /* gale replies to this many more of the node's segments. Each client segment renews it. */
     __u16 node_mss;     /* This is the segment size that the node has announced. */
-    __u8 zero[2];
+    __u8 zero[6];
 };
 _Static_assert(sizeof(struct opening) % 8 == 0, "open_hello() clears whole words");
 

@@ -10,6 +10,7 @@
  * - PASS gives the packet to this machine's kernel unchanged.
  * - DROP discards the packet.
  * - REPLY sends a response that gale has built back to where the packet came from.
+ * - KEEP sends nothing, because gale itself is the packet's receiver (splice.h).
  *
  * A packet for a service that matches no flow is passed rather than dropped, because it may belong to a connection of
  * this machine. If it does not, reset.c replies to it.
@@ -61,7 +62,19 @@
     VERDICT(PROXY_AWAITED, DROP, "l4: the node does not have the PROXY header yet; TCP will retransmit")               \
     VERDICT(PROXY_REFUSED, DROP, "l4: a client's segment or fragment could have replaced the PROXY header")            \
     VERDICT(ADDRESS_CLAIMED, DROP, "another machine sent ARP from a floating address; gale has recorded the claim")    \
-    VERDICT(WRONG_CONNECTION, REDIRECT, "l4: a rebuilt flow reached another connection, so its client is reset")
+    VERDICT(WRONG_CONNECTION, REDIRECT, "l4: a rebuilt flow reached another connection, so its client is reset")       \
+    VERDICT(COOKIE_SENT, REPLY, "l4: gale answered a client's SYN itself, with a SYN cookie")                          \
+    VERDICT(HELLO_KEPT, KEEP, "l4: gale took in a segment of a connection that no node has taken over yet")            \
+    VERDICT(HELLO_DISPLACED, KEEP, "l4: a new connection took the place of another one that was still waiting")        \
+    VERDICT(HELLO_ACKED, REPLY, "l4: gale acknowledged part of a ClientHello, and waits for the server name")          \
+    VERDICT(HELLO_SENT, REPLY, "l4: the node was sent the first bytes, which gale had kept for it")                    \
+    VERDICT(NODE_RESET, REPLY, "l4: gale reset a node's connection that no client has any more")                       \
+    VERDICT(UNKNOWN_NAME, REPLY, "l4: no service has the server name, so the client gets a reset")                     \
+    VERDICT(NAME_DENIED, REPLY, "l4: the service with that server name refuses the client, which gets a reset")        \
+    VERDICT(SPLICE_FAILED, REPLY, "l4: gale answered the handshake, but no node took over; the client is reset")       \
+    VERDICT(SPLICE_AWAITED, DROP, "l4: the segment does not fit a connection that no node has taken over yet")         \
+    VERDICT(COOKIE_UNPROVED, DROP, "l4: the connection's first segment has not arrived; TCP will retransmit")          \
+    VERDICT(BAD_CHECKSUM, DROP, "l4: a segment that gale would have kept has a wrong checksum")
 
 enum verdict {
 #define NAME(name, action, meaning) name,
@@ -75,7 +88,7 @@ enum verdict {
  * The verdicts of each action form a bit set, because a switch statement would become a table in memory, which BCC
  * cannot load.
  */
-enum action { REDIRECT, PASS, DROP, REPLY };
+enum action { REDIRECT, PASS, DROP, REPLY, KEEP };
 #define IF_PASS(name, act, meaning) | ((__u64)((act) == PASS) << (name))
 #define IF_REDIRECT(name, act, meaning) | ((__u64)((act) == REDIRECT) << (name))
 #define IF_REPLY(name, act, meaning) | ((__u64)((act) == REPLY) << (name))

@@ -27,7 +27,9 @@ EPOCHS_FOR_A_MUTANT = 200
 FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
 REFUSED = {"banned", "denied"}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
-RARE = {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
+SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
+SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
+RARE = SPLICING | {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
 """These verdicts need full tables, a change of layout or several load balancers. Other tests cover them."""
 
 

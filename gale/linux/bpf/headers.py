@@ -15,12 +15,13 @@ _VERDICT = re.compile(r'VERDICT\((?P<name>[A-Z0-9_]+), (?P<action>[A-Z]+), "(?P<
 
 
 class Action(Enum):
-    """An Action says whether a packet is forwarded, passed to the kernel, dropped, or answered with an ICMP error."""
+    """An Action says whether a packet is forwarded, passed to the kernel, dropped, answered, or kept by gale."""
 
     REDIRECT = "redirect"
     PASS = "pass"
     DROP = "drop"
     REPLY = "reply"
+    KEEP = "keep"
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,8 +30,8 @@ LONGEST = 3500
 SHORTEST_XDP, SHORTEST_TC = 14, 34
 """A TC test run needs at least a whole IP header. The second number is for IPv4."""
 
-XDP_ACTIONS = {Action.DROP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
-TC_ACTIONS = {Action.DROP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
+XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
+TC_ACTIONS = {Action.DROP: 2, Action.KEEP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
 ACTIONS = {"public": XDP_ACTIONS, "private": TC_ACTIONS}
 
 SHARED_COUNTERS = (

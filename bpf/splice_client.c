@@ -1,0 +1,461 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file handles the client's side of a spliced connection (splice.h), on the public side (XDP). splice_node.c has
+ * the node's side. A connection goes through these steps:
+ *
+ * 1. gale answers the SYN with a cookie, and keeps nothing (splice_cookies.c).
+ * 2. An ACK with a valid cookie gets an entry in `hellos`, which keeps the client's first bytes (hello_store.c).
+ * 3. At a front, gale acknowledges these bytes until they contain the server name, which selects the listener.
+ * 4. The segment that has decided is turned into a SYN. It takes the path of any client's SYN, so it gets a member, a
+ *    flow, retries and room for the PROXY header in the usual way.
+ * 5. When the node answers, it gets the bytes that were kept. From then on segments are only translated
+ *    (splice_numbers.c).
+ *
+ * The packet path has no timer, so the deciding segment is not acknowledged, and the client's retransmissions drive all
+ * retries. A client that has sent no data retransmits nothing, so gale-lb prompts it with a keepalive.
+ */
+
+#define CALL_INTERVAL TICKS(0.1) /* The client's segments repeat the node's SYN at most this often. */
+#define CALL_TIMEOUT TICKS(10)   /* The client is reset if no node has taken its connection within this time. */
+#define NODE_TURNS 3             /* Each segment of the client lets gale reply to this many of the node's. */
+
+/* Besides verdicts, the functions of this file return these steps. */
+enum client_step {
+    RENUMBER = UNDECIDED + 1, /* Translate the segment, and forward it. */
+    ANSWER_SYN,
+    FIND_OPENING,
+    CHECK_COOKIE,
+    ADVANCE_OPENING,
+    CALL_NODE,
+};
+
+/* Return true if the flow is spliced, and its node has not taken over yet. */
+static __always_inline bool is_opening(__u8 state) {
+    return state == SPLICE_CALLING || state == SPLICE_OWING;
+}
+
+/* Return true if the client's segment belongs to the connection for which its flow was spliced, and is an early one. */
+static __always_inline bool acknowledges_flow_cookie(const struct splice_work *work) {
+    return work->state != NOT_SPLICED && work->segment.ack == work->cookie;
+}
+
+/* Return the step for a segment that has nothing to do with a handshake of gale's. */
+static __always_inline long ordinary_step(const struct splice_work *work) {
+    return work->state == NOT_SPLICED ? UNDECIDED : work->state == SPLICE_OPEN ? RENUMBER : SPLICE_AWAITED;
+}
+
+/* Return true if a sequence number lies among the client's first bytes, or is that of a keepalive before them. */
+static __always_inline bool is_in_first_flight(const struct hello *hello, __u32 seq) {
+    return seq + 1 - hello->first <= 2 * HELLO_LIMIT;
+}
+
+/* Return the window scale that the client has announced, plus one, or 0. */
+static __always_inline __u8 client_scale_of(const struct opening *opening) {
+    return (opening->cookie - 1) & COOKIE_SCALE;
+}
+
+/* Describe an ACK for the client. */
+static __always_inline void plan_client_ack(struct own_segment *own, const struct hello *hello) {
+    const struct opening *opening = &hello->opening;
+
+    *own = (struct own_segment){.seq = opening->cookie, .ack = hello->first + opening->acked, .flags = TCP_ACK};
+    own->stamp = opening->cookie;
+    own->echo = opening->client_stamp;
+    own->stamped = opening->stamped;
+    own->window = client_scale_of(opening) ? HELLO_LIMIT >> OUR_SCALE : HELLO_LIMIT;
+}
+
+/* Describe the SYN for the node. It has the client's own sequence number and options. */
+static __always_inline void plan_node_syn(struct own_segment *own, const struct hello *hello, int version) {
+    const struct opening *opening = &hello->opening;
+    __u8 scale = client_scale_of(opening);
+
+    *own = (struct own_segment){.seq = hello->first - 1, .stamp = opening->client_stamp, .flags = TCP_SYN};
+    own->stamped = opening->stamped;
+    own->window = rescaled(opening->window, scale - is_less(0, scale), 0);
+    own->mss = cookie_mss(opening->cookie - 1, version);
+    own->sack = (opening->cookie - 1) / COOKIE_SACK & 1;
+    own->scale = scale;
+}
+
+/* Return true if the access list of the listener in the metadata allows the client. */
+long is_allowed_behind_front(struct packet_meta *meta) {
+    const struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return false;
+
+    const struct listener *listener = listener_at(meta->listener);
+
+    if (!(listener->splicing & NAMED) && !(listener_at(work->front)->splicing & OWN_LIST))
+        return true; /* enforce_access() has applied the front's list. */
+    return allowed_by_list(&meta->source, listener, meta->version);
+}
+
+/* Decide what a SYN leads to. It may be forged, so it never ends a flow that may still be in use. */
+static __always_inline long sort_syn(struct packet_meta *meta, const struct splice_work *work, bool is_open) {
+    const struct listener *front = listener_at(work->front);
+
+    if (!can_open_flow(meta))
+        return work->state == NOT_SPLICED ? UNDECIDED : SPLICE_AWAITED;
+    if (is_open && !is_expired(work->word, IPPROTO_TCP, meta->listener, bpf_jiffies64()))
+        return UNDECIDED; /* The node knows how to respond (flows.c). */
+
+    bool must_answer =
+        front->splicing & (READS_NAMES | COOKIES_ALWAYS) || (is_opening(work->state) && !(work->word & ENDED));
+    bool answered = front->splicing && wants_cookie(work->front, must_answer);
+
+    if (answered ? is_open : work->state != NOT_SPLICED || work->owner != work->front)
+        CALL(forget_client_flow, meta);
+    meta->listener = work->front;
+    return answered ? ANSWER_SYN : UNDECIDED;
+}
+
+/* Decide what a client's segment leads to, after its flow has been described. */
+long sort_client_segment(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return MALFORMED;
+    if (work->state == NOT_SPLICED && !listener_at(work->front)->splicing && !listener_at(meta->listener)->splicing)
+        return UNDECIDED;
+    if (!note_segment(work, meta, FRAME(ctx), FRAME_END(ctx)))
+        return MALFORMED;
+
+    bool is_open = (work->word & (ESTABLISHED | ENDED)) == ESTABLISHED && !is_opening(work->state);
+
+    if (meta->tcp_flags & TCP_SYN)
+        return sort_syn(meta, work, is_open);
+    if (is_open || (work->state == SPLICE_OPEN && acknowledges_flow_cookie(work)))
+        return ordinary_step(work);
+    if (work->state == NOT_SPLICED && work->word & ANSWERED && work->segment.ack - work->isn < NODE_FIRST_FLIGHT)
+        return UNDECIDED; /* The client has made its handshake with the node. */
+    return FIND_OPENING;
+}
+
+static __always_inline struct hello_key client_hello_key(const struct packet_meta *meta,
+                                                         const struct splice_work *work) {
+    return (struct hello_key){.client = meta->source, .client_port = meta->source_port, .listener = work->front};
+}
+
+/* Return true if the flow's node has taken over since the flow was described. Its entry of `hellos` is gone then. */
+static __always_inline bool has_just_opened(const struct splice_work *work) {
+    __u32 index = work->index;
+    const volatile struct splice *splice = splices.lookup(&index);
+
+    return splice && splice->state == SPLICE_OPEN;
+}
+
+/* Decide about a segment that has no open flow, by looking for its connection in `hellos`, and then for a cookie. */
+long find_opening(struct packet_meta *meta) {
+    struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return MALFORMED;
+
+    struct hello_key key = client_hello_key(meta, work);
+    const struct hello *hello = hello_at(work->ticket = CALL(find_hello, &key));
+    const struct listener *front = listener_at(work->front);
+
+    if (meta->tcp_flags & TCP_RST) {
+        if (!hello || !is_in_first_flight(hello, work->segment.seq))
+            return ordinary_step(work);
+        if (!DRY_RUN)
+            release_hello(work->ticket);
+        return work->state == NOT_SPLICED ? HELLO_KEPT : RENUMBER;
+    }
+    if (!(meta->tcp_flags & TCP_ACK))
+        return ordinary_step(work);
+
+    bool has_flow = acknowledges_flow_cookie(work);
+
+    if (hello && hello->opening.cookie == work->segment.ack && !(has_flow && work->word & ENDED))
+        return is_in_first_flight(hello, work->segment.seq) ? ADVANCE_OPENING : SPLICE_AWAITED;
+    if (has_flow)
+        return has_just_opened(work) ? RENUMBER : SPLICE_FAILED;
+    if (!(front->splicing & (READS_NAMES | COOKIES_ALWAYS)) && !(front->splicing && accepts_cookies(front)))
+        return ordinary_step(work);
+    return CALL(has_cookie_tag, meta) ? CHECK_COOKIE : ordinary_step(work);
+}
+
+/* Give a connection an entry in `hellos` if its segment proves the cookie. */
+long check_cookie(struct packet_meta *meta) {
+    struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return MALFORMED;
+    if (!CALL(has_cookie_proof, meta)) {
+        /* The last ACK of an ended flow may have a tag by chance. */
+        bool is_last_ack = work->word && !work->segment.size && !(meta->tcp_flags & TCP_FIN);
+
+        if (is_last_ack || CALL(is_killed_client_segment, meta))
+            return ordinary_step(work);
+        return DRY_RUN || CALL(may_be_proved_later, meta) ? COOKIE_UNPROVED : ordinary_step(work);
+    }
+    if (CALL(was_killed_with_cookie, meta))
+        return ordinary_step(work);
+    if (DRY_RUN)
+        return HELLO_KEPT;
+
+    const struct listener *front = listener_at(work->front);
+    struct hello_key key = client_hello_key(meta, work);
+
+    key.first = work->segment.seq;
+    key.wants_name = front->splicing / READS_NAMES & 1;
+    work->ticket = CALL(open_hello, &key);
+
+    struct hello *hello = hello_entry(work->ticket);
+
+    if (work->ticket == NO_TICKET || !hello)
+        return SPLICE_AWAITED;
+    hello->opening.cookie = work->segment.ack;
+    unlock_hello(hello);
+    work->displaced = key.displaced;
+    count_completed(front);
+    return ADVANCE_OPENING;
+}
+
+/* Acknowledge the bytes of an incomplete ClientHello. A SACK block lets the client fill a gap without a timeout. */
+static __always_inline long acknowledge_hello(struct splice_work *work, struct hello *hello) {
+    struct byte_run run = hello_run(hello, 0);
+
+    hello->opening.acked = hello->have;
+    plan_client_ack(&work->own, hello);
+    if ((hello->opening.cookie - 1) & COOKIE_SACK) {
+        work->own.sack_from = hello->first + run.from;
+        work->own.sack_to = hello->first + run.to;
+    }
+    return HELLO_ACKED;
+}
+
+/* Select the listener for a connection whose entry is locked. Return UNDECIDED once it is in the entry. */
+long select_listener(struct packet_meta *meta) {
+    struct splice_work *work = current_work();
+    struct hello *hello = work ? hello_entry(work->ticket) : NULL;
+
+    if (!meta || !work || !hello)
+        return MALFORMED;
+
+    const struct listener *front = listener_at(work->front);
+    long outcome = CALL(read_hello, &work->ticket);
+
+    if (outcome == HELLO_INCOMPLETE) {
+        if (work->segment.size || work->segment.seq + 1 == hello->first + hello->opening.acked)
+            return acknowledge_hello(work, hello);
+        return work->displaced ? HELLO_DISPLACED : HELLO_KEPT;
+    }
+
+    __u16 number = outcome == HELLO_MATCHED ? hello->chosen : front->splicing & READS_NAMES ? front->rest : work->front;
+
+    if (number == NO_LISTENER)
+        return UNKNOWN_NAME;
+    meta->listener = number;
+    if (!CALL(is_allowed_behind_front, meta))
+        return NAME_DENIED;
+    hello->opening.listener = number;
+    return UNDECIDED;
+}
+
+/* Decide whether a segment becomes a SYN for the node. The connection's entry is locked, and has its listener. */
+static __always_inline long plan_call(struct packet_meta *meta, struct splice_work *work, struct hello *hello) {
+    struct opening *opening = &hello->opening;
+    const struct listener *listener = listener_at(opening->listener);
+    __u32 now = bpf_jiffies64();
+
+    if (!opening->first_call)
+        opening->first_call = now ?: -1;
+    /* The listener may have been removed since it was selected. */
+    if (now - opening->first_call > CALL_TIMEOUT || listener->protocol != IPPROTO_TCP || listener->mode != L4 ||
+        !same_destination(listener, listener_at(work->front)))
+        return SPLICE_FAILED;
+    if (acknowledges_flow_cookie(work) && now - opening->called < CALL_INTERVAL)
+        return HELLO_KEPT;
+    opening->called = now ?: -1;
+    plan_node_syn(&work->own, hello, meta->version);
+    meta->listener = opening->listener;
+    meta->cookie = opening->cookie;
+    return CALL_NODE;
+}
+
+/* Keep a segment's bytes and its options in a locked entry. Return false if its checksum is wrong. */
+long keep_client_segment(struct call call) {
+    struct packet_meta *meta = call.values;
+    const struct splice_work *work = current_work();
+    struct hello *hello = work ? hello_entry(work->ticket) : NULL;
+
+    if (!meta || !work || !hello)
+        return false;
+
+    struct opening *opening = &hello->opening;
+    struct hello_segment segment = {.ticket = work->ticket, .seq = work->segment.seq, .offset = segment_offset(meta)};
+
+    segment.header = work->segment.header;
+    segment.size = work->segment.size;
+    segment.pseudo = csum_fold(pseudo_sum(meta, segment.header + segment.size));
+    segment.fin = meta->tcp_flags & TCP_FIN;
+    if (CALL_ON(keep_segment, call.ctx, &segment) == SEGMENT_DAMAGED)
+        return false;
+    opening->window = work->segment.window;
+    opening->turns = NODE_TURNS;
+    if (work->options.stamp_at && (!opening->stamped || (__s32)(work->options.stamp - opening->client_stamp) > 0)) {
+        opening->client_stamp = work->options.stamp;
+        opening->stamped = true;
+    }
+    return true;
+}
+
+/* Handle a segment of a connection that has an entry in `hellos`. */
+long advance_opening(struct call call) {
+    struct packet_meta *meta = call.values;
+    struct splice_work *work = current_work();
+
+    if (DRY_RUN)
+        return HELLO_KEPT;
+    if (!meta || !work)
+        return MALFORMED;
+
+    struct hello *hello = lock_hello(work->ticket);
+    long step = UNDECIDED;
+
+    if (!hello)
+        return acknowledges_flow_cookie(work) && has_just_opened(work) ? RENUMBER : SPLICE_AWAITED;
+    if (!CALL_ON(keep_client_segment, call.ctx, meta))
+        step = BAD_CHECKSUM;
+    /*
+     * This side stores the bytes and then reads the flag, and the private side does the opposite. The atomic operations
+     * keep that order, so at least one side sends the bytes to the node.
+     */
+    else if (__sync_val_compare_and_swap(&hello->opening.answered, 0, 0))
+        step = acknowledges_flow_cookie(work) ? RENUMBER : SPLICE_FAILED;
+    else if (hello->opening.listener == NO_LISTENER)
+        step = CALL(select_listener, meta);
+    if (step == UNDECIDED)
+        step = plan_call(meta, work, hello);
+    unlock_hello(hello);
+    return step;
+}
+
+/* Return UNDECIDED if this load balancer may accept new connections at the packet's address, or else its verdict. */
+static __always_inline long admit_connection(struct xdp_md *ctx, struct packet_meta *meta) {
+    __u8 flags = meta->tcp_flags;
+
+    if (!WITH_FLOATING)
+        return UNDECIDED;
+    meta->tcp_flags = TCP_SYN;
+
+    long verdict = CALL_ON(nat_admit, ctx, meta);
+
+    meta->tcp_flags = flags;
+    return verdict == OPENED ? UNDECIDED : verdict;
+}
+
+/* Describe the SYN/ACK for a SYN. An explanation can ask for the SYN that a listener's node would get instead. */
+static __always_inline long answer_syn(struct xdp_md *ctx, struct packet_meta *meta) {
+    if (!is_unicast(&meta->source, meta->version))
+        return MALFORMED;
+    if (DRY_RUN && SPLICE_CONTROL->explained != NO_LISTENER) {
+        meta->listener = SPLICE_CONTROL->explained;
+        meta->cookie = 1;
+        return CALL(is_allowed_behind_front, meta) ? UNDECIDED : NAME_DENIED;
+    }
+    CALL_ON(read_client_options, ctx, meta);
+    CALL(plan_cookie, meta);
+    return COOKIE_SENT;
+}
+
+/* These verdicts end a connection with a reset to its client. */
+#define RESETTING_VERDICTS (1ULL << UNKNOWN_NAME | 1ULL << NAME_DENIED | 1ULL << SPLICE_FAILED)
+
+/* Replace the packet by the segment that a step stands for, if there is one. Return the packet's verdict or UNDECIDED.
+ */
+long send_planned(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return MALFORMED;
+
+    __u32 step = meta->verdict;
+
+    if (step != CALL_NODE && RESETTING_VERDICTS >> step & 1) {
+        const struct hello *hello = hello_at(work->ticket);
+
+        if (!DRY_RUN && hello && hello->opening.cookie == work->segment.ack)
+            release_hello(work->ticket);
+        if (acknowledges_flow_cookie(work))
+            CALL(forget_client_flow, meta);
+        work->own = (struct own_segment){.seq = work->segment.ack, .flags = TCP_RST};
+    }
+    if (step == CALL_NODE && !acknowledges_flow_cookie(work))
+        CALL(forget_client_flow, meta);
+    CALL_ON(note_client_macs, ctx, meta);
+    if (step != CALL_NODE)
+        CALL_ON(turn_to_client, ctx, meta);
+    if (!CALL_ON(replace_frame, ctx, meta))
+        return MALFORMED;
+    return step == CALL_NODE ? UNDECIDED : step;
+}
+
+/*
+ * Find the flow of a client's packet, and set `meta->listener` to its listener. Return false if that listener's access
+ * list refuses the client.
+ */
+static __always_inline bool find_client_flow(struct packet_meta *meta, struct splice_work *work) {
+    __builtin_memset(work, 0, __builtin_offsetof(struct splice_work, macs));
+    work->front = CALL(find_listener, meta);
+    if (!CALL(describe_client_flow, meta)) {
+        __u16 named = named_listener_of(meta, work->front, false);
+
+        if (named == NO_LISTENER)
+            return true;
+        meta->listener = named;
+        CALL(describe_client_flow, meta);
+    }
+    /* The flow may be that of an earlier connection, and the next one may be for another name. */
+    return !work->word || work->word & ENDED || CALL(is_allowed_behind_front, meta);
+}
+
+/*
+ * Run the steps of splicing for a client's TCP packet. If the result is UNDECIDED, the ordinary steps go on with the
+ * packet as it is now, and with the listener that is in the metadata.
+ */
+long splice_from_client(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct splice_work *work = current_work();
+
+    if (!meta || !work)
+        return MALFORMED;
+    if (!find_client_flow(meta, work))
+        return DENIED;
+    if (is_error_packet(meta))
+        return work->state == NOT_SPLICED ? UNDECIDED : CALL_ON(renumber_quoted, ctx, meta);
+    if (meta->fragment == NON_FIRST_FRAGMENT)
+        return UNDECIDED;
+
+    long step = CALL_ON(sort_client_segment, ctx, meta);
+
+    if (step == FIND_OPENING)
+        step = CALL(find_opening, meta);
+    if (step == ANSWER_SYN || step == CHECK_COOKIE) {
+        long refusal = admit_connection(ctx, meta);
+
+        if (refusal != UNDECIDED)
+            return refusal;
+        step = step == ANSWER_SYN ? answer_syn(ctx, meta) : CALL(check_cookie, meta);
+    }
+    if (step == ADVANCE_OPENING) {
+        CALL_ON(read_client_options, ctx, meta);
+        step = CALL_ON(advance_opening, ctx, meta);
+    }
+    if (step == RENUMBER)
+        return CALL_ON(renumber_for_node, ctx, meta);
+    if (step != CALL_NODE && (step == UNDECIDED || !(REPLIED >> step & 1)))
+        return step;
+    meta->verdict = step;
+    return CALL_ON(send_planned, ctx, meta);
+}
+_Static_assert(UNDECIDED < 64, "a step must not be mistaken for a verdict in a set");
