@@ -34,6 +34,7 @@ class StalledOpenings:
         self._clients = ClientResets(lambda: tables.settings.public_interface)
 
     def close(self) -> None:
+        self._hellos = None  # The mapping would keep the table in the kernel after newer programs have dropped it.
         self._clients.close()
 
     def prompt(self) -> int:

@@ -91,7 +91,7 @@ class HotRestart:
         }
         # The log keeps its room once it had some, because the previous programs may still add records.
         had_log = "finished" in old_maps and old_maps["finished"].max_entries > 1
-        inherited = ({LOG} if had_log else set()) | ({SPLICE} if _may_have_spliced_flows(old_maps) else set())
+        inherited = ({LOG} if had_log else set()) | ({SPLICE} if _may_have_spliced_flows(old_maps, before) else set())
         self.program = _loaded(settings, adopt, self.secrets, directory.features | inherited)
         mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
         self.replaces = mode is not None
@@ -334,11 +334,12 @@ class HotRestart:
         }
 
 
-def _may_have_spliced_flows(old_maps: Mapping[str, BpfMap]) -> bool:
+def _may_have_spliced_flows(old_maps: Mapping[str, BpfMap], before: listeners.Directory) -> bool:
     """Tell whether the previous programs have spliced flows, or may still open some before they are replaced."""
     if not has_splices(old_maps):
         return False
-    return has_spliced_flows(old_maps["returns"])
+    may_open = any(entry.served and entry.splicing for entry in before.entries.values())
+    return may_open or has_spliced_flows(old_maps["returns"])
 
 
 def _loaded(
