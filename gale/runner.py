@@ -123,6 +123,11 @@ class Job:
         """Tell whether a run has started and not ended yet."""
         return self._steps is not None
 
+    @property
+    def idle_ms(self) -> float:
+        """Return how long an owner that drives the job can wait before it calls `advance` again."""
+        return 0 if self.is_running else 1_000 * (self._due_s - self._clock())
+
     def request(self, after_s: float = 0.0) -> None:
         """Ask for a run that starts after this delay. An earlier request for a sooner run takes precedence."""
         self._request_at(self._clock() + after_s)

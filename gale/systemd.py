@@ -40,8 +40,8 @@ class ServiceManager:
     async def report(self, next_round: Callable[[], Awaitable[None]], read_status: Callable[[], str]) -> None:
         """Feed the watchdog and send the line from `read_status` about once a second, until cancelled.
 
-        `next_round` returns after the next round of the program's main task. A program whose main task is stuck
-        therefore misses the watchdog's deadline, even if its event loop still runs.
+        `next_round` returns once the program's main task has shown that it works. A program whose main task is
+        stuck therefore misses the watchdog's deadline, even if its event loop still runs.
         """
         while True:
             await next_round()

@@ -68,6 +68,8 @@ class Condition:
 
     def because(self, message: str, detail: str = "", *, subject: str = "", **log_fields: object) -> "Condition":
         """Return this kind of condition with a finding filled in. It does not hold if the message is empty."""
+        if not (message or subject or self.message or self.subject):  # Loops ask this in every round.
+            return self
         return replace(self, message=message, detail=detail, subject=subject, log_fields=log_fields)
 
 

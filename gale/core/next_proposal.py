@@ -57,12 +57,21 @@ def next_proposal(
     for address, load_balancer in sorted(state.load_balancers.items()):
         if load_balancer.alive != (address in connected):
             return SetAlive(time_ms, address, address in connected)
-    if any(node.banned_until_ms is not None and node.banned_until_ms <= time_ms for node in state.nodes.values()):
-        return LiftBans(time_ms)
-    if state.bans.next_expiry_ms <= time_ms:
+    if _has_expired_ban(state, time_ms):
         return LiftBans(time_ms)
     if step_is_due(state, time_ms) and oldest >= SLOW_START_SINCE:
         return SlowStart(time_ms)
     if secret and state.shared.floating and not state.secret and oldest >= FLOATING_SINCE:
         return ShareSecret(time_ms, secret)
     return None
+
+
+def is_timed_proposal_due(state: ClusterState, time_ms: int) -> bool:
+    """Return whether the mere passing of time will make the leader propose something by then."""
+    return _has_expired_ban(state, time_ms) or step_is_due(state, time_ms)
+
+
+def _has_expired_ban(state: ClusterState, time_ms: int) -> bool:
+    """Return whether the ban of a client or of a node has ended."""
+    ends_ms = (node.banned_until_ms for node in state.nodes.values())
+    return state.bans.next_expiry_ms <= time_ms or any(end_ms is not None and end_ms <= time_ms for end_ms in ends_ms)

@@ -31,6 +31,8 @@ class Ejections:
         self._due: list[int] = []  # the nodes that `silent_nodes` has not examined yet in this round
         # For each node: the packets that it has sent, its new flows, and whether a reply from it is overdue.
         self._traffic: dict[int, tuple[int, int, bool]] = {}
+        self.new_flows = 0
+        """`silent_nodes` has seen this many new flows so far."""
 
     def read(self) -> dict[MemberPort, int]:
         """Return the members that are ejected or suspected, each with the number of a listener that leads to it."""
@@ -64,6 +66,7 @@ class Ejections:
         self._due = due[NODES_PER_POLL:]
         for node, (_, _, sent, _, flows) in self._maps["node_traffic"].totals(due[:NODES_PER_POLL]).items():
             sent_before, flows_before, awaited = self._traffic.get(node, (0, 0, False))
+            self.new_flows += flows - flows_before
             quiet = 0 < sent == sent_before
             self._traffic[node] = sent, flows, quiet and flows > flows_before
             if quiet and awaited:

@@ -18,7 +18,7 @@ from gale.linux.netlink.interfaces import interface_addresses, local_addresses
 
 log = structlog.get_logger()
 
-ADDRESS_POLL_S = 1.0
+ADDRESS_SETTLE_S = 1.0  # After a change of the interfaces, further changes are awaited for this long.
 
 
 def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
@@ -129,18 +129,20 @@ class NewAddressError(Exception):
     """This machine has a new address. gale-lb shuts down cleanly and has to start again."""
 
 
-async def watch_address(config: LbConfig, ip: str, read_config: Callable[[], LbConfig]) -> None:
+async def watch_address(config: LbConfig, ip: str, read_config: Callable[[], LbConfig], changed: asyncio.Event) -> None:
     """Raise NewAddressError when the private interface has lost `ip` and has another address, such as one from DHCP.
 
     Ports, checks, flows and the log all use the old address, so gale-lb has to start again. Only a standalone load
     balancer follows its address in this way. If a list of load balancers or a certificate names the address, only the
-    operator can change it.
+    operator can change it. `changed` is set whenever the machine's interfaces or addresses have changed.
     """
     while True:
-        await asyncio.sleep(ADDRESS_POLL_S)
-        with suppress(GaleError):  # The data plane reports a lost interface or address in the meantime.
+        await asyncio.sleep(ADDRESS_SETTLE_S)
+        changed.clear()
+        with suppress(GaleError):  # The data plane reports a lost interface or address, and this loop tries again.
             present = await asyncio.to_thread(interface_addresses, config.private_interface)
             if present and ip not in present:
                 await asyncio.to_thread(read_config)  # A restart with a broken file would end gale-lb.
                 log.warning("this machine has a new address: gale-lb starts again", before=ip, address=present[0])
                 raise NewAddressError
+            await changed.wait()

@@ -1,6 +1,7 @@
 """Commits changes of the cluster's configuration, which come from operators or from an edited lb.toml."""
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -112,6 +113,9 @@ class Configurator(Feature):
 
     def step(self, state: ClusterState) -> None:
         self.file.step(state)
+
+    def idle_ms(self, now_ms: int) -> float:
+        return 0 if self.file.is_busy else math.inf
 
     def close(self) -> None:
         self.file.close()

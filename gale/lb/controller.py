@@ -7,7 +7,6 @@ The decisions are pure functions in gale/core. This file gives them the time and
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
 from secrets import token_bytes
 
 import structlog
@@ -19,7 +18,7 @@ from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.conditions import Condition
 from gale.core.floating.without_quorum import LEADER_MS
-from gale.core.next_proposal import next_proposal
+from gale.core.next_proposal import is_timed_proposal_due, next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.readiness import cut_off_condition, ignored_condition, startup_conditions
 from gale.core.shared_config import HealthPolicy
@@ -29,6 +28,7 @@ from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
 from gale.lb.reconciler import Reconciler
 from gale.log import LogRateLimiter
+from gale.pacing import REST_MAX_MS, Pacer
 from gale.types import ConsensusStatus, LocalStatus
 
 log = structlog.get_logger()
@@ -58,7 +58,9 @@ class Controller:
         self.reconciler = Reconciler(dataplane, self.health, clock, self.conditions, self.wake, self.address)
         self.features: list[Feature] = []
         self._proposer = Proposer(consensus, self._decided)
-        self._wake, self._stepped = asyncio.Event(), asyncio.Event()
+        self._pacer = Pacer(STEP_S, clock.monotonic_ms)
+        self._stepped = asyncio.Event()
+        self._rest_ms = 0  # by how much the pause after the last step was planned to exceed STEP_S
         self._event_log = EventLog()
         self._check_lines = LogRateLimiter("more checks of nodes changed than this")
         self._refusal_lines = LogRateLimiter("more checks were refused than this")
@@ -73,6 +75,15 @@ class Controller:
     async def stepped(self) -> None:
         """Return after the next step."""
         await self._stepped.wait()
+
+    async def stepped_or_resting(self) -> None:
+        """Return as soon as the loop is known to work: at once if it rests, and otherwise after the next step."""
+        if not self._pacer.is_resting:
+            await self.stepped()
+
+    async def pause(self, pause_s: float) -> None:
+        """Pause a loop whose work only matters while something happens. During a rest, it waits for the next step."""
+        await (self.stepped() if self._pacer.is_resting else asyncio.sleep(pause_s))
 
     async def leave(self) -> None:
         """Return when the features have handed their work over. Call it before a planned stop."""
@@ -129,41 +140,59 @@ class Controller:
 
     def wake(self) -> None:
         """Take the next step now, because something has changed."""
-        self._wake.set()
+        self._pacer.wake()
 
-    def wake_if_report_is_urgent(self) -> None:
-        """Take the next step now if the health tracker has a vote that should not wait."""
+    def hurry(self) -> None:
+        """Take the next step within 50 ms, because something may have changed."""
+        self._pacer.hurry()
+
+    def wake_if_health_changed(self) -> None:
+        """Take a step if the health tracker needs one. Call it after giving the tracker a heartbeat or a result."""
         if self.health.report_is_urgent:
             self.health.report_is_urgent = False
             self.wake()
+        elif self._pacer.is_resting and self.health.needs_attention(self.state):
+            self.hurry()
 
     async def run(self) -> None:
-        """Take a step every 50 ms, and one immediately after each commit, until cancelled.
+        """Take a step after each commit, and every 50 ms unless all parts can wait longer, until cancelled.
 
         A failure is logged once, and the next step tries again.
         """
         try:
             while True:
-                self._wake.clear()
+                self._pacer.start_round()
                 self.step()
+                pause_s = self._pacer.plan_pause_s(self._idle_ms)
+                self._rest_ms = round(1_000 * (pause_s - STEP_S))
                 self._stepped.set()
                 self._stepped = asyncio.Event()
                 await asyncio.sleep(0)  # A task that wakes the loop at every step must not starve the other tasks.
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._wake.wait(), self._pause_s())
+                await self._pacer.pause(self._until_silence_s(pause_s))
         finally:
             for feature in self.features:
                 feature.close()
 
-    def _pause_s(self) -> float:
-        """The pause before the next step. It is shorter if a node's timeout ends earlier."""
+    def _until_silence_s(self, pause_s: float) -> float:
+        """Shorten a pause if a node's timeout ends earlier."""
         until_ms = self.health.detector.until_silence_ms(self.clock.monotonic_ms())
-        return STEP_S if until_ms is None else min(STEP_S, until_ms / 1_000)
+        return pause_s if until_ms is None else min(pause_s, until_ms / 1_000)
+
+    def _idle_ms(self, now_ms: int) -> float:
+        """Return how long all parts can wait for the next step. There is no rest while anything is wrong."""
+        state = self.state
+        is_steady = self.consensus.ready and self.reconciler.is_steady and self._proposer.idle
+        if not is_steady or any(self.conditions) or self.health.needs_attention(state):
+            return 0
+        if self.leads and is_timed_proposal_due(state, self.clock.wall_ms() + REST_MAX_MS):
+            return 0
+        waits_ms = [feature.idle_ms(now_ms) for feature in self.features]
+        return min([self.health.detector.until_overdue_ms(now_ms), *waits_ms])
 
     def step(self) -> None:
         """Write the committed state to the kernel, step each feature, and start the next proposal."""
         now_ms, state = self.clock.monotonic_ms(), self.state
-        self.health.tick(state, self.policy(), self.leads, now_ms)
+        self.health.tick(state, self.policy(), self.leads, now_ms, self._rest_ms)
         self._log_health_events(now_ms)
         self._event_log.write(state.transitions, now_ms, replayed=not self.consensus.ready)
         if not (self.consensus.ready or self._resume(now_ms)):

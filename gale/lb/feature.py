@@ -1,5 +1,6 @@
 """Defines the interface of gale-lb's optional parts. `Controller.features` lists the ones in use."""
 
+import math
 from collections.abc import Iterable
 
 from gale.core.conditions import Condition
@@ -13,10 +14,18 @@ class Feature:
     name = ""  # This is the code of the problem that is reported if `step` fails.
 
     def step(self, state: ClusterState) -> None:
-        """Do this feature's work. This is called every 50 ms and after each commit, once the log has been read.
+        """Do this feature's work. This is called after each commit, and every 50 ms or as `idle_ms` allows.
 
-        A DataplaneError or OSError becomes a problem with the feature's name, until a later step succeeds.
+        Steps begin once the log has been read. A DataplaneError or OSError becomes a problem with the feature's name,
+        until a later step succeeds.
         """
+
+    def idle_ms(self, now_ms: int) -> float:
+        """Return how long this feature can wait for its next step. With 0, it gets one every 50 ms.
+
+        Commits cause a step anyway, and there is one at each whole second (gale/pacing.py).
+        """
+        return math.inf
 
     def status(self, status: LocalStatus) -> LocalStatus:
         """Return the status with this feature's fields filled in."""

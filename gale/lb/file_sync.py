@@ -98,9 +98,10 @@ class FileSync:
         digest = file.shared.digest
         self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
         leads = status.leader == me
-        busy = self._task and not self._task.done()
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
-        if busy or situation == self._settled or self._refused[0] == digest or not status.quorum or status.learner:
+        if self.is_busy or situation == self._settled or self._refused[0] == digest:
+            return
+        if not status.quorum or status.learner:
             return
         if state.why_unsupported(CONFIGURATION_SINCE) or me not in state.load_balancers:
             return
@@ -115,6 +116,11 @@ class FileSync:
             self._task = asyncio.get_running_loop().create_task(self._loaded.keep(file, digest))
         else:
             self._settled = situation
+
+    @property
+    def is_busy(self) -> bool:
+        """Return whether the file is being proposed or stored."""
+        return self._task is not None and not self._task.done()
 
     def close(self) -> None:
         if self._task:

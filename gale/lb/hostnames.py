@@ -4,6 +4,7 @@ gale/core/dns/ makes the decisions. Trouble with DNS is this load balancer's con
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable
 
 import structlog
@@ -63,6 +64,11 @@ class HostnameLookups(Feature):
             self._running[name] = asyncio.create_task(self._refresh(self._trackers[name]))
         if self._to_review and self._proposer.idle and self._lb.consensus.status().quorum:
             self._review(state)
+
+    def idle_ms(self, now_ms: int) -> float:
+        if self._running or self._to_review:
+            return 0
+        return min((tracker.due_ms - now_ms for tracker in self._trackers.values()), default=math.inf)
 
     def _follow(self, state: ClusterState) -> None:
         """Track the names of a new configuration. It may also have changed which addresses are usable."""

@@ -66,5 +66,8 @@ class ConnectionRecount(Feature):
         message = f"least_connections has no room for {counter.left_out} members" if counter.left_out else ""
         self._conditions.report(NO_CAPACITY.because(message, "their flows are distributed by hash"))
 
+    def idle_ms(self, now_ms: int) -> float:
+        return self._job.idle_ms
+
     def conditions(self) -> Iterable[Condition]:
         return self._conditions

@@ -81,6 +81,7 @@ from gale.lb.removal import watch_for_removal
 from gale.lb.replica_monitor import ReplicaMonitor
 from gale.lb.roster_keeper import RosterKeeper
 from gale.lb.wireguard import LoadBalancerWireGuard
+from gale.linux.netlink.events import watch_interfaces
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.log import Refusals
@@ -117,6 +118,7 @@ class LoadBalancerDaemon:
         self._read_config = read_config  # This reads the configuration file again at SIGHUP.
         self._service_manager = service_manager
         self._cleanup = AsyncExitStack()
+        self._interfaces_changed = asyncio.Event()
 
     async def run(self) -> None:
         """Forward traffic until SIGTERM or SIGINT. Raises GaleError if this machine lacks something."""
@@ -377,7 +379,7 @@ class LoadBalancerDaemon:
             self._operations, self._refusals, self._credentials, lambda: self._dataplane.settings.public_addresses
         )
         start_listeners(self._web_listeners, site.answer, self._config.web_names)
-        await self._consensus.start(changed=self._controller.wake)
+        await self._consensus.start(changed=self._controller.wake, status_changed=self._controller.hurry)
         tune_gc()
         outside = self._config.serves_nodes or self._config.quorum
         if self._config.tls is None and self._wireguard is None and outside:
@@ -399,13 +401,14 @@ class LoadBalancerDaemon:
         stopping = asyncio.create_task(stop.wait())
         controlling = asyncio.create_task(self._controller.run())
         reporting = asyncio.create_task(
-            self._service_manager.report(self._controller.stepped, lambda: service_status(self._controller))
+            self._service_manager.report(self._controller.stepped_or_resting, lambda: service_status(self._controller))
         )
         checking = asyncio.create_task(self._node_checks.run())
         measuring = asyncio.create_task(self._path_check.run(self._operations))
         tasks = [stopping, controlling, reporting, checking, measuring]
         tasks.append(asyncio.create_task(retire_delisted_nodes(self._controller, self._count_flows)))
         tasks.append(asyncio.create_task(self._reload_at(hangup)))
+        tasks.append(asyncio.create_task(watch_interfaces(self._on_interfaces_changed)))
         if self._join_port:
             tasks.append(asyncio.create_task(self._join_port.run(self._operations)))
         if self._wireguard:
@@ -416,7 +419,8 @@ class LoadBalancerDaemon:
                 asyncio.create_task(watch_for_removal(self._controller, self._credentials, directory, api_port))
             )
         if not self._config.quorum and not self._config.tls:
-            tasks.append(asyncio.create_task(watch_address(self._config, self._ip, self._read_config)))
+            watching = watch_address(self._config, self._ip, self._read_config, self._interfaces_changed)
+            tasks.append(asyncio.create_task(watching))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -426,6 +430,10 @@ class LoadBalancerDaemon:
             for task in tasks:
                 task.cancel()
         self._service_manager.stopping("handing over leadership; the programs keep forwarding")
+
+    def _on_interfaces_changed(self) -> None:
+        self._interfaces_changed.set()
+        self._controller.hurry()
 
     async def _reload_at(self, hangup: asyncio.Event) -> None:
         while await hangup.wait():
@@ -483,7 +491,7 @@ class LoadBalancerDaemon:
 
 def service_status(controller: Controller) -> str:
     """Return the status line that `systemctl status gale-lb` shows."""
-    consensus, nodes = controller.local_status().consensus, nodes_to_show(controller.state).values()
+    consensus, nodes = controller.consensus.status(), nodes_to_show(controller.state).values()
     if not controller.reconciler.attached:
         missing = "catching up with the log" if consensus.quorum else "waiting for a majority of the load balancers"
         return f"starting: {missing}"

@@ -1,6 +1,6 @@
 """Makes the kernel follow the committed state: it writes the maps, attaches the programs, and repairs both.
 
-The controller steps the reconciler every 50 ms and after each commit. The reconciler compares the view that the state
+The controller steps the reconciler regularly and after each commit. The reconciler compares the view that the state
 asks for with the view that the maps hold, and turns the difference into a plan of single writes (gale/core/plan.py). A
 plan is safe to interrupt between any two writes, so a large one is spread over many steps.
 """
@@ -26,12 +26,13 @@ from gale.core.view import View
 from gale.errors import DataplaneError
 from gale.lb.checks.drain import DrainCounter
 from gale.log import LogRateLimiter
+from gale.pacing import Period
 from gale.runner import run_slice
 
 log = structlog.get_logger()
 
 NEIGHBOURS_MS = 1_000  # The next hops are refreshed this often.
-INTERFACES_MS = 200  # The attachment of the programs is checked this often.
+INTERFACES_MS = 200  # The attachment of the programs is checked at most this often.
 VERIFY_MS = 60_000  # All maps are compared with what was written this often.
 ATTACH_MS = 2_000  # While the previous programs forward, next hops and nodes get at least this long to become ready.
 WRITES_MAX = 250  # One step performs at most this many writes.
@@ -82,7 +83,7 @@ class Reconciler:
         self._viewing: tuple[object, Steps[View]] | None = None  # an unfinished computation of a view, and its inputs
         self._rules = FlowRules()  # They follow from the wanted view and the newest state that has this view.
         self._complete_since_ms: int | None = None  # when the maps first held a committed view
-        self._neighbours_ms = 0
+        self._neighbours = Period(NEIGHBOURS_MS)
         self._interfaces_checked_ms = 0
         self._verified_ms: int | None = None
         self._next_hop_lines = LogRateLimiter("further changes of next hops were not logged")
@@ -94,6 +95,11 @@ class Reconciler:
         self._update_local_removals(state, quorum, now_ms)
         self._reconcile(state, state.in_force(own), now_ms)
         self._verify_when_due(now_ms)
+
+    @property
+    def is_steady(self) -> bool:
+        """Return whether the programs forward by the committed view, and no change is under way."""
+        return self.attached and not self._writes and not any(self.conditions())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the conditions that are a normal part of a start or a change, and therefore are not logged."""
@@ -161,8 +167,7 @@ class Reconciler:
             if self.attached:
                 with self._conditions.catching(FLOWS_NOT_ENDED):
                     self._dataplane.inspection.flows.follow(self._rules)
-            if now_ms - self._neighbours_ms >= NEIGHBOURS_MS:
-                self._neighbours_ms = now_ms
+            if self._neighbours.is_due(now_ms):
                 changes = self._dataplane.refresh_neighbours()
                 for change in changes:
                     if self._next_hop_lines.allows(now_ms):
@@ -190,7 +195,7 @@ class Reconciler:
         return True
 
     def _verify_when_due(self, now_ms: int) -> None:
-        """Check the interfaces every 200 ms, and all maps every minute."""
+        """Check the interfaces, and once a minute all maps."""
         if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
             self._interfaces_checked_ms = now_ms
             with self._conditions.catching(INTERFACE_FAULT):

@@ -1,6 +1,7 @@
 """Does one load balancer's part in changing a list of load balancers that the log holds (gale/core/roster.py)."""
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -51,6 +52,10 @@ class RosterKeeper(Feature):
                 self._handing_over = asyncio.get_running_loop().create_task(self._hand_over())
         elif roster := next_roster(state, self._me, leads=leads, forwards=controller.reconciler.attached):
             self._proposer.propose(SetRoster(controller.clock.wall_ms(), roster))
+
+    def idle_ms(self, now_ms: int) -> float:
+        roster = self._controller.state.roster
+        return 0 if roster.joining or roster.leaving or not self._proposer.idle else math.inf
 
     async def _hand_over(self) -> None:
         with suppress(ConsensusError):  # The next step tries again, and the status shows that it is still leaving.

@@ -155,7 +155,7 @@ class _Probe:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
             if self.source:
                 self.source.bind(connection)
-            await asyncio.get_running_loop().sock_connect(connection, (self.address, port))
+            await _connect_socket(connection, self.address, port)
         except BaseException:
             connection.close()
             raise
@@ -292,6 +292,22 @@ async def _read_rest(http: h11.Connection, reader: asyncio.StreamReader) -> None
             size += len(data)
         else:
             await asyncio.sleep(0)  # Thousands of small chunks must not block the event loop.
+
+
+async def _connect_socket(connection: socket.socket, address: str, port: int) -> None:
+    """Connect to an IP address. The event loop's `sock_connect` would first have another thread resolve it."""
+    loop = asyncio.get_running_loop()
+    error_number = connection.connect_ex((address, port))
+    if error_number == errno.EINPROGRESS:
+        writable = asyncio.Event()
+        loop.add_writer(connection.fileno(), writable.set)
+        try:
+            await writable.wait()
+        finally:
+            loop.remove_writer(connection.fileno())
+        error_number = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if error_number:
+        raise OSError(error_number, os.strerror(error_number))
 
 
 async def _with_close_timeout(work: Callable[[], Awaitable[None]]) -> None:

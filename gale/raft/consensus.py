@@ -1,10 +1,11 @@
 """Drives the Raft replica and submits proposals for the controller (gale.contracts.Consensus).
 
 The Raft library has no thread of its own. It works only inside `tick`, which the event loop calls every 10 ms, and
-after every message and proposal.
+after every message and proposal. A load balancer without peers and leases rests between changes (gale/pacing.py).
 """
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,7 @@ from gale.core.sessions import next_epoch
 from gale.core.state import ClusterState
 from gale.errors import ConfigError, ConsensusError
 from gale.log import Refusals
+from gale.pacing import Pacer
 from gale.raft.connection import Alone, Streams
 from gale.raft.disk import Disk, DiskError
 from gale.raft.leases import RaftLeases
@@ -118,6 +120,9 @@ class RaftConsensus:
         self._alone = isinstance(streams, Alone)
         self._clock = clock
         self._changed: Callable[[], None] = lambda: None
+        self._status_changed: Callable[[], None] = lambda: None
+        self._last_status: object = None
+        self._pacer = Pacer(TICK_S, clock.monotonic_ms)
         self._tick_is_due = False
         self._failing = False  # The last tick failed.
         self._ticking: asyncio.Task[None] | None = None
@@ -142,12 +147,14 @@ class RaftConsensus:
     def ready(self) -> bool:
         return self._replica.caught_up
 
-    async def start(self, changed: Callable[[], None]) -> None:
+    async def start(self, changed: Callable[[], None], status_changed: Callable[[], None] = lambda: None) -> None:
         """Connect to the peers. From now on, `changed` is called after each tick that changed the state.
 
+        `status_changed` is called when the leader or the connected peers have changed, or the replica's own role.
         Raises ConfigError if the configured list of load balancers cannot follow the list that is in force.
         """
         self._changed = self.leases.renewed = changed
+        self._status_changed = status_changed
         self._tick()  # This applies the committed entries that are on the disk.
         while self._replica.behind and not self._failing:
             self._tick()
@@ -215,14 +222,13 @@ class RaftConsensus:
     def status(self) -> ConsensusStatus:
         """Return this replica's current view of the cluster."""
         replica, transport = self._replica, self._replica.transport
-        leader = replica.leader() if replica.hasQuorum else None  # Without a quorum, the last leader does not count.
-        connected = replica.replied_within(REPLY_S) if replica.leads else replica.connected()
+        leader = self._leader()
         return ConsensusStatus(
             leader=leader,
             term=replica.term,
             quorum=leader is not None,
             applied_index=replica.applied_index,
-            connected=connected | {self._me},
+            connected=self._connected() | {self._me},
             learner=replica.learner,
             ignored=dict(transport.ignored),
             differs=dict(transport.differs),
@@ -232,6 +238,13 @@ class RaftConsensus:
             outdated=self._recovery.outdated,
             replacements=self._recovery.replacements,
         )
+
+    def _leader(self) -> str | None:
+        """Return the leader's address. Without a quorum, the last leader does not count."""
+        return self._replica.leader() if self._replica.hasQuorum else None
+
+    def _connected(self) -> frozenset[str]:
+        return self._replica.replied_within(REPLY_S) if self._replica.leads else self._replica.connected()
 
     async def propose(self, command: Command) -> Outcome:
         """Commit a command and return its outcome. After a ConsensusError, the command may still be committed later."""
@@ -292,12 +305,20 @@ class RaftConsensus:
 
     async def _tick_forever(self) -> None:
         while True:
+            self._pacer.start_round()
             if not self._tick_is_due:  # During a long entry, each extra tick would keep scheduling another one.
                 self._tick()
-            await asyncio.sleep(TICK_S)
+            pause_s = self._pacer.plan_pause_s(self._idle_ms)
+            await (self._pacer.pause(pause_s) if self._pacer.is_resting else asyncio.sleep(pause_s))
+
+    def _idle_ms(self, now_ms: int) -> float:
+        """Return how long the next tick can wait. Heartbeats, leases and a failing disk allow no rest."""
+        has_work = self._deadlines or self._failing or self._recovery.disk or self.state.floating
+        return math.inf if self._replica.is_idle and not has_work else 0
 
     def _tick_soon(self) -> None:
         """Tick once in the next turn of the event loop, however many messages arrive in this one."""
+        self._pacer.hurry()
         if not self._tick_is_due:
             self._tick_is_due = True
             asyncio.get_running_loop().call_soon(self._tick)
@@ -326,6 +347,15 @@ class RaftConsensus:
         if self.state is not self._last_state:  # States are immutable, so a new object means a commit.
             self._last_state = self.state
             self._changed()
+        self._announce_status()
+
+    def _announce_status(self) -> None:
+        """Call `status_changed` if anything that the controller acts on has changed. This is cheaper than `status`."""
+        replica = self._replica
+        status = self._leader(), self._connected(), replica.learner, self.ready, self._recovery.replacements
+        if status != self._last_status:
+            self._last_status = status
+            self._status_changed()
 
     def _extend_deadlines(self, tick_started_s: float) -> None:
         """Extend the deadlines of waiting proposals by the time that applying entries has taken.

@@ -71,6 +71,8 @@ class Recovery:
     def _outvoted_by(self) -> frozenset[str]:
         """Return the peers that form a majority against this replica's state, or an empty set."""
         comparison = self._replica.comparison
+        if not comparison.differing:
+            return frozenset()
         differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
         return contradicting_majority(differing, self._replica.decide_without_me)
 
@@ -102,6 +104,9 @@ class Recovery:
         replica, leader = self._replica, self._replica.leader()
         self._update_disk_status()
         differing = replica.comparison.differing
+        if not (differing or self._log_fails or any(self._conditions)):  # This is so in almost every tick.
+            self.diverged = self.outdated = ""
+            return
         # The majority is not at fault when a peer differs from it. That peer reports the problem itself.
         agreeing = replica.comparison.reports.keys() - differing.keys()
         in_majority = bool(differing) and replica.has_majority(agreeing)

@@ -229,6 +229,12 @@ class Replica(Voter):
         self._SyncObj__setCurrentTerm(0, None)  # type: ignore[attr-defined]  # its term may be above the leader's
 
     @property
+    def is_idle(self) -> bool:
+        """Return whether it has no peers to stay in contact with, and nothing left to commit, apply or write."""
+        is_complete = self.leads and self.applied_index == self.logged_index
+        return is_complete and not self._has_peers and not self._snapshots.is_writing
+
+    @property
     def snapshot_failure(self) -> str:
         return self._snapshots.failure
 

@@ -100,6 +100,10 @@ class Snapshots:
             self._pieces = []
             self._outgoing = self._codec.encode_snapshot(self._owner.state, before_last, last)
 
+    @property
+    def is_writing(self) -> bool:
+        return self._outgoing is not None
+
     def checkSerializing(self) -> tuple[int, int | None]:
         """Write the next piece. States are immutable, so all pieces belong to the state at the beginning."""
         if self._outgoing is None:

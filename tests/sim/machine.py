@@ -247,7 +247,7 @@ class Machine:
                 checks = NodeChecks(process.controller, sources, probe)
                 process.controller.features.append(checks)
                 self.spawn(checks.run())
-            await consensus.start(changed=process.controller.wake)
+            await consensus.start(changed=process.controller.wake, status_changed=process.controller.hurry)
         except GaleError as error:
             process.refused = str(error)
             process.because_of_disk = isinstance(error, DiskError)

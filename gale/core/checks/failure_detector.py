@@ -5,6 +5,7 @@ load balancer has seen and what the committed state says that it has seen. A los
 a quiet cluster there is nothing to report.
 """
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -45,7 +46,7 @@ class FailureDetector:
     """A FailureDetector times the heartbeats that the load balancer with the Raft address `me` receives.
 
     All times are monotonic, and the caller passes them in. A pause of more than `stall_ms` between two ticks means that
-    this process was suspended.
+    this process was suspended, unless the caller has planned it.
     """
 
     def __init__(self, me: str, stall_ms: int = 500) -> None:
@@ -134,11 +135,14 @@ class FailureDetector:
 
     # Time.
 
-    def tick(self, state: ClusterState, now_ms: int) -> None:
-        """Note the passing of time, and start to time the nodes for which the log has a vote of this load balancer."""
+    def tick(self, state: ClusterState, now_ms: int, rest_ms: int = 0) -> None:
+        """Note the passing of time, and start to time the nodes for which the log has a vote of this load balancer.
+
+        `rest_ms` is how much longer than usual the caller has chosen to wait since the last tick.
+        """
         self._update_timeout(state, now_ms)
-        if self._ticked_ms is not None and now_ms - self._ticked_ms > self._stall_ms:
-            self._extend_deadlines(now_ms - self._ticked_ms)
+        if self._ticked_ms is not None and (late_ms := now_ms - self._ticked_ms - rest_ms) > self._stall_ms:
+            self._extend_deadlines(late_ms)
         self._ticked_ms = now_ms
         if self.probes_are_late:
             # A node that was not probed is not at fault. It can fail only after one of its checks has failed.
@@ -190,6 +194,14 @@ class FailureDetector:
         until_ms = oldest.seen_ms + self._timeout_ms - now_ms if oldest else 0
         return until_ms if until_ms > 0 else None
 
+    def until_overdue_ms(self, now_ms: int) -> float:
+        """Return the time until some node has been silent for half the timeout. Ticks must be frequent from then on.
+
+        A suspension of this process that is long enough to make a node silent is then noticed even during a rest.
+        """
+        oldest = next(iter(self._seen.values()), None)
+        return oldest.seen_ms + self._timeout_ms // 2 - now_ms if oldest else math.inf
+
     def _silent(self, now_ms: int) -> dict[str, None]:
         """Return the names of the silent nodes as an ordered set, without visiting the other nodes."""
         silent: dict[str, None] = {}
@@ -200,6 +212,18 @@ class FailureDetector:
         return silent
 
     # Reports.
+
+    def has_news(self, state: ClusterState, leads: bool) -> bool:
+        """Return whether there may be something to report other than silence.
+
+        Heartbeats that only confirm the log are dropped, so a call after each heartbeat examines only that one.
+        """
+        for name in list(self._changed):
+            seen = self._seen[name]
+            if seen.left or self._observation(state, name, seen, False, leads):
+                return True
+            del self._changed[name]
+        return bool(self._batched)
 
     def due(
         self, state: ClusterState, now_ms: int, leads: bool = True, is_delayed: Callable[[str], bool] = lambda _: False

@@ -68,6 +68,10 @@ class HeartbeatRefusals:
                 else:
                     self.reasons.pop((observation.node.id, observation.node.address), None)
 
+    @property
+    def has_events(self) -> bool:
+        return bool(self._events)
+
     def take_events(self) -> list[HeartbeatRefused]:
         events = self._events
         self._events = []

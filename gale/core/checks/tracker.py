@@ -117,11 +117,30 @@ class HealthTracker:
 
     # Time and the committed state.
 
-    def tick(self, state: ClusterState, policy: HealthPolicy, leads: bool, now_ms: int) -> None:
-        """Note the passing of time. Call it at every step of the controller, before the other methods."""
+    def tick(self, state: ClusterState, policy: HealthPolicy, leads: bool, now_ms: int, rest_ms: int = 0) -> None:
+        """Note the passing of time. Call it at every step of the controller, before the other methods.
+
+        `rest_ms` is how much longer than usual the controller has chosen to wait since its last step.
+        """
         self._policy = policy
         self._leads = leads
-        self.detector.tick(state, now_ms)
+        self.detector.tick(state, now_ms, rest_ms)
+
+    def needs_attention(self, state: ClusterState) -> bool:
+        """Return whether anything fails, or has yet to be decided, logged or reported."""
+        return bool(
+            self._failing
+            or self._control_targets
+            or self._fail_open.kept
+            or self._fail_open.agent_reasons
+            or self.closed_ports.by_node
+            or self.closed_ports.waiting_agents
+            or self.plan.delisted
+            or self._events
+            or self.refusals.has_events
+            or self.detector.probes_are_late
+            or self.detector.has_news(state, self._leads)
+        )
 
     def update_quorum(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
         """Keep the overlay up to date while there is no quorum, and drop it when the quorum is back."""
@@ -154,6 +173,7 @@ class HealthTracker:
         if probe_failed and self._policy.fail_open and node and node.phase.forwards:
             serving = self._fail_open.holds_back_agent(name, reason)
         if name in self.second_checks:
+            self.report_is_urgent |= self.second_checks[name] != info.address  # The check has to be planned.
             self.second_checks[name] = info.address
             if serving and name not in self._second_check_passed:
                 return  # It counts as a heartbeat that did not arrive.
@@ -247,7 +267,10 @@ class HealthTracker:
         return pause_s
 
     def review(self, state: ClusterState, now_ms: int) -> FollowUp:
-        """Make the decisions that compare several checks: blocked data paths and fail-open. Call it every 200 ms."""
+        """Make the decisions that compare several checks: blocked data paths and fail-open.
+
+        Call it every 200 ms for as long as the tracker `needs_attention`.
+        """
         previously_kept = self._fail_open.kept
         controls = self._blocked_paths.review(self.plan, self.tallies)
         controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)

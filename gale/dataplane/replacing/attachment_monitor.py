@@ -1,6 +1,6 @@
 """Checks that gale's programs stay attached while gale-lb runs, and attaches them again if someone removes them.
 
-A check runs whenever the kernel reports a change of interfaces, qdiscs or addresses, and otherwise every few seconds.
+A check runs whenever the kernel reports a change of interfaces, qdiscs or addresses, and otherwise every ten seconds.
 Programs that belong to someone else are never replaced.
 """
 
@@ -18,7 +18,7 @@ from gale.linux.netlink.attach import INGRESS
 from gale.linux.netlink.client import NetlinkSocket
 from gale.linux.netlink.events import ChangeAlarm
 
-POLL_S = 3.0
+POLL_S = 10.0
 PAUSE_S = 1.0
 """After a repair or an error, the next check waits this long, so gale does not race with whatever removes programs."""
 

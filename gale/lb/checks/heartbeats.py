@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from gale.core.admin_commands import without_unsupported_fields
-from gale.core.state import NodeInfo, Phase
+from gale.core.state import MAX_NODES, ClusterState, NodeInfo, Phase
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.types import NodeStatus
@@ -19,12 +19,16 @@ class HeartbeatReceiver:
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
         self.policy = controller.policy
+        # Most heartbeats repeat the previous one while nothing is committed, so each node's last status is kept.
+        self._statuses: dict[str, tuple[NodeInfo, NodeStatus]] = {}
+        self._statuses_for: ClusterState | None = None
 
     def check(self, info: NodeInfo, serving: bool, reason: str = "") -> NodeStatus:
         """Take one heartbeat. A node that is about to stop is also told how many flows it has left here."""
-        lb = self._controller
-        info = without_unsupported_fields(lb.state, info)
-        lb.health.heartbeat(lb.state, info, serving, reason, lb.clock.monotonic_ms())
+        lb, state = self._controller, self._controller.state
+        info = without_unsupported_fields(state, info)
+        lb.health.heartbeat(state, info, serving, reason, lb.clock.monotonic_ms())
+        lb.wake_if_health_changed()
         status = self._node_status(info)
         if info.leaving:
             with suppress(DataplaneError):  # The error has been logged, and the node asks again.
@@ -45,9 +49,16 @@ class HeartbeatReceiver:
         return self._node_status(info)
 
     def _node_status(self, info: NodeInfo) -> NodeStatus:
-        lb = self._controller
-        node = lb.state.nodes.get(info.id)
+        state, refusal = self._controller.state, self._controller.health.refusals.why(info)
+        if state is not self._statuses_for or len(self._statuses) > MAX_NODES:
+            self._statuses, self._statuses_for = {}, state
+        known = self._statuses.get(info.id)
+        if known and known[0] is info and known[1].refusal == refusal:
+            return known[1]
+        node = state.nodes.get(info.id)
         phase = node.phase.value if node and node.info.address == info.address else "unknown"
-        lacks = info.why_not_in_all_services(lb.state.shared.services)
-        proxy_ports = lb.state.shared.proxy_ports(info.id, info.address, info.services)
-        return NodeStatus(phase, lb.health.refusals.why(info), lacks, proxy_ports=proxy_ports)
+        lacks = info.why_not_in_all_services(state.shared.services)
+        proxy_ports = state.shared.proxy_ports(info.id, info.address, info.services)
+        status = NodeStatus(phase, refusal, lacks, proxy_ports=proxy_ports)
+        self._statuses[info.id] = info, status
+        return status

@@ -4,6 +4,7 @@ The votes on nodes are proposed by the controller, together with those that foll
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -58,6 +59,9 @@ class NodeChecks(Feature):
         if may_propose and (report := health.member_report(state, lb.clock.wall_ms())):
             self._proposer.propose(report)
 
+    def idle_ms(self, now_ms: int) -> float:
+        return math.inf if self._proposer.idle else 0
+
     async def run(self) -> None:
         """Run the checks until this task is cancelled."""
         self._plan_is_outdated.set()
@@ -83,13 +87,15 @@ class NodeChecks(Feature):
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
         result = await self._probe(target, timeout_s)
+        if result.problem:
+            self._lb.hurry()
         if result.problem and not result.drain and not target.is_data_path and target in health.tallies:
             await self._port_prober.after_failed_check(target, result.problem, health.tallies[target].verdict == DOWN)
         if health.tallies.get(target) is not tally:
             return None
         outcome = ProbeOutcome(result.problem, result.drain, started_ms)
         pause_s = health.record_result(self._lb.state, target, outcome, self._now_ms())
-        self._lb.wake_if_report_is_urgent()
+        self._lb.wake_if_health_changed()
         return pause_s
 
     async def _review(self) -> None:
@@ -100,7 +106,7 @@ class NodeChecks(Feature):
                 self._lb.conditions.report(condition)
             await self._evaluate(follow_up.subjects)
             self._health.expire_closed_ports(self._lb.state, self._now_ms())
-            await asyncio.sleep(REVIEW_S)
+            await self._lb.pause(REVIEW_S)
 
     async def _repeat_verdicts(self) -> None:
         """Repeat the verdicts of checks that run less often than the failure detector needs a result."""
@@ -109,12 +115,12 @@ class NodeChecks(Feature):
             if self._now_ms() - repeated_ms >= 1_000 * (self._interval_s() - REVIEW_S):
                 repeated_ms = self._now_ms()
                 await self._evaluate(self._health.plan.slower_than(1_000 * self._interval_s()))
-            await asyncio.sleep(REVIEW_S)
+            await self._lb.pause(REVIEW_S)
 
     async def _evaluate(self, subjects: Iterable[Subject]) -> None:
         async for subject in in_slices(subjects):
             self._health.evaluate(self._lb.state, subject, self._now_ms())
-            self._lb.wake_if_report_is_urgent()
+            self._lb.wake_if_health_changed()
 
 
 async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None:
@@ -123,7 +129,7 @@ async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None
     Every load balancer votes to drain such a node, but only the leader counts its flows and dismisses it.
     """
     while True:
-        await asyncio.sleep(REVIEW_S)
+        await lb.pause(REVIEW_S)
         lb.health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
         nodes = retiring_nodes(lb.state, lb.health.plan)
         with suppress(TimeoutError):

@@ -4,6 +4,7 @@ The packet path finds the suspects (bpf/retry.c), and gale/core/checks/outliers.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -31,6 +32,7 @@ from gale.types import LocalStatus
 log = structlog.get_logger()
 
 POLL_MS = 40
+AFTER_FLOW_MS = 3_000  # The polls stay frequent for this long after a new flow. Without flows, no node is suspected.
 WATCHED_MAX = 64  # Further suspects are left to the packet path alone.
 PORTS_MAX = 8  # that are probed when a node falls silent
 PROBE_DELAYS_S = 0.0, 0.03, 0.06  # A round has several probes, so that one lost packet ejects nobody.
@@ -40,6 +42,9 @@ ROUND_PAUSE_S = 0.2
 
 class EjectionTable(Protocol):
     """An EjectionTable holds the members that new flows avoid (gale/dataplane/ejections.py)."""
+
+    @property
+    def new_flows(self) -> int: ...
 
     def read(self) -> dict[MemberPort, int]: ...
 
@@ -85,6 +90,8 @@ class OutlierDetection(Feature):
         self._probe = probe
         self._state = ClusterState()
         self._polled_ms = 0
+        self._new_flows = 0
+        self._frequent_until_ms = 0
         self._watches: dict[MemberPort, asyncio.Task[None]] = {}
         self._lines = LogRateLimiter("more members were marked than this")
 
@@ -97,11 +104,17 @@ class OutlierDetection(Feature):
         self._lines.settle(now_ms)
         suspects = plane.ejections.read()
         silent = self._outliers.next_silent_node(plane.ejections.silent_nodes(plane.view.nodes), now_ms)
+        if suspects or plane.ejections.new_flows != self._new_flows:
+            self._new_flows = plane.ejections.new_flows
+            self._frequent_until_ms = now_ms + AFTER_FLOW_MS
         if silent is not None:
             suspects |= self._ports_of(silent)
         for member, listener in suspects.items():
             if member not in self._watches and len(self._watches) < WATCHED_MAX:
                 self._watches[member] = asyncio.create_task(self._watch(member, listener))
+
+    def idle_ms(self, now_ms: int) -> float:
+        return 0 if now_ms < self._frequent_until_ms else math.inf
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, refusing=self._outliers.reasons())

@@ -93,6 +93,10 @@ class ConnectionLog(Feature):
         if self._job.error:
             raise DataplaneError(f"the connection log cannot be read from the kernel: {self._job.error}")
 
+    def idle_ms(self, now_ms: int) -> float:
+        """Ask for a step right after each collection, which plans the next one and counts what was written."""
+        return 0 if self._queued else self._job.idle_ms
+
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, connection_records=dict(self.counts))
 

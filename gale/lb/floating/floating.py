@@ -5,6 +5,7 @@ proposals.
 """
 
 import asyncio
+import math
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -106,6 +107,10 @@ class FloatingAddresses(Feature):
             command = command or self._consensus.leases.next_assignment(time_ms)
             if command:
                 self._proposer.propose(command)
+
+    def idle_ms(self, now_ms: int) -> float:
+        """Allow no rest while there are floating addresses, because each step renews their leases in the kernel."""
+        return 0 if self._addresses else math.inf
 
     def _ineligible_reason(self) -> str:
         """Return why the leader must not give floating addresses to this load balancer, or an empty string."""

@@ -15,6 +15,7 @@ from gale.lb.feature import Feature
 from gale.lb.machine.findings import cautions, describe_detour, routes_to
 from gale.lb.machine.local_servers import loopback_only_warnings, nodes_at, servers_of
 from gale.linux.netlink import dumps
+from gale.pacing import Period
 
 POLL_MS = 1_000
 FORMER_SERVERS_MAX = 4_096
@@ -75,7 +76,8 @@ class MachineMonitor(Feature):
         self._conditions = ConditionTracker()
         self._wrong_interface = ""
         self._returned_before = self._returned()
-        self._started_ms = self._polled_ms = controller.clock.monotonic_ms()
+        self._started_ms = controller.clock.monotonic_ms()
+        self._polls = Period(POLL_MS, self._started_ms)
         self._own = _own_addresses()
         shared = controller.me.shared
         self._servers: set[Endpoint] = servers_of(
@@ -90,8 +92,7 @@ class MachineMonitor(Feature):
         """Update the hairpin at every step, and examine the machine once a second."""
         now_ms = self._controller.clock.monotonic_ms()
         self._update_hairpin(state)
-        if now_ms - self._polled_ms >= POLL_MS:
-            self._polled_ms = now_ms
+        if self._polls.is_due(now_ms):
             self._own = _own_addresses()
             self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._servers))
             if self._dataplane.settings is not self._settings:

@@ -11,10 +11,11 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.unanswered import HandshakeCounts, HandshakeHistory, describe_cause
 from gale.lb.feature import Feature
+from gale.pacing import Period
 from gale.runner import Job
 from gale.types import LocalStatus
 
-ROUND_S = 1.0  # A round starts this long after the previous one started. With many busy services, it may take longer.
+ROUND_MS = 1_000  # A round starts this often. With many busy services, it may take longer.
 NAMED_MAX = 3
 UNANSWERED = Condition("answers")
 
@@ -34,7 +35,8 @@ class UnansweredFlowsMonitor(Feature):
         self._read_counts = read_counts
         self._services: Sequence[Service] = ()
         self._rounds = Job(self._round, clock=lambda: clock.monotonic_ms() / 1_000)
-        self._rounds.request(after_s=ROUND_S)
+        self._clock = clock
+        self._period = Period(ROUND_MS, clock.monotonic_ms())
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         # For each service, these are the cause and a line that explains it.
         self._found: dict[str, tuple[str, str]] = {}
@@ -42,11 +44,16 @@ class UnansweredFlowsMonitor(Feature):
 
     def step(self, state: ClusterState) -> None:
         self._services = state.shared.services
+        if not self._rounds.is_running and self._period.is_due(self._clock.monotonic_ms()):
+            self._rounds.request()
         self._rounds.advance()
         lines = [self._found[name][1] for name in sorted(self._found)[:NAMED_MAX]]
         if len(self._found) > NAMED_MAX:
             lines.append(f"and {len(self._found) - NAMED_MAX} more services")
         self._conditions.report(UNANSWERED.because("; ".join(lines)))
+
+    def idle_ms(self, now_ms: int) -> float:
+        return self._rounds.idle_ms
 
     def conditions(self) -> Iterable[Condition]:
         return self._conditions
@@ -56,7 +63,6 @@ class UnansweredFlowsMonitor(Feature):
 
     def _round(self) -> Steps[None]:
         """Examine each service once, and forget the services that are gone."""
-        self._rounds.request(after_s=ROUND_S)
         services = self._services
         self._histories = {service.name: self._histories.get(service.name, {}) for service in services}
         self._found = {name: finding for name, finding in self._found.items() if name in self._histories}

@@ -21,6 +21,7 @@ from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.bpf.syscall import (
     MAP_DELETE_ELEM,
+    MAP_GET_NEXT_KEY,
     MAP_LOOKUP_AND_DELETE_BATCH,
     MAP_LOOKUP_BATCH,
     MAP_LOOKUP_ELEM,
@@ -113,7 +114,14 @@ class BpfMap:
         if self.layout.kind == DEVMAP:  # The kernel cannot read this kind of map in batches.
             keys = (index.to_bytes(self.key_size, sys.byteorder) for index in range(self.max_entries))
             return [(key, value) for key in keys if (value := self.lookup(key)) is not None]
+        if not self.is_array and self._is_empty():  # This spares the large buffers of a batch.
+            return []
         return [entry for keys, values in self._batches(0, None) for entry in self._pairs(keys, values)]
+
+    def _is_empty(self) -> bool:
+        first_key = ctypes.create_string_buffer(self.key_size)
+        _, code, _ = try_bpf(MAP_GET_NEXT_KEY, struct.pack("=IIQQ", self.fd, 0, 0, ctypes.addressof(first_key)))
+        return code == errno.ENOENT
 
     def entries(self) -> list[tuple[Any, Any]]:
         """Return every entry as a `Key` and a `Leaf`. The keys of an array are plain numbers."""
@@ -218,7 +226,10 @@ class BpfMap:
             if code not in (0, errno.ENOENT):
                 raise self._refused("all", OSError(code, os.strerror(code)))
             count_read = _BATCH.unpack_from(answer)[4]
-            yield keys.raw[: count_read * self.key_size], values.raw[: count_read * self.value_size]
+            yield (
+                ctypes.string_at(keys, count_read * self.key_size),
+                ctypes.string_at(values, count_read * self.value_size),
+            )
             left -= count_read
             if code or left <= 0:  # ENOENT means that this batch held the last entry.
                 return

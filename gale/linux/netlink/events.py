@@ -1,8 +1,9 @@
 """Receives the kernel's notifications about changes of neighbours, routes, interfaces and addresses."""
 
+import asyncio
 import errno
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from gale.linux.netlink.client import open_socket
@@ -86,12 +87,33 @@ class ChangeAlarm:
     def __init__(self) -> None:
         self._kernel = open_socket(groups=_ALARM_GROUPS)
 
+    def fileno(self) -> int:
+        return self._kernel.fileno()
+
     def close(self) -> None:
         self._kernel.close()
 
     def rang(self) -> bool:
         """Return whether something has changed since the last call."""
         return sum(1 for _ in _receive(self._kernel, _ALARM_DATAGRAMS_MAX)) > 0
+
+
+async def watch_interfaces(changed: Callable[[], None]) -> None:
+    """Call `changed` whenever some interface, qdisc, filter or address has changed, until this is cancelled."""
+    loop, alarm = asyncio.get_running_loop(), ChangeAlarm()
+    readable = asyncio.Event()
+    try:
+        while True:
+            # The reader is added anew each time, because uvloop removes it when the socket reports lost events.
+            loop.add_reader(alarm.fileno(), readable.set)
+            await readable.wait()
+            loop.remove_reader(alarm.fileno())
+            readable.clear()
+            if alarm.rang():
+                changed()
+    finally:
+        loop.remove_reader(alarm.fileno())
+        alarm.close()
 
 
 def _receive(kernel: socket.socket, limit: int) -> Iterator[bytes | None]:

@@ -33,7 +33,7 @@ class FakeDataplane:
         self.ejections = self
         self.view = state.view()
         self.directory = assign_numbers([Listener("default", "192.0.2.1", 8080, "tcp", 80)], ("default",))
-        self.generation = 0
+        self.generation = self.new_flows = 0
         self.suspects: dict[MemberPort, int] = {}
         self.silent: list[int] = []
         self.ejected = set[MemberPort]()
@@ -148,3 +148,14 @@ async def test_an_ejection_continues_in_the_maps_of_new_programs(rig: Rig) -> No
     await eventually(lambda: rig.dataplane.ejected)
     rig.dataplane = FakeDataplane(rig.state)
     await eventually(lambda: rig.dataplane.ejected == {MEMBER})
+
+
+async def test_the_polls_are_frequent_only_for_a_while_after_a_new_flow(rig: Rig) -> None:
+    rig.step()
+    assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000
+    rig.dataplane.new_flows += 1
+    rig.step()
+    assert rig.feature.idle_ms(rig.clock.now_ms) == 0
+    rig.clock.now_ms += outlier_detection.AFTER_FLOW_MS
+    rig.step()
+    assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000

@@ -1,0 +1,81 @@
+"""Lets gale-lb's loops run often while something happens, and rest while nothing does.
+
+After each round, a loop asks its parts how long they can wait, and sleeps for that long. An event ends the rest at
+once. Two rules make a forgotten deadline or event harmless:
+
+- After an event, the loop keeps its full pace for ACTIVE_MS, which covers most of the event's consequences.
+- A rest never lasts beyond the next whole second of the monotonic clock, so no work is delayed by more than that.
+
+Periodic work is due at whole seconds too (`Period`), so that all of it shares one wake-up.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+ACTIVE_MS = 2_000
+REST_MAX_MS = 1_000
+TIMER_ERROR_MS = 2  # The event loop's timers count whole milliseconds, and may fire this much too early.
+
+
+class Pacer:
+    """A Pacer chooses the pauses of one loop. At full pace they last `interval_s`. `now_ms` is a monotonic clock."""
+
+    def __init__(self, interval_s: float, now_ms: Callable[[], int]) -> None:
+        self._interval_s = interval_s
+        self._now_ms = now_ms
+        self._woken = asyncio.Event()
+        self._had_event = True
+        self._active_until_ms = 0
+        self.is_resting = False
+        """The loop is in a pause that is longer than `interval_s`."""
+
+    def wake(self) -> None:
+        """End the current pause now, and return to the full pace."""
+        self._had_event = True
+        self.is_resting = False
+        self._woken.set()
+
+    def hurry(self) -> None:
+        """Return to the full pace. Unlike `wake`, this causes no additional rounds, however often it is called."""
+        self._had_event = True
+        if self.is_resting:
+            self.wake()
+
+    def start_round(self) -> None:
+        """Note that a round begins, which serves all previous calls of `wake`."""
+        self.is_resting = False
+        self._woken.clear()
+
+    def plan_pause_s(self, idle_ms: Callable[[int], float]) -> float:
+        """Return the pause after this round. `idle_ms` takes the time, and returns how long all parts can wait."""
+        now_ms = self._now_ms()
+        if self._had_event:
+            self._had_event = False
+            self._active_until_ms = now_ms + ACTIVE_MS
+        if now_ms < self._active_until_ms:
+            return self._interval_s
+        pause_s = min(idle_ms(now_ms), REST_MAX_MS - now_ms % REST_MAX_MS + TIMER_ERROR_MS) / 1_000
+        self.is_resting = pause_s > self._interval_s
+        return max(pause_s, self._interval_s)
+
+    async def pause(self, pause_s: float) -> None:
+        """Sleep for this long, or until `wake` is called."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._woken.wait(), pause_s)
+
+
+class Period:
+    """A Period tells when periodic work is due, which is whenever the clock passes a multiple of `period_ms`.
+
+    The work is due at once, unless `last_ms` says when it was last done.
+    """
+
+    def __init__(self, period_ms: int, last_ms: int | None = None) -> None:
+        self._period_ms = period_ms
+        self._number = None if last_ms is None else last_ms // period_ms
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return True once in each period."""
+        previous, self._number = self._number, now_ms // self._period_ms
+        return self._number != previous

@@ -1,0 +1,125 @@
+"""Tests that load balancers rest while nothing happens, and still react in time. The time is virtual."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from gale.core.shared_config import HealthPolicy
+from gale.core.state import NodeInfo, Phase
+from gale.lb.controller import Controller
+from tests.sim.cluster import Cluster, Setting
+from tests.sim.machine import Machine
+
+TIMEOUT_S, BAN_S = 3.0, 4.0
+POLICY = HealthPolicy(2, round(1_000 * TIMEOUT_S), black_list_after_fails=1, black_list_expiry_ms=round(1_000 * BAN_S))
+TURN_S = 0.01  # The tests look at the cluster this often.
+
+
+class Scene:
+    """A Scene is a cluster without faults or operators, in which only nodes send their heartbeats."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.world = cluster.world
+        self.machines = list(cluster.machines.values())
+        self.serving = {name: NodeInfo(name, f"10.1.0.{n}") for n, name in enumerate(("web", "db"), 1)}
+        self.heartbeat_s = -TIMEOUT_S
+        for machine in self.machines:
+            machine.shared = replace(machine.shared, health=POLICY, services=machine.shared.services[:1])
+            machine.boot()
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / TURN_S)):
+            if self.world.now_s - self.heartbeat_s >= TIMEOUT_S / 3:
+                self.heartbeat_s = self.world.now_s
+                for machine in self.machines:
+                    for info in self.serving.values():
+                        machine.receive_heartbeat(info, serving=True)
+            self.world.run_until(self.world.now_s + TURN_S)
+
+    def run_until_all_rest(self) -> None:
+        for _ in range(1_500):
+            self.run(TURN_S)
+            if all(controller(machine)._pacer.is_resting for machine in self.machines):
+                return
+        pytest.fail("a load balancer does not come to rest")
+
+    def phase(self, name: str) -> Phase:
+        return self.machines[0].consensus.state.nodes[name].phase
+
+    def addresses_in_maps(self) -> set[str]:
+        views = (controller(machine).dataplane.view for machine in self.machines)
+        return {node.address for view in views for node in view.nodes.values()}
+
+
+def controller(machine: Machine) -> Controller:
+    assert machine.process
+    assert machine.process.controller
+    return machine.process.controller
+
+
+@pytest.fixture
+def scene(size: int) -> Iterator[Scene]:
+    cluster = Cluster(1, Setting({"flap": 1}, size=size))
+    cluster.trace.install()
+    with cluster._patched():
+        try:
+            made = Scene(cluster)
+            made.run_until_all_rest()
+            assert made.phase("web") is Phase.ROUTING
+            yield made
+        finally:
+            for machine in cluster.machines.values():
+                machine.kill()
+            cluster.world.kill(cluster.outside)
+
+
+@pytest.mark.parametrize("size", [1])
+def test_a_single_load_balancer_is_idle_for_most_of_each_second(scene: Scene) -> None:
+    scene.run(3)
+    turns = scene.world.turns
+    scene.run(10)
+    assert scene.world.turns - turns < 200, "one step or tick takes a few turns, and the full pace takes 3,000"
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_rest_delays_neither_the_removal_of_a_silent_node_nor_the_end_of_its_ban(scene: Scene) -> None:
+    web = scene.serving.pop("web")
+    scene.run(scene.heartbeat_s + TIMEOUT_S - 0.05 - scene.world.now_s)
+    assert web.address in scene.addresses_in_maps()
+    scene.run(0.15)
+    assert web.address not in scene.addresses_in_maps()
+    scene.run(BAN_S - 0.2)
+    assert scene.phase("web") is Phase.BANNED
+    scene.run(0.25)
+    assert scene.phase("web") is not Phase.BANNED
+
+
+@pytest.mark.parametrize("size", [1])
+def test_a_heartbeat_with_news_ends_the_rest(scene: Scene) -> None:
+    web = scene.serving.pop("web")
+    scene.machines[0].receive_heartbeat(web, serving=False)
+    scene.run(0.04)
+    assert web.address not in scene.addresses_in_maps()
+
+
+@pytest.mark.parametrize("size", [1])
+@pytest.mark.parametrize("suspended_s", [2.1, 2.6, 3.2])
+def test_a_suspension_during_a_rest_fails_no_node(scene: Scene, suspended_s: float) -> None:
+    scene.run(scene.heartbeat_s + TIMEOUT_S / 3 - 0.05 - scene.world.now_s)
+    process = scene.machines[0].process
+    assert process
+    process.loop.pause(scene.world.now_s + suspended_s)
+    scene.world.run_until(scene.world.now_s + suspended_s + 0.1)  # The heartbeats are read after the first step.
+    scene.run(1)
+    assert scene.phase("web") is Phase.ROUTING
+
+
+@pytest.mark.parametrize("size", [3])
+def test_a_resting_leader_records_the_loss_of_a_follower_at_once(scene: Scene) -> None:
+    (leader,) = (machine for machine in scene.machines if machine.status().leader == machine.address)
+    follower = next(machine for machine in scene.machines if machine is not leader)
+    scene.run(1.2 - scene.world.now_s % 1)  # The loss then shows long before the step of the next whole second.
+    follower.kill()
+    scene.run(1.15)  # It counts as connected for a second after its last reply.
+    assert not leader.consensus.state.load_balancers[follower.address].alive

@@ -1,0 +1,42 @@
+"""Tests that active health checks let the controller rest, and that their failures end the rest."""
+
+import pytest
+
+from gale.core.state import ClusterState
+from gale.lb.feature import Feature
+from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig
+from tests.unit.check_rig import rig_fixture as rig_fixture
+
+
+class StepCounter(Feature):
+    """A StepCounter counts the controller's steps."""
+
+    steps = 0
+
+    def step(self, state: ClusterState) -> None:
+        self.steps += 1
+
+
+def steps_in(rig: Rig, seconds: float) -> int:
+    rig.lb.features.append(counter := StepCounter())
+    rig.wait(seconds)
+    return counter.steps
+
+
+@pytest.mark.parametrize("check", ["{ tcp = 80 }", '{ tcp = 80, interval = "20s" }'])
+def test_passing_checks_need_few_steps_and_keep_their_nodes(rig: Rig, check: str) -> None:
+    rig.load(f"{WEB}{BOTH}node_health.check = {check}", 5)
+    assert 60 <= steps_in(rig, 60) <= 150
+    assert (rig.serving(), rig.failures()) == ({A, B}, [])
+
+
+def test_the_controller_keeps_its_full_pace_for_as_long_as_a_check_fails(rig: Rig) -> None:
+    rig.load(WEB + BOTH, 5)
+    rig.answer = lambda address, _: FAILING if address == B else PASSING
+    rig.wait(5.1)
+    assert rig.serving() == {A}
+    assert steps_in(rig, 5) > 80
+    rig.answer = lambda *_: PASSING
+    rig.wait(10)
+    assert rig.serving() == {A, B}
+    assert steps_in(rig, 5) < 12
