@@ -73,6 +73,8 @@ class NodeApi(services.NodeServiceServicer):
         self._gate = gate
         self._node_setup: object = None
         self._setup_changes = 0
+        self._revision_text = ""
+        self._revised_for: ClusterState | None = None
         self.renew(listeners, addresses)
 
     def renew(self, listeners: Iterable[ListenerInfo], addresses: Collection[str]) -> None:
@@ -92,11 +94,18 @@ class NodeApi(services.NodeServiceServicer):
         if (direct, addresses) != self._node_setup:
             self._node_setup = direct, addresses
             self._setup_changes += 1
+            self._revised_for = None
 
     def _revision(self) -> str:
         """Return a text that changes whenever nodes must fetch their settings or the list of load balancers again."""
-        roster_version = self._state().roster.version
-        return f"{self._gate.policy().checks_timeout_ms}.{self._setup_changes}.{roster_version}"
+        state = self._state()
+        # Every check asks for it. Until the log has a policy, that of the file applies, which a reload can change.
+        if state is not self._revised_for or not state.reference:
+            self._revised_for = state
+            self._revision_text = (
+                f"{self._gate.policy().checks_timeout_ms}.{self._setup_changes}.{state.roster.version}"
+            )
+        return self._revision_text
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy, state = self._gate.policy(), self._state()
@@ -129,26 +138,29 @@ class NodeApi(services.NodeServiceServicer):
         previous = pb.Check()
         info = None
         last_status = None
+        now_s = asyncio.get_running_loop().time
         while (check := await context.read()) is not grpc.aio.EOF:
-            if delay_s := pace.delay_s(asyncio.get_running_loop().time()):
+            if delay_s := pace.delay_s(now_s()):
                 await asyncio.sleep(delay_s)
             quiet = check.quiet
             check.quiet = False
             if info is None or check != previous:  # Most checks repeat the previous one, and need no validation.
                 previous = check
                 info = await _validated_info(check, address, who, context)
-            if check.condition == pb.CONDITION_GOODBYE:
-                await context.write(_reply(await self._gate.goodbye(info)))
-                return
-            status = self._gate.check(info, check.condition == pb.CONDITION_SERVING, one_line(check.reason))
+                if check.condition == pb.CONDITION_GOODBYE:
+                    await context.write(_reply(await self._gate.goodbye(info)))
+                    return
+                is_serving, reason = check.condition == pb.CONDITION_SERVING, one_line(check.reason)
+                # The node's own revision also reveals a change between its GetConfig and the start of this stream.
+                revision = check.revision or revision_at_start
+            status = self._gate.check(info, is_serving, reason)
             if self._keys:
                 accepted, renew = self._keys.offer(info.id, info.address, check.next_key[:KEY_MAX])
                 status = replace(status, accepted_key=accepted, renew_key=renew)
-            if not quiet or status != last_status:
+            if not quiet or (status is not last_status and status != last_status):
                 await context.write(_reply(status))
-                last_status = status
-            # The node's own revision also reveals a change between its GetConfig and the start of this stream.
-            if (check.revision or revision_at_start) != self._revision():
+            last_status = status
+            if revision != self._revision():
                 return  # The node reconnects, and fetches its settings again.
 
 
