@@ -10,6 +10,8 @@ from tests.sim.cluster import FLOATING, Cluster
 BEGIN_S, AWAY_S = 5.0, 10.0
 NOTICED_S = 0.7
 """After this time, a load balancer knows that there is no quorum."""
+RETRANSMITTED_S = 3.3
+"""After this time, TCP repeats an unanswered request once more. Its next attempt comes only after 6.8 seconds."""
 QUIET = replace(FLOATING, weights={"flap": 1}, faults_a_second=1e-9, seconds=BEGIN_S + AWAY_S + 2.0)
 
 
@@ -28,6 +30,7 @@ def test_the_last_load_balancer_answers_for_all_addresses(last: int) -> None:
     cluster.outside.call_at(BEGIN_S + taken_s, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
     cluster.run()
     assert held == [[machines[last].address] * QUIET.floating]
+    assert taken_s < RETRANSMITTED_S
 
 
 @pytest.mark.thorough("two more simulated clusters")

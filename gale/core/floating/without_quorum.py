@@ -5,15 +5,16 @@ No leases are granted without a quorum. This mechanism lets the last remaining l
 
 from collections.abc import Collection
 
-SILENT_MS = 1_900
+SILENT_MS = 1_800
 """After losing the quorum, a load balancer waits this long before it takes an address.
 
 If it was merely cut off, the others have chosen a new holder by then.
 """
-STAGGER_MS = 400
+STAGGER_MS = 300
 """It waits this much longer for each load balancer before it on the list, so that only one goes first.
 
-The last of three is still in time for TCP, which retransmits 3.4 seconds after a request, and again after 6.9.
+The last of three must be in time for TCP, which retransmits a request after 3.3 seconds, and then only after 6.8.
+Noticing that the quorum is gone takes up to 0.7 seconds of that.
 """
 ASK_MS = 100
 LEADER_MS = 3_000
