@@ -23,8 +23,8 @@ import pytest
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
+from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, recertify
-from gale.net.tls import read_certificates
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)

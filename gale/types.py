@@ -294,3 +294,11 @@ class ReloadEffects:
 
     changes: tuple[str, ...] = ()  # There is one line for each changed entry.
     lagging: tuple[str, ...] = ()  # In these entries, the cluster will still differ from the file.
+
+
+@dataclass(frozen=True, slots=True)
+class JoinPoint:
+    """A JoinPoint is the "IP:PORT" at which a load balancer admits machines, and the fingerprint of its authority."""
+
+    address: str
+    authority: str

@@ -22,8 +22,8 @@ from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
 from e2e.containers.machines import Machine, in_network, network
 from e2e.waiting import until
 from gale.files import write_durably
+from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, recertify
-from gale.net.tls import read_certificates
 
 pytestmark = pytest.mark.timeout(5400)
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}

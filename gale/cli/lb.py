@@ -12,6 +12,7 @@ from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
 from gale.errors import ConfigError
 from gale.hangup import hangup_deferred
+from gale.imports import hidden
 
 DEFAULT_CONFIG = Path("/etc/gale/lb.toml")
 
@@ -66,10 +67,11 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 
+    with hidden("rich"):  # structlog would load it for a style of tracebacks that gale does not use.
+        from gale.log import configure
     from gale.config import load_lb
     from gale.lb.machine.findings import await_interfaces, validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
-    from gale.log import configure
     from gale.systemd import ServiceManager
 
     if check:

@@ -7,9 +7,10 @@ from cryptography import x509
 
 from gale.config.lb import LbTls
 from gale.errors import HostError
+from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem
 from gale.net.certificates import Pair, certify, extend_ca, recertify, require_authority
 from gale.net.renewal import is_due, replace_certificate, require_replaceable
-from gale.net.tls import CERTIFICATE_ERRORS, Identity, read_certificates, read_pem
+from gale.net.tls import Identity
 
 
 class Authority:

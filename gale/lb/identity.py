@@ -6,12 +6,13 @@ The start and --check both use these functions, so they refuse the same files.
 from gale.config import LbConfig
 from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
 from gale.errors import ConfigError, HostError
-from gale.net.tls import Credentials, Role, credentials, pair
-from gale.net.wireguard_keys import public_key
+from gale.net.tls import Credentials, Role, credentials
 
 
 def own_member(wireguard: WireGuardConfig, private_key: str) -> WireGuardLoadBalancer:
     """Return the entry of the list that has this load balancer's WireGuard key. Raises ConfigError."""
+    from gale.net.wireguard_keys import public_key  # A load balancer without WireGuard saves this import's memory.
+
     key = public_key(private_key)
     for member in wireguard.members:
         if member.key == key:
@@ -29,6 +30,8 @@ def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
     tls = config.tls
     names = (ip,) if ip else config.load_balancers
     if tls and not names:  # A standalone load balancer has no list.
+        from gale.net.certificate_files import pair  # A load balancer without TLS saves the memory of this import.
+
         who, _ = pair(tls.ca, tls.cert, tls.key)
         if who.role is not Role.LOAD_BALANCER:
             raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")

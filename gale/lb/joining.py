@@ -19,12 +19,14 @@ from gale.errors import ConsensusError, HostError
 from gale.lb.authority import Authority
 from gale.lb.feature import Feature
 from gale.log import Refusals
+from gale.net.certificate_files import key_id
 from gale.net.certificates import fingerprint
-from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinPoint, JoinRequest, Reply, Request
+from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinRequest, Reply, Request
 from gale.net.listener import Bounds, LimitedListener
 from gale.net.renewal import keep_renewed
-from gale.net.tls import Credentials, Identity, Role, identity, key_id
+from gale.net.tls import Credentials, Identity, Role, identity
 from gale.rpc.management.roster import add_load_balancer
+from gale.types import JoinPoint
 
 log = structlog.get_logger()
 

@@ -1,6 +1,8 @@
 """Starts the parts of one load balancer in order, runs them, and stops them in reverse order.
 
 The BPF programs stay attached when gale-lb stops, so the kernel keeps forwarding.
+
+The parts for TLS and WireGuard are imported only where they are configured, because their libraries cost 20 MB.
 """
 
 import asyncio
@@ -53,7 +55,6 @@ from gale.lb.addresses import (
     source_addresses,
     watch_address,
 )
-from gale.lb.authority import Authority
 from gale.lb.backups import StateBackups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
@@ -68,7 +69,6 @@ from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.founding import end_founding, may_found
 from gale.lb.hostnames import HostnameLookups
 from gale.lb.identity import own_credentials
-from gale.lb.joining import JoinPort
 from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.findings import validate_placement
@@ -80,7 +80,7 @@ from gale.lb.operations import Operations
 from gale.lb.removal import watch_for_removal
 from gale.lb.replica_monitor import ReplicaMonitor
 from gale.lb.roster_keeper import RosterKeeper
-from gale.lb.wireguard import LoadBalancerWireGuard
+from gale.linux.memory import release_free_memory
 from gale.linux.netlink.events import watch_interfaces
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
@@ -142,6 +142,8 @@ class LoadBalancerDaemon:
         lock = lock_interfaces(config.public_interface, config.private_interface)
         self._wireguard = None
         if config.wireguard:
+            from gale.lb.wireguard import LoadBalancerWireGuard
+
             self._cleanup.enter_context(lock)  # The lock must be held before the tunnel is changed.
             self._wireguard = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
             self._cleanup.enter_context(self._wireguard.tunnel.locked())
@@ -158,8 +160,11 @@ class LoadBalancerDaemon:
         self._quorum = config.quorum or (self._address,)
         self._ip = self._address.rpartition(":")[0]
         require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
-        self._authority = Authority(config.tls, config.tls.ca_key) if config.tls and config.tls.ca_key else None
-        if self._authority:
+        self._authority = None
+        if config.tls and config.tls.ca_key:
+            from gale.lb.authority import Authority
+
+            self._authority = Authority(config.tls, config.tls.ca_key)
             # The certificate may have expired while the machine was off. The JoinPort reports a failure later.
             with suppress(HostError):
                 self._authority.renew_if_due(datetime.now(UTC))
@@ -192,6 +197,8 @@ class LoadBalancerDaemon:
         ]
         self._join_port = None
         if self._authority and self._credentials and config.tls:
+            from gale.lb.joining import JoinPort
+
             address = f"{ip}:{config.tls.join_port}"
             self._join_port = JoinPort(address, config, self._authority, self._credentials, self._refusals["api"])
             self._cleanup.callback(self._join_port.close)
@@ -507,6 +514,7 @@ def tune_gc() -> None:
     takes.
     """
     gc.collect()
+    release_free_memory()  # Loading the BPF programs has used several megabytes.
     gc.freeze()  # Later collections skip all objects that exist now.
     gc.set_threshold(700, 10, 1_000)  # A full collection follows after about seven million net allocations.
 
@@ -558,4 +566,6 @@ def remove(config: LbConfig) -> None:
         restore_neighbour_retries(config.private_interface)
         remove_leak_guard(config.public_interface, config.private_interface)
         if config.wireguard:
+            from gale.lb.wireguard import LoadBalancerWireGuard
+
             LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory).remove()

@@ -25,7 +25,8 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gale.files import write_durably
-from gale.net.tls import Identity, Role, identity, key_id
+from gale.net.certificate_files import key_id
+from gale.net.tls import Identity, Role, identity
 
 CA_DAYS = 3650
 DAYS = 365

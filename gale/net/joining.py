@@ -23,8 +23,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from gale.errors import ConfigError, NoAnswerError, RefusedError, RemoteError
+from gale.net.certificate_files import CERTIFICATE_ERRORS
 from gale.net.certificates import fingerprint
-from gale.net.tls import CERTIFICATE_ERRORS
 
 REQUEST_MAX = 4 << 10
 REPLY_MAX = 16 << 20  # A load balancer is sent the shared part of lb.toml.
@@ -56,14 +56,6 @@ class Token:
     @property
     def text(self) -> str:
         return f"{self.id}.{self.secret}.{self.authority}"
-
-
-@dataclass(frozen=True, slots=True)
-class JoinPoint:
-    """A JoinPoint is the "IP:PORT" at which a load balancer admits machines, and the fingerprint of its authority."""
-
-    address: str
-    authority: str
 
 
 class AuthorityRequest(msgspec.Struct, tag="authority", frozen=True):

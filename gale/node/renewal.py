@@ -6,9 +6,10 @@ from datetime import datetime
 
 from gale.config.node import NodeTls
 from gale.errors import RemoteError
+from gale.net.certificate_files import read_certificates
 from gale.net.joining import RenewalRequest, ask
 from gale.net.renewal import is_due, replace_certificate, require_replaceable
-from gale.net.tls import Credentials, read_certificates
+from gale.net.tls import Credentials
 
 
 async def renew_if_due(tls: NodeTls, own: Credentials, load_balancers: Iterable[str], now: datetime) -> None:

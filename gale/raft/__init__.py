@@ -16,6 +16,9 @@ a state that has diverged. leases.py exchanges the leases of floating addresses 
 import _socket
 import socket
 
-import pysyncobj.syncobj  # noqa: F401  it replaces the function when it is imported
+from gale.imports import hidden
+
+with hidden("cryptography"):  # Only the library's own transport would use it.
+    import pysyncobj.syncobj  # noqa: F401  it replaces the function when it is imported
 
 socket.inet_ntop = _socket.inet_ntop

@@ -5,6 +5,7 @@ only queries, unless local_users.py admits them.
 """
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -13,8 +14,6 @@ from typing import Any
 from urllib.parse import unquote
 
 import grpc
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from gale.linux.netlink.socket_owner import Endpoint
 from gale.log import Refusals
@@ -79,7 +78,7 @@ def caller(context: grpc.aio.ServicerContext) -> Identity | None:
 
 @lru_cache(maxsize=1024)
 def _identity(pem: bytes) -> Identity:
-    return identity(x509.load_pem_x509_certificate(pem).public_bytes(Encoding.DER))
+    return identity(ssl.PEM_cert_to_DER_cert(pem.decode()))
 
 
 def peer_address(peer: str) -> str:

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from gale.dataplane.host.setup import detach
-from gale.linux.netlink.offloads import features, read_interface_stack
+from gale.linux.netlink.ethtool import features
+from gale.linux.netlink.offloads import read_interface_stack
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network

@@ -20,9 +20,10 @@ from gale.lb import joining
 from gale.lb.authority import Authority
 from gale.lb.joining import JoinPort
 from gale.log import Refusals
+from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, write
 from gale.net.joining import JoinRequest, RenewalRequest, Reply, Token, ask, pinned_context
-from gale.net.tls import Credentials, Identity, Role, read_certificates
+from gale.net.tls import Credentials, Identity, Role
 from gale.node.renewal import renew_if_due
 from tests.rpc.box import Box, ctl, load_balancer
 from tests.timeouts import WAIT_S

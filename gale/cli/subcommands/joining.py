@@ -24,9 +24,10 @@ from gale.config.reading import JOIN_PORT
 from gale.errors import ConfigError, HostError, RemoteError
 from gale.lb.founding import allow_founding
 from gale.linux.bpf.capabilities import require_capabilities
+from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem
 from gale.net.certificates import fingerprint, issue, make_ca, make_key, public_key_of
 from gale.net.joining import JoinRequest, Reply, Token, ask, pinned_context
-from gale.net.tls import CERTIFICATE_ERRORS, Identity, Role, read_certificates, read_pem
+from gale.net.tls import Identity, Role
 from gale.rpc.client import Server, operator_link
 
 T = TypeVar("T")

@@ -12,8 +12,9 @@ from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult, offline
 from gale.errors import ConfigError, HostError
 from gale.files import make_directory
+from gale.net.certificate_files import CERTIFICATE_ERRORS, pair, read_certificates, read_pem
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
-from gale.net.tls import CERTIFICATE_ERRORS, Identity, Role, identity, pair, read_certificates, read_pem
+from gale.net.tls import Identity, Role, identity
 
 DIRECTORY = Path("/etc/gale/tls")
 

@@ -22,7 +22,7 @@ from gale.linux.host.interfaces import DisabledOffload, IngressFilter
 from gale.linux.host.plan import HostChange, Key, UndoLog
 from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_missing, reconcile
 from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
-from gale.linux.netlink import attach, offloads
+from gale.linux.netlink import attach, ethtool, offloads
 from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
@@ -100,7 +100,7 @@ class HostSetup:
         for interface, features in offloads.merging_offloads_below(self._public).items():
             required = [BestEffort(DisabledOffload(interface, feature), lambda error: None) for feature in features]
             apply_missing(required, HostState(self._undo_log))
-            still_on = sorted(offloads.features(interface).intersection(features))
+            still_on = sorted(ethtool.features(interface).intersection(features))
             if turned_off := [feature for feature in features if feature not in still_on]:
                 log.info(
                     "offloads that merge segments switched off below the public interface",

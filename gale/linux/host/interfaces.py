@@ -7,7 +7,7 @@ from gale.errors import HostError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.host.plan import Key, Reverted, Stage
 from gale.linux.host.reconcile import HostState, KernelChange
-from gale.linux.netlink import attach, dumps, offloads
+from gale.linux.netlink import attach, dumps, ethtool
 
 
 class ClsactQdisc(KernelChange, frozen=True):
@@ -106,13 +106,13 @@ class DisabledOffload(KernelChange, frozen=True):
         return ("offload", self.interface, self.feature)
 
     def missing(self, host: HostState) -> Self | None:
-        return self if self.feature in offloads.features(self.interface) else None
+        return self if self.feature in ethtool.features(self.interface) else None
 
     def apply(self) -> None:
-        offloads.set_feature(self.interface, self.feature, enabled=False)
-        if self.feature in offloads.features(self.interface):
+        ethtool.set_feature(self.interface, self.feature, enabled=False)
+        if self.feature in ethtool.features(self.interface):
             raise HostError(f"{self.interface}: the driver does not turn {self.feature} off")
 
     def revert(self) -> Reverted:
-        offloads.set_feature(self.interface, self.feature, enabled=True)
+        ethtool.set_feature(self.interface, self.feature, enabled=True)
         return Reverted.DONE

@@ -6,35 +6,53 @@ atomically, and a new TC filter is added before the old one is removed.
 
 import errno
 import os
+import socket
+import struct
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import structlog
-from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.errors import DataplaneError
 from gale.linux.bpf.by_id import program_by_id, program_name
 from gale.linux.netlink import dumps
+from gale.linux.netlink.client import NetlinkRequest, change
 from gale.linux.netlink.interfaces import interface_index
-from gale.linux.netlink.pyroute import ask, ignoring_error
+from gale.linux.netlink.messages import (
+    IFINFOMSG,
+    NLM_F_CREATE,
+    NLM_F_EXCL,
+    RTM_DELQDISC,
+    RTM_DELTFILTER,
+    RTM_NEWQDISC,
+    RTM_NEWTFILTER,
+    RTM_SETLINK,
+    TCMSG,
+    attribute,
+)
 
 log = structlog.get_logger()
 
 # linux/if_link.h
+_IFLA_XDP = 43
+_XDP_FD, _XDP_FLAGS, _XDP_EXPECTED_FD = 1, 3, 8
 _XDP_IF_NONE = 1 << 0
 _XDP_GENERIC = 1 << 1
 _XDP_NATIVE = 1 << 2
 _XDP_IF_SAME = 1 << 4
 _MODES = {"native": _XDP_NATIVE, "generic": _XDP_GENERIC}
 _NO_PROGRAM = -1
+_INT = struct.Struct("=i")
 
 PASS_PROGRAM = "gale_pass"
 
 # linux/pkt_sched.h, pkt_cls.h
 INGRESS, EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
 _PARENTS = {"ingress": INGRESS, "egress": EGRESS}
+_CLSACT, _CLSACT_HANDLE = 0xFFFFFFF1, 0xFFFF0000
+_TCA_KIND, _TCA_OPTIONS = 1, 2
+_TCA_BPF_FD, _TCA_BPF_NAME, _TCA_BPF_FLAGS = 6, 7, 8
 _ETH_P_ALL = 3
 _DIRECT_ACTION = 1
 _PRIORITY = 7070
@@ -75,14 +93,12 @@ class Attachment:
 
 
 def xdp_program_id(interface: str) -> int | None:
-    index = interface_index(interface)
-    return next(iter(ask(lambda ipr: _xdp_programs(ipr, index)).values()), None)
+    return next(iter(_xdp_programs(interface_index(interface)).values()), None)
 
 
 def xdp_mode(interface: str, own: str) -> str | None:
     """Return "native" or "generic" if an XDP program with the name `own` is attached, and None otherwise."""
-    index = interface_index(interface)
-    programs = ask(lambda ipr: _xdp_programs(ipr, index))
+    programs = _xdp_programs(interface_index(interface))
     return next((mode for mode, number in programs.items() if program_name(number) == own), None)
 
 
@@ -96,24 +112,37 @@ def attach_xdp(interface: str, descriptor: int, own: str, modes: Collection[str]
     """Attach an XDP program, and return the mode: "native" or "generic".
 
     A program with the name `own` is replaced atomically. Raises DataplaneError if another program is attached. If there
-    is no program yet, `modes` are tried in order.
+    is no program yet, `modes` are tried in order, with a warning if the kernel refuses the first.
     """
     index = interface_index(interface)
-    return ask(lambda ipr: _attach_xdp(ipr, interface, index, descriptor, own, modes))
+    attached = _xdp_programs(index)
+    for number in attached.values():
+        if (name := program_name(number)) not in (own, PASS_PROGRAM):
+            raise DataplaneError(f"{interface}: another XDP program is attached, {name or number!r}: detach it first")
+    reasons: dict[str, str] = {}
+    for mode in attached or modes:  # A program can only be replaced in the mode that it is attached in.
+        with _opened(attached.get(mode)) as present:
+            condition = _XDP_IF_NONE if present is None else _XDP_IF_SAME
+            try:
+                _set_xdp(index, descriptor, _MODES[mode] | condition, present)
+            except OSError as error:
+                reasons[mode] = str(error.args[-1])
+            else:
+                for reason in reasons.values():
+                    log.warning(f"{interface}: falling back to generic XDP, which is slower: {reason}")
+                return mode
+    refused = "; ".join(f"{mode}: {reason}" for mode, reason in reasons.items())
+    raise DataplaneError(f"{interface}: XDP program refused, {refused}")
 
 
 def detach_xdp(interface: str, own: str) -> bool:
     """Detach the XDP program with this name, and return whether it was attached."""
     index = interface_index(interface)
-
-    def request(ipr: Any) -> bool:
-        mine = {mode: number for mode, number in _xdp_programs(ipr, index).items() if program_name(number) == own}
-        for mode, number in mine.items():
-            with _opened(number) as present:
-                ipr.link("set", index=index, xdp=_xdp(_NO_PROGRAM, _MODES[mode] | _XDP_IF_SAME, present))
-        return bool(mine)
-
-    return ask(request)
+    mine = {mode: number for mode, number in _xdp_programs(index).items() if program_name(number) == own}
+    for mode, number in mine.items():
+        with _opened(number) as present:
+            _set_xdp(index, _NO_PROGRAM, _MODES[mode] | _XDP_IF_SAME, present)
+    return bool(mine)
 
 
 def attach_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> None:
@@ -133,9 +162,9 @@ def add_filter(interface: str, descriptor: int, name: str, direction: str = "ing
             f" (tc qdisc del dev {interface} ingress; tc qdisc add dev {interface} clsact)"
         )
     try:
-        return ask(lambda ipr: _add_filter(ipr, index, descriptor, name, direction))
-    except NetlinkError as error:
-        raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
+        return _add_filter(index, descriptor, name, direction)
+    except OSError as error:
+        raise DataplaneError(f"{interface}: TC filter refused: {error.strerror}") from error
 
 
 def remove_filters(
@@ -146,24 +175,20 @@ def remove_filters(
     `but` is the handle of a filter to keep, and `only` is the handle of the only filter to remove.
     """
     index = interface_index(interface)
-
-    def request(ipr: Any) -> int:
-        handles = [entry.handle for entry in filters_named(index, name, direction) if only in (None, entry.handle)]
-        handles = [handle for handle in handles if handle != but]
-        for handle in handles:
-            ipr.tc("del-filter", "bpf", index, handle=handle, **_where(direction, name))
-        return len(handles)
-
-    return ask(request)
+    handles = [entry.handle for entry in filters_named(index, name, direction) if only in (None, entry.handle)]
+    handles = [handle for handle in handles if handle != but]
+    for handle in handles:
+        change(NetlinkRequest(RTM_DELTFILTER, _filter_head(index, handle, name, direction), {_TCA_KIND: b"bpf\0"}))
+    return len(handles)
 
 
 def add_clsact(interface: str) -> None:
     """Add the qdisc that TC filters are attached to, unless the interface has it or an ingress qdisc already."""
     index = interface_index(interface)
     try:
-        ask(lambda ipr: ignoring_error(errno.EEXIST, lambda: ipr.tc("add", "clsact", index)))
-    except NetlinkError as error:
-        raise DataplaneError(f"{interface}: TC filter refused: {error}") from error
+        _change_clsact(RTM_NEWQDISC, index, NLM_F_CREATE | NLM_F_EXCL, errno.EEXIST)
+    except OSError as error:
+        raise DataplaneError(f"{interface}: TC filter refused: {error.strerror}") from error
 
 
 def has_clsact(interface: str) -> bool:
@@ -173,12 +198,8 @@ def has_clsact(interface: str) -> bool:
 def remove_clsact(interface: str) -> None:
     """Remove the clsact qdisc, unless it has a filter."""
     index = interface_index(interface)
-
-    def request(ipr: Any) -> None:
-        if not any(dumps.filters(index, parent) for parent in _PARENTS.values()):
-            ignoring_error(errno.EINVAL, lambda: ipr.tc("del", "clsact", index))
-
-    ask(request)
+    if not any(dumps.filters(index, parent) for parent in _PARENTS.values()):
+        _change_clsact(RTM_DELQDISC, index, 0, errno.EINVAL)
 
 
 def filters(interface: str, name: str, direction: str = "ingress") -> list[int]:
@@ -202,30 +223,6 @@ def filter_names(interface: str, direction: str = "ingress") -> list[str]:
     return [entry.name for entry in dumps.filters(interface_index(interface), _PARENTS[direction]) if entry.name]
 
 
-def _attach_xdp(
-    ipr: Any, interface: str, index: int, descriptor: int, own: str, modes: Collection[str] = tuple(_MODES)
-) -> str:
-    """Attach the program in the first mode that the kernel accepts, and warn if that is not the first one tried."""
-    attached = _xdp_programs(ipr, index)
-    for number in attached.values():
-        if (name := program_name(number)) not in (own, PASS_PROGRAM):
-            raise DataplaneError(f"{interface}: another XDP program is attached, {name or number!r}: detach it first")
-    reasons: dict[str, str] = {}
-    for mode in attached or modes:  # A program can only be replaced in the mode that it is attached in.
-        with _opened(attached.get(mode)) as present:
-            condition = _XDP_IF_NONE if present is None else _XDP_IF_SAME
-            try:
-                ipr.link("set", index=index, xdp=_xdp(descriptor, _MODES[mode] | condition, present))
-            except NetlinkError as error:
-                reasons[mode] = str(error.args[-1])
-            else:
-                for reason in reasons.values():
-                    log.warning(f"{interface}: falling back to generic XDP, which is slower: {reason}")
-                return mode
-    refused = "; ".join(f"{mode}: {reason}" for mode, reason in reasons.items())
-    raise DataplaneError(f"{interface}: XDP program refused, {refused}")
-
-
 @contextmanager
 def _opened(number: int | None) -> Iterator[int | None]:
     """Open the program with this ID for the duration of the block. None is passed through."""
@@ -237,43 +234,45 @@ def _opened(number: int | None) -> Iterator[int | None]:
             os.close(descriptor)
 
 
-def _xdp(descriptor: int, flags: int, present: int | None) -> dict[str, list[tuple[str, int]]]:
-    expected = [] if present is None else [("IFLA_XDP_EXPECTED_FD", present)]
-    return {"attrs": [("IFLA_XDP_FD", descriptor), ("IFLA_XDP_FLAGS", flags), *expected]}
+def _set_xdp(index: int, descriptor: int, flags: int, present: int | None) -> None:
+    """Set an interface's XDP program. `present` is the descriptor of the one that it must replace. Raises OSError."""
+    values = {_XDP_FD: descriptor, _XDP_FLAGS: flags} | ({} if present is None else {_XDP_EXPECTED_FD: present})
+    xdp = b"".join(attribute(kind, _INT.pack(value)) for kind, value in values.items())
+    change(NetlinkRequest(RTM_SETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {_IFLA_XDP: xdp}))
 
 
-def _xdp_programs(ipr: Any, index: int) -> dict[str, int]:
+def _xdp_programs(index: int) -> dict[str, int]:
     """Return the IDs of the XDP programs on an interface, by mode."""
-    return _xdp_of(ipr.get_links(index)[0])
+    link = dumps.interfaces().get(index)
+    return {mode: number for mode, number in link.xdp.items() if number} if link else {}
 
 
-def _xdp_of(link: Any) -> dict[str, int]:
-    xdp = link.get_attr("IFLA_XDP")
-    attributes = {"native": "IFLA_XDP_DRV_PROG_ID", "generic": "IFLA_XDP_SKB_PROG_ID"}
-    ids = {mode: xdp.get_attr(name) for mode, name in attributes.items()} if xdp else {}
-    return {mode: number for mode, number in ids.items() if number}
-
-
-def _add_filter(ipr: Any, index: int, descriptor: int, name: str, direction: str) -> int:
+def _add_filter(index: int, descriptor: int, name: str, direction: str) -> int:
     """Add a filter with the first free handle. Among equal priorities, the kernel runs the newest filter first."""
     taken = {entry.handle for entry in dumps.filters(index, _PARENTS[direction])}
     handle = next(handle for handle in _HANDLES if handle not in taken)
-    ipr.tc(
-        "add-filter",
-        "bpf",
-        index,
-        handle=handle,
-        fd=descriptor,
-        name=name,
-        flags=_DIRECT_ACTION,
-        **_where(direction, name),
+    options = (
+        attribute(_TCA_BPF_FD, _INT.pack(descriptor))
+        + attribute(_TCA_BPF_NAME, name.encode() + b"\0")
+        + attribute(_TCA_BPF_FLAGS, _INT.pack(_DIRECT_ACTION))
     )
+    head, values = _filter_head(index, handle, name, direction), {_TCA_KIND: b"bpf\0", _TCA_OPTIONS: options}
+    change(NetlinkRequest(RTM_NEWTFILTER, head, values, NLM_F_CREATE | NLM_F_EXCL))
     return handle
+
+
+def _filter_head(index: int, handle: int, name: str, direction: str) -> bytes:
+    return TCMSG.pack(0, index, handle, _PARENTS[direction], _priority(name) << 16 | socket.htons(_ETH_P_ALL))
+
+
+def _change_clsact(kind: int, index: int, flags: int, harmless_error: int) -> None:
+    """Add or delete the clsact qdisc. `harmless_error` says that there was nothing to do. Raises OSError."""
+    try:
+        change(NetlinkRequest(kind, TCMSG.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0), {_TCA_KIND: b"clsact\0"}, flags))
+    except OSError as error:
+        if error.errno != harmless_error:
+            raise
 
 
 def _priority(name: str) -> int:
     return _PRIORITIES.get(name.partition(":")[0], _PRIORITY)
-
-
-def _where(direction: str, name: str) -> dict[str, int]:
-    return {"parent": _PARENTS[direction], "prio": _priority(name), "protocol": _ETH_P_ALL}

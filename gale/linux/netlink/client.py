@@ -1,6 +1,7 @@
-"""Sends the netlink requests that gale-lb makes all the time, such as route lookups for thousands of nodes.
+"""Sends gale-lb's netlink requests, such as route lookups for thousands of nodes.
 
-A request takes a few microseconds here. Through pyroute2 (pyroute.py), it takes a third of a millisecond and a thread.
+A request takes a few microseconds here. Through pyroute2 (pyroute.py), it takes a third of a millisecond and a thread,
+and importing that library costs 10 MB.
 """
 
 import errno
@@ -11,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from gale.linux.netlink.messages import (
+    NLM_F_ACK,
     NLM_F_DUMP,
     NLM_F_DUMP_INTR,
     NLM_F_REQUEST,
@@ -26,7 +28,8 @@ from gale.linux.netlink.messages import (
 NETLINK_ROUTE = 0
 NETLINK_GENERIC = 16
 
-_SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
+_SOL_NETLINK, _ADD_MEMBERSHIP, _CAP_ACK, _EXT_ACK = 270, 1, 10, 11
+_ERROR_MESSAGE = 1  # NLMSGERR_ATTR_MSG
 _ERROR_CODE = struct.Struct("=i")
 _DUMP_MAX = 1 << 16
 _REPLY_MAX = 32_768
@@ -70,6 +73,19 @@ def open_socket(protocol: int = NETLINK_ROUTE, groups: Iterable[int] = ()) -> so
     for group in groups:
         kernel.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
     return kernel
+
+
+def change(request: NetlinkRequest) -> None:
+    """Make one change in this network namespace. Raises OSError, with the kernel's explanation if it gives one."""
+    with open_socket() as kernel:
+        kernel.setsockopt(_SOL_NETLINK, _CAP_ACK, 1)  # The reply then repeats only the header of the request.
+        kernel.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
+        kernel.sendto(_pack(request, 1, NLM_F_ACK), (0, 0))
+        reply = kernel.recv(_REPLY_MAX)
+    (code,) = _ERROR_CODE.unpack_from(reply, NLMSGHDR.size)
+    if code:
+        explanation = attributes(reply, 2 * NLMSGHDR.size + _ERROR_CODE.size).get(_ERROR_MESSAGE, b"")
+        raise OSError(-code, explanation.rstrip(b"\0").decode(errors="replace") or os.strerror(-code))
 
 
 class NetlinkSocket:

@@ -29,7 +29,7 @@ from gale.linux.netlink.messages import (
 )
 
 # linux/if_link.h, if_addr.h, rtnetlink.h, pkt_cls.h
-_IFNAME, _MTU, _BELOW, _LINKINFO, _ALIAS, _EXT_MASK, _BELOW_NETNS, _XDP = 3, 4, 5, 18, 20, 29, 37, 43
+_IFNAME, _MTU, _BELOW, _MASTER, _LINKINFO, _ALIAS, _EXT_MASK, _BELOW_NETNS, _XDP = 3, 4, 5, 10, 18, 20, 29, 37, 43
 _SKIP_STATISTICS = 1 << 3
 _INFO_KIND = 1
 _XDP_IDS = {"native": 5, "generic": 6}
@@ -58,6 +58,10 @@ class Interface:
     xdp: Mapping[str, int] = field(default_factory=dict)
     """This holds the ID of the attached XDP program for each mode: "native" or "generic"."""
     alias: str = ""
+    master: int = 0
+    """This is the index of the bridge or bond that it is a port of, or 0."""
+    hardware_type: int = 0
+    """This is one of the ARPHRD_* numbers of linux/if_arp.h."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +179,7 @@ def _read_list(kernel: socket.socket) -> tuple[list[bytes], bool]:
 
 
 def _interface(head: bytes, own: Mapping[int, bytes]) -> Interface:
-    _, _, index, flags, _ = IFINFOMSG.unpack(head)
+    _, hardware_type, index, flags, _ = IFINFOMSG.unpack(head)
     kind = attributes(own.get(_LINKINFO, b"")).get(_INFO_KIND, b"")
     programs = attributes(own.get(_XDP, b""))
     return Interface(
@@ -187,6 +191,8 @@ def _interface(head: bytes, own: Mapping[int, bytes]) -> Interface:
         0 if _BELOW_NETNS in own else number(own.get(_BELOW, b"")),
         {mode: number(programs[name]) for mode, name in _XDP_IDS.items() if name in programs},
         own.get(_ALIAS, b"").rstrip(b"\0").decode(errors="replace"),
+        number(own.get(_MASTER, b"")),
+        hardware_type,
     )
 
 

@@ -8,16 +8,17 @@ import sys
 from collections.abc import Iterator
 from typing import NamedTuple
 
-NLM_F_REQUEST, NLM_F_ACK, NLM_F_REPLACE, NLM_F_CREATE = 0x1, 0x4, 0x100, 0x400
+NLM_F_REQUEST, NLM_F_ACK, NLM_F_REPLACE, NLM_F_EXCL, NLM_F_CREATE = 0x1, 0x4, 0x100, 0x200, 0x400
 NLM_F_DUMP = 0x300
 """In a request, this flag asks for the whole list."""
 NLM_F_DUMP_INTR = 0x10
 """In a reply, this flag says that the list changed while it was being read, and may lack entries."""
 NLMSG_ERROR, NLMSG_DONE = 2, 3
 
-RTM_GETLINK, RTM_GETADDR, RTM_GETROUTE = 18, 22, 26
+RTM_GETLINK, RTM_SETLINK, RTM_GETADDR, RTM_GETROUTE = 18, 19, 22, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
-RTM_GETQDISC, RTM_GETTFILTER = 38, 46
+RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
+RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
 
 # linux/neighbour.h
 NUD_REACHABLE = 0x02

@@ -1,4 +1,4 @@
-"""Runs requests through pyroute2, which gale uses for rare changes to interfaces, addresses and qdiscs.
+"""Runs requests through pyroute2, which gale uses for tunnels, and to survey a node's machine.
 
 Each request takes a thread and a millisecond or two, so frequent requests go through client.py instead.
 """
@@ -6,9 +6,6 @@ Each request takes a thread and a millisecond or two, so frequent requests go th
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
-
-from pyroute2 import IPRoute
-from pyroute2.netlink.exceptions import NetlinkError
 
 Answer = TypeVar("Answer")
 
@@ -19,6 +16,7 @@ def ask(question: Callable[[Any], Answer]) -> Answer:
     pyroute2 runs an event loop of its own, and a thread can only run one. The call therefore gets a new thread, which
     inherits the caller's network namespace.
     """
+    from pyroute2 import IPRoute  # A load balancer without a tunnel never gets here, and saves the memory.
 
     def answer() -> Answer:
         with IPRoute(ext_ack=True) as ipr:
@@ -26,12 +24,3 @@ def ask(question: Callable[[Any], Answer]) -> Answer:
 
     with ThreadPoolExecutor(max_workers=1) as thread:
         return thread.submit(answer).result()
-
-
-def ignoring_error(code: int, request: Callable[[], object]) -> None:
-    """Run the request, and ignore the error `code`, which says that there was nothing to do."""
-    try:
-        request()
-    except NetlinkError as error:
-        if error.code != code:
-            raise

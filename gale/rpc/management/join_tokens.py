@@ -11,9 +11,9 @@ from gale.contracts import Operator
 from gale.core import commands as c
 from gale.core.join_tokens import why_invalid
 from gale.core.state import JoinToken
-from gale.net.joining import JoinPoint
 from gale.rpc.audit import author_of_call, catch_up, commit
 from gale.rpc.v1 import api_pb2 as pb
+from gale.types import JoinPoint
 
 NO_AUTHORITY = (
     "this load balancer issues no certificates, because its lb.toml has no tls.ca_key: tokens need a cluster that"

@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Mapping
 from gale.config import EffectiveConfig
 from gale.contracts import Backups, ConfigChanges, ConnectionHistory, Operator
 from gale.core.hosts import Host
-from gale.net.joining import JoinPoint
 from gale.net.tls import Credentials
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.addresses import AddressMethods
@@ -26,6 +25,7 @@ from gale.rpc.management.roster import RosterMethods
 from gale.rpc.management.wireguard import WireGuardControl, WireGuardMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import api_pb2_grpc as services
+from gale.types import JoinPoint
 
 
 class ManagementApi(services.ManagementServiceServicer):
