@@ -73,6 +73,7 @@ from gale.lb.least_connections import ConnectionRecount
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.machine.findings import validate_placement
 from gale.lb.machine.monitor import MachineMonitor
+from gale.lb.machine.syn_floods import SynFloodMonitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.lb.machine.unassigned_addresses import UnassignedAddressMonitor, describe_host
 from gale.lb.missing_members import MissingMembers
@@ -296,6 +297,7 @@ class LoadBalancerDaemon:
         self._machine = MachineMonitor(controller, self._dataplane)
         controller.features += [self._machine, self._access]
         controller.features.append(UnansweredFlowsMonitor(self._handshake_counts, self._clock))
+        controller.features.append(SynFloodMonitor(lambda: self._programs().flooded_services(), self._clock))
         controller.features.append(
             ConnectionRecount(
                 lambda: self._programs().connection_counts, lambda: self._programs().balanced_tables(), self._clock
