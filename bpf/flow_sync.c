@@ -105,7 +105,7 @@ static __always_inline __u64 word_after_export(__u64 word, __u8 protocol, __u16 
 
 /* Return the entry of `splices` that belongs to a return path. Return NULL if these programs do not splice. */
 static __always_inline struct splice *splice_beside(const struct return_path *path) {
-    __u32 index = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
+    __u32 index = index_of_path(path);
 
     return SPLICING ? splices.lookup(&index) : NULL;
 }

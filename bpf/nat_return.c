@@ -239,8 +239,11 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
         return too_big(packet, public_mtu);
     write_return_macs(packet, &reply);
     if (!dry_run) {
-        if (unlikely(!(reply.word & ANSWERED)))
+        if (unlikely(!(reply.word & ANSWERED))) {
             count_first_reply(listener, packet, version);
+            if (is_watched_for_floods(listener, reply.word))
+                count_node_answer(listener, packet);
+        }
         track_reply(packet, &reply, now);
         count_traffic(listener->service, reply.node, OUT, packet->length, false);
     }

@@ -43,6 +43,8 @@ long establish_flow(struct return_path *path) {
     struct handshake_key key = handshake_key(path, path->isn);
 
     update_flow(path, ESTABLISHED, 0, false);
+    if (is_watched_for_floods(listener_at(path->listener), path->word))
+        count_completed(listener_at(path->listener));
     pending_headers.delete(&key);
     return 0;
 }

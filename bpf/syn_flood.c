@@ -101,6 +101,14 @@ static __always_inline bool accepts_cookies(const struct listener *listener) {
     return last && (__u32)bpf_jiffies64() + 1 - last < COOKIES_ACCEPTED;
 }
 
+/*
+ * Return true if a flow's handshake is between its client and its node, and has to be counted here. `word` is the state
+ * word of its return path. The handshake of a spliced flow was counted when its cookie came back.
+ */
+static __always_inline bool is_watched_for_floods(const struct listener *listener, __u64 word) {
+    return SPLICING && unlikely(listener->splicing & COOKIES_AUTO) && !(word & SPLICED);
+}
+
 /* Count a handshake that its client has completed, with gale or with a node. */
 static __always_inline void count_completed(const struct listener *listener) {
     struct flood *flood = flood_of(listener);

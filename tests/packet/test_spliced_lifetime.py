@@ -1,0 +1,226 @@
+"""Test with real sockets that spliced connections survive restarts and failovers, or else are reset at both ends."""
+
+import asyncio
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from bench.honest_clients import SERVER_NAME, client_hello
+from gale.core.flow_rules import FlowRules
+from gale.core.plan import SetSlots
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.flows.splices import has_spliced_flows, has_splices
+from gale.dataplane.settings import DataplaneSettings, Splicing
+from gale.errors import DataplaneError
+from gale.rpc.flow_messages import flow_batch, flows_from_batch
+from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
+from tests import timeouts
+from tests.packet import needs
+from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded, receive, send_both_directions, started
+from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
+from tests.packet.restarts import restarted
+from tests.packet.test_ending_flows import assert_reset
+from tests.packet.test_floating_live import moves
+from tests.packet.two_balancers import (
+    FIRST,
+    FLOATING,
+    FLOATING6,
+    FOR_EVER_MS,
+    SECOND_PRIVATE,
+    SECOND_PRIVATE6,
+    Pair,
+    settled,
+    switched,
+)
+from tests.timeouts import WAIT_S
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
+
+NAMED_PORT = 443
+DATA = bytes(range(256)) * 200
+Ends = tuple[socket.socket, socket.socket]
+
+
+def spliced(settings: DataplaneSettings) -> DataplaneSettings:
+    """Return settings in which "web" always uses cookies, and two services with names share another port."""
+    web = [listener for listener in settings.listeners if listener.service == "web"]
+    named = (
+        replace(listener, service=service, port=NAMED_PORT, server_names=(name,))
+        for service, name in (("other", "other.example"), ("shop", SERVER_NAME), ("third", "third.example"))
+        for listener in web
+    )
+    return replace(settings, listeners=(*(replace(one, cookies=Splicing.COOKIES_ALWAYS) for one in web), *named))
+
+
+def start(net: Network, settings: DataplaneSettings) -> BpfDataplane:
+    dataplane = loaded(net, settings)
+    with namespace(net.balancer):
+        dataplane.perform(SetSlots("shop", b"\1\0" * SLOTS))
+        dataplane.attach()
+    return dataplane
+
+
+def connect(net: Network, stack: ExitStack, addresses: tuple[str, ...], ports: tuple[int, ...]) -> list[Ends]:
+    """Open a connection to each address and port, and send a ClientHello and an answer."""
+    connections = []
+    for address in addresses:
+        with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
+            for port in ports:
+                client = stack.enter_context(net.connect(port, address=address))
+                client.sendall(client_hello())
+                node = stack.enter_context(listening.accept()[0])
+                node.settimeout(WAIT_S)
+                assert receive(node, len(client_hello())) == client_hello()
+                node.sendall(b"answer")
+                assert client.recv(9) == b"answer"
+                connections.append((client, node))
+    return connections
+
+
+def assert_transfers(connections: list[Ends]) -> None:
+    for client, node in connections:
+        assert send_both_directions(client, node, DATA) == (DATA, DATA)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_connections_survive_restarts_and_new_tables(net: Network, stack: ExitStack) -> None:
+    settings = spliced(SETTINGS)
+    larger = replace(settings, flows=4 * settings.flows)
+    dataplane = start(net, settings)
+    connections = connect(net, stack, (PUBLIC, PUBLIC6), (WEB, NAMED_PORT))
+    for changed in (settings, larger, replace(larger, secret=b"shared")):
+        dataplane.close()
+        dataplane = start(net, changed)
+        assert_transfers(connections)
+    dataplane.close()
+
+
+async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, stack: ExitStack) -> None:
+    with namespace(net.balancer):
+        dataplane = start(net, spliced(SETTINGS))
+        dataplane.flows.follow(FlowRules())
+        connections = connect(net, stack, (PUBLIC, PUBLIC6), (WEB, NAMED_PORT))
+        # Neither end of this one has sent a byte, so its client's ACK still has a valid cookie.
+        with net.listen(WEB_ON_NODES) as listening:
+            connections.append((stack.enter_context(net.connect(WEB)), stack.enter_context(listening.accept()[0])))
+        flows, _ = await dataplane.flows.some(FlowChoice(state="established"), 10)
+        assert sorted((flow.service, flow.port) for flow in flows) == 2 * [("shop", NAMED_PORT)] + 3 * [("web", WEB)]
+        assert await dataplane.flows.kill(FlowChoice()) == len(connections)
+        await assert_reset(*(end for ends in connections for end in ends))
+        dataplane.close()
+
+
+def test_the_programs_splice_until_the_last_spliced_connection_has_ended(net: Network, stack: ExitStack) -> None:
+    always = tuple(listener for listener in spliced(SETTINGS).listeners if listener.cookies)
+    dataplane = started(net, replace(SETTINGS, listeners=always))
+    ((client, node),) = connections = connect(net, stack, (PUBLIC,), (WEB,))
+    for _ in range(2):
+        dataplane = restarted(net, dataplane, SETTINGS)
+        assert_transfers(connections)
+    client.close()
+    assert node.recv(1) == b""
+    node.close()
+    eventually(lambda: not has_spliced_flows(dataplane._program.maps["returns"]))
+    dataplane = restarted(net, dataplane, SETTINGS)
+    assert not has_splices(dataplane._program.maps)
+    dataplane.close()
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+async def test_a_client_that_waits_for_a_greeting_survives_a_lost_syn(net: Network, stack: ExitStack) -> None:
+    def nft(rules: str) -> None:
+        run("ip", "netns", "exec", net.node, "nft", "-f", "-", text=rules)
+
+    with namespace(net.balancer):
+        dataplane = start(net, spliced(SETTINGS))
+        stack.callback(dataplane.close)
+        listening = stack.enter_context(net.listen(WEB_ON_NODES))
+        nft("table ip lose { chain in { type filter hook input priority 0; tcp flags syn counter drop; }; }")
+        client = stack.enter_context(net.connect(WEB))
+        eventually(lambda: "packets 1" in run("ip", "netns", "exec", net.node, "nft", "list", "ruleset"))
+        nft("delete table ip lose")
+        accepting = asyncio.create_task(asyncio.to_thread(listening.accept))
+        await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), accepting.done())[1])
+        stack.enter_context(accepting.result()[0]).sendall(b"220")
+        assert client.recv(3) == b"220"
+
+
+@pytest.fixture(scope="module")
+def cluster(bpf: None) -> Iterator[tuple[Pair, BpfDataplane, BpfDataplane]]:
+    """Provide two load balancers whose listeners have different numbers."""
+    settings = spliced(FIRST)
+    others = replace(
+        settings, listeners=settings.listeners[::-1], source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6
+    )
+    with switched() as pair:
+        first, second = start(pair.first, settings), start(pair.second, others)
+        yield pair, first, second
+        first.close()
+        second.close()
+
+
+@pytest.fixture
+def held(cluster: tuple[Pair, BpfDataplane, BpfDataplane]) -> tuple[Pair, BpfDataplane, BpfDataplane]:
+    """Give the address to the first load balancer, and empty the flow tables."""
+    pair, first, second = cluster
+    for dataplane in (first, second):
+        for name in ("flows", "returns"):
+            dataplane._program.maps[name].clear()
+    second.serve_address(0, 0)
+    first.serve_address(0, FOR_EVER_MS)
+    settled(pair, pair.first)
+    return cluster
+
+
+def sent_by(dataplane: BpfDataplane) -> list[SharedFlows]:
+    assert dataplane.sharing
+    parts = (part for part in dataplane.sharing.everything() if part.entries)
+    return [flows_from_batch(flow_batch(FlowSyncMessage(part, True))).flows for part in parts]
+
+
+def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    pair, first, second = held
+    assert second.sharing
+    replicated = connect(pair.first, stack, (FLOATING, FLOATING6), (WEB, NAMED_PORT))
+    parts = sent_by(first)
+    assert sum(part.count for part in parts) == len(replicated)
+    assert not any(second.sharing.adopt(part) for part in 2 * parts)
+    young = connect(pair.first, stack, (FLOATING, FLOATING6), (WEB, NAMED_PORT))
+    moves(pair, first, second)
+    for client, _ in young:
+        client.sendall(b"request")
+    assert_transfers(replicated)
+    for client, _ in young:
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
+    assert not second.verdicts()["derived"]
+    flows, _ = asyncio.run(second.flows.some(FlowChoice(), 10))
+    assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
+
+
+def test_no_spliced_flow_is_taken_without_its_splice(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    pair, first, second = held
+    assert second.sharing
+    connect(pair.first, stack, (FLOATING,), (WEB, NAMED_PORT))
+    parts = sent_by(first)
+    # Releases without splicing drop the flows of listeners that they do not have, and all of theirs are TCP or UDP.
+    assert {protocol for part in parts for *_, protocol in part.listeners.values()} == {"spliced", "spliced:shop"}
+    for part in parts:
+        for splices in (b"", bytes(len(part.splices))):
+            with pytest.raises(DataplaneError, match="one complete splice each"):
+                second.sharing.adopt(replace(part, splices=splices))
+    second.serve_address(0, FOR_EVER_MS)
+    assert sent_by(second) == []
