@@ -18,6 +18,7 @@ from bench.about import RESULTS, ROOT, UNSUPPORTED_EXIT_CODE, about, is_quiet
 PARTS = {
     "traffic": 300,
     "connections": 130,
+    "handshake": 170,
     "packet": 200,
     "load_table": 150,
     "capacity": 20,

@@ -56,12 +56,12 @@ def prepare(testbed: ForwarderLab) -> None:
         testbed.sysctl(setting)
 
 
-def new_connections(testbed: ForwarderLab, target: Target, turn: int) -> dict[str, float]:
+def new_connections(testbed: ForwarderLab, target: Target, turn: int, request: bytes = b"") -> dict[str, float]:
     """Measure connections that each have a handshake, a request, a response and an orderly close.
 
     `turn` selects the clients' addresses, so that different turns do not share any.
     """
-    with minimal_servers(testbed), minimal_clients(testbed, target, closes=True) as client:
+    with minimal_servers(testbed), minimal_clients(testbed, target, closes=True, request=request) as client:
         open_connections(testbed, target, client, str(CLIENTS[1 + (turn << 16)]))
         answered_before = segments_received(client)
         before = cpu_sample()

@@ -12,7 +12,8 @@
  *
  * PORT_FIELD is the field of the TCP header that has the service's port: dest on the server, and source on the client.
  * PORT is that port, in network byte order. With CLOSES, the client closes each connection after the first response,
- * and opens a new one from the next address.
+ * and opens a new one from the next address. If REQUEST_BYTES is not 0, the payload is that many bytes from the map
+ * `bench_request`, whose 16-bit words add up to REQUEST_SUM.
  */
 #define BPF_LICENSE GPL
 
@@ -44,7 +45,12 @@ struct pseudo {
 
 #define FRAME_BYTES(payload) (sizeof(struct segment) - sizeof(__u16) - PAYLOAD_BYTES + (payload))
 
+struct request {
+    __u8 bytes[1400];
+};
+
 BPF_PERCPU_ARRAY(bench_received, __u64, 1);
+BPF_ARRAY(bench_request, struct request, 1);
 
 static __always_inline __u16 folded(__u64 sum) {
     sum = (sum & 0xffffffff) + (sum >> 32);
@@ -56,21 +62,28 @@ static __always_inline __u16 folded(__u64 sum) {
 
 /* Overwrite the frame with this segment, after filling in its flags, length and checksums. */
 static __always_inline long write_segment(struct __sk_buff *skb, struct segment *segment, __u8 flags) {
-    __u32 payload = flags & PSH ? PAYLOAD_BYTES : 0;
+    __u32 payload = flags & PSH ? REQUEST_BYTES ?: PAYLOAD_BYTES : 0, zero = 0;
     struct pseudo pseudo = {
         .source = segment->ip.saddr,
         .destination = segment->ip.daddr,
         .protocol_length = bpf_htonl(IPPROTO_TCP << 16 | (sizeof(segment->tcp) + payload)),
     };
-    __s64 sum = bpf_csum_diff(0, 0, (__be32 *)&pseudo, sizeof(pseudo), 0);
+    __s64 sum = bpf_csum_diff(0, 0, (__be32 *)&pseudo, sizeof(pseudo), payload ? REQUEST_SUM : 0);
 
     ((__u8 *)&segment->tcp)[FLAGS_AT] = flags;
     segment->ip.tot_len = bpf_htons(sizeof(segment->ip) + sizeof(segment->tcp) + payload);
     segment->ip.check = segment->tcp.check = 0;
     segment->ip.check = folded(bpf_csum_diff(0, 0, (__be32 *)&segment->ip, sizeof(segment->ip), 0));
     segment->tcp.check = folded(bpf_csum_diff(0, 0, (__be32 *)&segment->tcp, sizeof(segment->tcp), sum));
-    return bpf_skb_change_tail(skb, FRAME_BYTES(payload), 0) ||
-           bpf_skb_store_bytes(skb, 0, &segment->eth, FRAME_BYTES(payload), 0);
+    if (bpf_skb_change_tail(skb, FRAME_BYTES(payload), 0) ||
+        bpf_skb_store_bytes(skb, 0, &segment->eth, FRAME_BYTES(REQUEST_BYTES ? 0 : payload), 0))
+        return -1;
+    if (!REQUEST_BYTES || !payload)
+        return 0;
+
+    struct request *request = bench_request.lookup(&zero);
+
+    return !request || bpf_skb_store_bytes(skb, FRAME_BYTES(0), request->bytes, REQUEST_BYTES, 0);
 }
 
 static __always_inline int send_segment(struct __sk_buff *skb, struct segment *segment, __u8 flags) {

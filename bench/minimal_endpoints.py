@@ -70,23 +70,32 @@ def minimal_servers(testbed: ForwarderLab) -> Iterator[Program]:
 
 
 @contextmanager
-def minimal_clients(testbed: ForwarderLab, target: Target, closes: bool = False) -> Iterator[Program]:
+def minimal_clients(
+    testbed: ForwarderLab, target: Target, closes: bool = False, request: bytes = b""
+) -> Iterator[Program]:
     """Attach the minimal client, and yield its program. With `closes`, each request has its own connection.
 
-    The program computes complete checksums, so the client's software checksums are turned off meanwhile.
+    A request consists of zeroes, unless `request` is given. The program computes complete checksums, so the client's
+    software checksums are turned off meanwhile.
     """
-    client = _program("source", int(target.web[0].rpartition(":")[2]), closes)
+    client = _program("source", int(target.web[0].rpartition(":")[2]), closes, request)
     with _filter(testbed.client, "public", client), ExitStack() as stack:
         testbed.run(testbed.client.name, ["ethtool", "-K", "public", "tx", "on"])
         stack.callback(testbed.run, testbed.client.name, ["ethtool", "-K", "public", "tx", "off"])
         yield client
 
 
-def _program(port_field: str, port: int, closes: bool) -> Program:
+def _program(port_field: str, port: int, closes: bool, request: bytes = b"") -> Program:
     text = Path(__file__).with_name("minimal_endpoints.c").read_bytes()
-    return load_source(
-        text, [f"-DPORT_FIELD={port_field}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"], {NAME: "tc"}
+    flags = [f"-DPORT_FIELD={port_field}", f"-DPORT={socket.htons(port)}", f"-DCLOSES={closes:d}"]
+    request_sum = socket.htons(checksum(request + bytes(len(request) % 2)) ^ 0xFFFF)
+    program = load_source(
+        text, [*flags, f"-DREQUEST_BYTES={len(request)}", f"-DREQUEST_SUM={request_sum}"], {NAME: "tc"}
     )
+    if request:
+        stored = program.maps["bench_request"]
+        stored.update(0, request.ljust(stored.value_size, b"\0"))
+    return program
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
 SLOTS = 16384
 NODES = 256
 """With this many nodes, a new flow seldom finds its port taken. All clients of bench/packet.c share 64,512 ports."""
-PORT = 80
+PORT, NAMED_PORT = 80, 443
 SERVICES = {4: "192.0.2.80", 6: "2001:db8::80"}
 NON_SERVICES = {4: "192.0.2.81", 6: "2001:db8::81"}
 SOURCES = {4: "10.0.0.1", 6: "fd00::1"}
@@ -80,7 +80,8 @@ def settings(mode: str, flows: int, interface: str = "lo", floating: bool = Fals
 class Rig:
     """A Rig is a loaded packet path that can be timed without any network interface.
 
-    `path`, if given, replaces the source text of the packet path.
+    `path`, if given, replaces the source text of the packet path. `server_name` adds a service with that name at
+    NAMED_PORT.
     """
 
     def __init__(
@@ -92,11 +93,18 @@ class Rig:
         floating: bool = False,
         secret: bytes = b"",
         log: bool = False,
+        server_name: str = "",
     ) -> None:
         chosen = replace(settings(mode, flows, floating=floating), secret=secret)
         if log:
             logged = (replace(listener, options=ListenerOption.LOGGED) for listener in chosen.listeners)
             chosen = replace(chosen, listeners=tuple(logged))
+        if server_name:
+            named = (
+                Listener("named", address, NAMED_PORT, "tcp", PORT, server_names=(server_name,))
+                for address in SERVICES.values()
+            )
+            chosen = replace(chosen, listeners=(*chosen.listeners, *named))
         self.settings = chosen
         self.sources = FLOATING_SOURCES if floating else SOURCES
         extra = {"bench_public4": "xdp", "bench_public6": "xdp", "bench_empty": "xdp", "bench_parse": "xdp"}
@@ -127,7 +135,9 @@ class Rig:
         """Move every slot to the next node. The first call makes the initial assignment."""
         self._moves += 1
         owners = (1 + (slot + self._moves) % NODES for slot in range(SLOTS))
-        self.maps.slots.assign("bench", struct.pack(f"={SLOTS}H", *owners))
+        table = struct.pack(f"={SLOTS}H", *owners)
+        for service in self.settings.services:
+            self.maps.slots.assign(service, table)
 
     def settle_slots(self) -> None:
         """End the learning phase of all moved slots, as if none had moved."""
