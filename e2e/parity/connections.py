@@ -28,6 +28,7 @@ class Path:
     port: int
     header: bool = False
     udp: bool = False
+    hello: bytes = b""  # Each connection begins with this TLS ClientHello.
 
     def socket(self) -> socket.socket:
         sock = socket.socket(type=socket.SOCK_DGRAM if self.udp else socket.SOCK_STREAM)
@@ -49,7 +50,7 @@ def probe_server(path: Path, within_s: float = ANSWER_S) -> str:
         sock.settimeout(within_s)
         try:
             sock.connect((path.address, path.port))
-            sock.sendall(b"GET /name\r\n")  # nginx answers this HTTP/0.9 request with the greeting alone.
+            sock.sendall(path.hello + b"GET /name\r\n")  # nginx answers this HTTP/0.9 request with its greeting.
             if path.udp:
                 return sock.recv(100).decode().partition(",")[0]
             with sock.makefile("rb") as reader:
@@ -119,6 +120,7 @@ class Connection:
     def _run(self) -> None:
         try:
             self.sock.connect((self.path.address, self.path.port))
+            self.sock.sendall(self.path.hello)
             self.begin()
             self.is_open = True
             self.wait()

@@ -21,6 +21,7 @@ PEER_MACHINE = "lb-3"
 """The lab has this machine beside gale's three, with the same two networks and without gale-lb."""
 SPARE_ADDRESS = "10.77.2.109"
 STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
+SERVER_NAME = "www.shop.test"
 PLAIN, HEADER, DATABASE = range(3)
 """The services of a scenario have these distances from its first port."""
 
@@ -43,6 +44,7 @@ class Settings:
     moved: bool = False  # Clients connect to other ports.
     header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
     shared: bool = False  # The spare server is no backup, and shares the connections with the first one.
+    named_server: str = ""  # Clients send SERVER_NAME, which leads to this server: "first" or "spare".
 
 
 @dataclass(frozen=True)
@@ -123,6 +125,13 @@ class HAProxy(Peer):
         for service in self.allocation.services if settings.served else ():
             lines += [f"listen {self.allocation.name}-{service}", f"bind :{self.allocation.port(service, settings)}"]
             lines += ["option httpchk GET /ready"] * settings.page + settings.lines.splitlines()
+            if settings.named_server:
+                domain = "{ req.ssl_sni -m end .shop.test }"
+                lines += ["tcp-request inspect-delay 30s", f"tcp-request content reject unless {domain}"]
+                lines += [f"use-server spare if {{ req.ssl_sni -i {SERVER_NAME} }}"] * (
+                    settings.named_server == "spare"
+                )
+                lines += [f"use-server {self.allocation.name} if {domain}"]
             for name, address, port, is_backup in self.allocation.servers(service, settings):
                 words = [f"server {name} {address}:{port} check", settings.options]
                 words += ["resolvers lab init-addr none"] * (address == self.allocation.hostname)

@@ -129,6 +129,9 @@ SCENARIOS = [
     Scenario("service removed", change(served=False), WORKS, REFUSED),
     Scenario("connection log", events.compare_logs, WORKS, FIRST, Settings(lines="log stdout local0\noption tcplog")),
     Scenario("full accept queue", events.overflow_accept_queue, WORKS, FIRST, kinds=()),
+    without_database(
+        "server name moved", change(named_server="spare"), WORKS, SPARE, Settings(named_server="first"), planned=True
+    ),
     udp("UDP: crash", events.crash, SPARE, SPARE),
     udp("UDP: crash without a check", events.crash, SPARE, SPARE, PORT_CHECK),
     udp("UDP: dead machine", events.lose_machine, UNANSWERED, UNANSWERED),

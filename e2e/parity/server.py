@@ -33,6 +33,7 @@ OTHER_PORTS = 10
 SPARE_PORTS = 20
 """Only the spare server listens this much higher."""
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
+TLS_RECORD = b"\x16"
 PAUSE_S = 0.5
 TCP_CLOSE = 7
 WORKS, ENDED, ENDED_LATE = "works", "ended", "ended on next use"
@@ -146,6 +147,8 @@ class Server:
         client = read_header(reader, (self.folder / "text").exists()) if has_header else ":"
         sock.sendall(f"{self.name_at(port)},{number},{client}\n".encode())
         try:
+            if reader.peek(1)[:1] == TLS_RECORD:  # This ClientHello was only meant for the load balancer.
+                reader.read(int.from_bytes(reader.read(5)[3:]))
             kind = reader.readline().strip()
             if kind.startswith(b"GET "):  # The client only wanted the greeting.
                 return

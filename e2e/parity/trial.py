@@ -10,12 +10,13 @@ from pathlib import Path as FilePath
 from e2e.parity.backends import Backend, Database
 from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, FinishSignal, Flow, Path, Transaction, probe_server
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
-from e2e.parity.products import DATABASE, HEADER, PLAIN, Allocation, Gale, HAProxy, NginxStream, Settings
+from e2e.parity.products import DATABASE, HEADER, PLAIN, SERVER_NAME, Allocation, Gale, HAProxy, NginxStream, Settings
 from e2e.parity.server import ENDED, WORKS
 from e2e.tools.dns_server import DnsServer
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.lab.cluster import Lab
 from gale.lab.processes import run_command
+from tests.client_hello import client_hello
 from tests.timeouts import WAIT_S
 
 PEER, GALE = PRODUCTS = ("peer", "gale")
@@ -77,9 +78,9 @@ class Trial:
 
     def path(self, product: str, service: int) -> Path:
         address = self.gale.address if product == GALE else self.peer.address
-        return Path(
-            self.client_address, address, self.allocation.port(service, self.settings), service == HEADER, self.udp
-        )
+        port = self.allocation.port(service, self.settings)
+        hello = client_hello(SERVER_NAME) if self.settings.named_server else b""
+        return Path(self.client_address, address, port, service == HEADER, self.udp, hello)
 
     def reconfigure(self, **changes: object) -> None:
         """Change the peer's file and reload the peer. Then import that file, and reload gale."""

@@ -3,7 +3,6 @@
 import asyncio
 import shutil
 import socket
-import ssl
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
@@ -18,6 +17,7 @@ from gale.core.services.service import Service
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
+from tests.client_hello import client_hello
 from tests.timeouts import WAIT_S
 from tests.unit.importing import lost, members, planned
 
@@ -188,13 +188,6 @@ def random_rules(rng: Random, routes: Path) -> str:
     backends = (*"abcabc", f"%[req.ssl_sni,lower,map_end({routes})]")
     lines += (f"use_backend {rng.choice(backends)} {rng.choice((condition(), f'if {{ {test()} }}'))}" for _ in range(4))
     return "\n ".join((*lines, rng.choice(("", "default_backend c"))))
-
-
-def client_hello(name: str) -> bytes:
-    sent = ssl.MemoryBIO()
-    with suppress(ssl.SSLWantReadError):
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), sent, server_hostname=name).do_handshake()
-    return sent.read()
 
 
 @pytest.mark.thorough("starts HAProxy")

@@ -1,0 +1,331 @@
+"""Tests routing by TLS server name with real clients, real TLS servers and a real gale-lb. All tests share one lab."""
+
+import json
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from e2e.labs import Labs, lenient_lab
+from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.config.writing import to_toml
+from gale.lab.cluster import Lab
+from tests import browser
+from tests.packet.network import namespace
+from tests.timeouts import WAIT_S
+
+pytestmark = [
+    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(not all(map(shutil.which, ("nginx", "curl", "openssl"))), reason="apt-get install nginx curl"),
+]
+
+OPTIONS = lenient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True)
+SHARED, NAMES_ONLY, CHANGING = 443, 444, 445  # Only the first of these ports has a service without names.
+SHOP, PAY, REST, LOCAL, RECORDED = range(8441, 8446)  # These are the servers' ports.
+X25519_MLKEM768 = bytes.fromhex("11ec04c0")  # This begins a key share of that group, which has 1,216 bytes.
+FIRST_SEGMENT = 1_460
+PATIENT = {"timeout": "30s"}
+
+
+def service(name: str, target_port: int, *names: str, **keys: Any) -> dict[str, Any]:
+    table = {"name": name, "port": SHARED, "target_port": target_port, "nodes": ["node-0"], **keys}
+    return table | ({"server_names": list(names)} if names else {})
+
+
+SERVICES = [
+    # This server refuses a handshake without one of its names, so the check passes only if it sends one.
+    service("shop", SHOP, "shop.test", "*.shop.test", log=True, check={"http": "/", "tls": True, **PATIENT}),
+    service("pay", PAY, "pay.shop.test", proxy_protocol=True, log=True),
+    service("office", REST, "office.test", allow=["192.0.2.0/24"]),
+    service("local", LOCAL, "local.test", nodes=["lb-0"]),
+    service("retried", LOCAL, "retried.test", nodes=["node-0", "lb-0"], balance="round_robin"),  # node-0 refuses.
+    service("recorded", RECORDED, "*.browser.test"),
+    service("rest", REST),
+    service("strict", SHOP, "shop.test", port=NAMES_ONLY),
+]
+NGINX = """daemon off; master_process off; pid {folder}/{machine}.pid; error_log stderr; events {{}}
+http {{ access_log off; keepalive_timeout 1h; ssl_protocols TLSv1.2 TLSv1.3;
+    ssl_certificate {folder}/crt; ssl_certificate_key {folder}/key; {servers} }}"""
+
+
+def site(name: str, port: int, options: str = "ipv6only=off") -> str:
+    return f"""server {{ listen [::]:{port} ssl {options}; server_name .shop.test;
+        location /file {{ root FOLDER; }} location / {{ return 200 "{name} $proxy_protocol_addr\\n"; }} }}"""
+
+
+SITES = {
+    "node-0": f"server {{ listen [::]:{SHOP} ssl default_server ipv6only=off; ssl_reject_handshake on; }}"
+    + site("shop", SHOP, "")
+    + site("pay", PAY, "ipv6only=off proxy_protocol")
+    + site("rest", REST),
+    "lb-0": site("local", LOCAL),
+}
+
+
+@dataclass(frozen=True)
+class Sites:
+    """Sites is the lab with its servers. `folder` has their certificate and a large file."""
+
+    lab: Lab
+    folder: Path
+
+    def address(self, version: int = 4) -> str:
+        return dict(self.lab.topology.lbs[0].serves)[version]
+
+    def host(self, version: int = 4) -> str:
+        return f"[{self.address(version)}]" if version == 6 else self.address(version)
+
+    def ctl(self, *arguments: str) -> Any:
+        result = self.lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *arguments, "-o", "json"], STARTS_WITHIN_S)
+        assert result.returncode == 0, result
+        return json.loads(result.stdout)
+
+    def curl(self, name: str, *options: str, version: int = 4, client: str = "client", path: str = "/") -> str:
+        command = ["curl", "-sSk", "--connect-to", f"::{self.host(version)}:", *options, f"https://{name}{path}"]
+        result = self.lab.run(client, command, WAIT_S)
+        return (result.stdout + result.stderr).strip()
+
+    def connect(self, name: str, port: int = SHARED, version: int = 4) -> ssl.SSLSocket:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with namespace(self.lab.topology.client.namespace):
+            plain = socket.create_connection((self.address(version), port), WAIT_S)
+        return context.wrap_socket(plain, server_hostname=name)
+
+    def server_of(self, name: str, port: int = SHARED, version: int = 4) -> str:
+        """Return the name of the server that a new connection reaches, or the kind of error."""
+        try:
+            with self.connect(name, port, version) as connection:
+                return ask(connection)
+        except OSError as error:
+            return type(error).__name__
+
+    def wait_for(self, port: int, **servers: str) -> None:
+        """Wait until each name reaches its server. The arguments are names without their ending, shop.test."""
+        wanted = {f"{name}.shop.test": server for name, server in servers.items()}
+        until(lambda: mismatch({name: self.server_of(name, port) for name in wanted}, wanted), STARTS_WITHIN_S, 0.2)
+
+
+def ask(connection: ssl.SSLSocket) -> str:
+    """Send a request on a connection that stays open, and return the name of the server."""
+    connection.sendall(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+    return connection.recv(4_096).decode().partition("\r\n\r\n")[2].partition(" ")[0]
+
+
+def unready(lab: Lab) -> str | None:
+    routing = {row["name"]: row["nodes"] for row in status_page(lab)["services"] if row["name"] != "default"}
+    return mismatch(routing, {table["name"]: len(table["nodes"]) for table in SERVICES})
+
+
+@pytest.fixture(scope="module")
+def sites(labs: Labs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
+    lab, folder = labs.get_healthy(OPTIONS), tmp_path_factory.mktemp("sites")
+    sites = Sites(lab, folder)
+    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=gale -out crt -keyout key"
+    subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+    (folder / "file").write_text("".join(f"{number}\n" for number in range(300_000)))
+    with ExitStack() as stack:
+        stack.callback(labs.discard)
+        for machine, servers in SITES.items():
+            file = folder / f"{machine}.conf"
+            file.write_text(
+                NGINX.format(folder=folder, machine=machine, servers=servers.replace("FOLDER", str(folder)))
+            )
+            stack.enter_context(serving(lab, machine, ["nginx", "-e", "stderr", "-c", str(file)], folder / machine))
+        addresses = [sites.address(version) for version in (4, 6)]
+        edit(lab, lambda text: text + to_toml({"service": [table | {"addresses": addresses} for table in SERVICES]}))
+        until(partial(unready, lab), STARTS_WITHIN_S, 0.2)
+        sites.wait_for(SHARED, www="shop", pay="pay")
+        yield sites
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_curl_reaches_the_service_of_each_name(sites: Sites, version: int) -> None:
+    client = sites.lab.topology.client.address("public", version)
+    expected = {
+        "shop.test": "shop",
+        "A.b.Shop.test.": "shop",
+        "pay.shop.test": f"pay {client}",
+        "local.test": "local",
+        "myshop.test": "rest",
+        sites.host(version): "rest",
+    }
+    assert {name: sites.curl(name, version=version) for name in expected} == expected
+    assert sites.curl("shop.test", version=version, path="/file") == (sites.folder / "file").read_text().strip()
+    assert "400 The plain HTTP request" in sites.curl("shop.test", "--url", "http://shop.test:443", version=version)
+
+
+@pytest.mark.parametrize(
+    ("options", "server"),
+    [
+        ("-servername shop.test -tls1_2", "shop"),
+        ("-servername SHOP.TEST -tls1_3", "shop"),
+        (f"-servername pay.shop.test -max_send_frag 512 -alpn {'x' * 250},{'y' * 250},http/1.1", "pay"),
+        (f"-servername shop.test -alpn {','.join(['z' * 250] * 40)},http/1.1", "shop"),
+        ("-noservername", "rest"),
+    ],
+    ids=["TLS 1.2", "TLS 1.3", "small records", "a hello of 10 kB", "no name"],
+)
+def test_openssl_reaches_the_service_of_each_name(sites: Sites, options: str, server: str) -> None:
+    for version in (4, 6):
+        client = ["openssl", "s_client", "-quiet", "-connect", f"{sites.host(version)}:{SHARED}", *options.split()]
+        request = "GET / HTTP/1.0\r\nHost: shop.test\r\n\r\n"
+        result = subprocess.run(
+            sites.lab.command("client", client),
+            input=request,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
+        )
+        assert f"\n\n{server} " in result.stdout, result
+
+
+@contextmanager
+def recording_server(sites: Sites, page: str) -> Iterator[dict[str, bytes]]:
+    """Serve a page over TLS on node-0, and yield the ClientHello of each name that has completed a request."""
+    hellos: dict[str, bytes] = {}
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(sites.folder / "crt", sites.folder / "key")
+
+    def answer(plain: socket.socket) -> None:
+        with suppress(OSError, IndexError), plain:
+            head = plain.recv(5, socket.MSG_PEEK | socket.MSG_WAITALL)
+            hello = plain.recv(5 + int.from_bytes(head[3:]), socket.MSG_PEEK | socket.MSG_WAITALL)
+            with context.wrap_socket(plain, server_side=True) as connection:
+                hellos[connection.recv(4_096).decode().split("\r\nHost: ")[1].partition("\r")[0]] = hello
+                connection.sendall(f"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n{page}".encode())
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=answer, args=(listener.accept()[0],), daemon=True).start()
+
+    with namespace(sites.lab.topology.instance("node-0").namespace):
+        listener = socket.create_server(("::", RECORDED), family=socket.AF_INET6, dualstack_ipv6=True)
+    with listener:
+        threading.Thread(target=accept, daemon=True).start()
+        yield hellos
+        listener.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.mark.skipif(browser.CHROMIUM is None, reason="there is no Chromium (Debian: chromium)")
+def test_chromium_with_post_quantum_keys_reaches_its_service(sites: Sites, tmp_path: Path) -> None:
+    names = [f"{number}.v{version}.browser.test" for number in range(20) for version in (4, 6)]
+    page = "<p>the page</p>" + "".join(f'<img src="https://{name}/">' for name in names)
+    rules = f"MAP *.v4.browser.test {sites.host(4)}, MAP *.v6.browser.test {sites.host(6)}, MAP * ~NOTFOUND"
+    options = [option for option in browser.OPTIONS if "debugging" not in option]
+    options += [f"--user-data-dir={tmp_path}", f"--host-resolver-rules={rules}", "--ignore-certificate-errors"]
+    with recording_server(sites, page) as hellos:
+        result = sites.lab.run("client", [str(browser.CHROMIUM), *options, "--dump-dom", f"https://{names[0]}/"], 120)
+    assert "<p>the page</p>" in result.stdout, result
+    assert sorted(hellos) == sorted(names)
+    assert all(X25519_MLKEM768 in hello and len(hello) > FIRST_SEGMENT for hello in hellos.values())
+    # Chromium shuffles its extensions, so about half of the names do not fit into the first segment.
+    assert any(hello.index(name.encode()) + len(name) > FIRST_SEGMENT for name, hello in hellos.items())
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_unknown_and_denied_names_are_reset_and_counted(sites: Sites, version: int) -> None:
+    assert sites.server_of("shop.test", NAMES_ONLY, version) == "shop"
+    for name, port in (("Other.test", NAMES_ONLY), ("<b>\x1b[2J.test", NAMES_ONLY), ("office.test", SHARED)):
+        assert sites.server_of(name, port, version) == "ConnectionResetError"
+    (counters,) = sites.ctl("counters", "--interval", "0")["load_balancers"]
+    assert counters["unknown_names"].keys() == {"other.test"}
+    assert min(counters["verdicts"][verdict]["packets"] for verdict in ("unknown_name", "name_denied")) > 0
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_a_client_on_the_load_balancer_and_a_member_that_refuses(sites: Sites, version: int) -> None:
+    for name, server in (("shop.test", "shop"), ("local.test", "local"), ("other.test", "rest")):
+        assert sites.curl(name, version=version, client="lb-0") == server
+    assert sites.curl("pay.shop.test", version=version, client="lb-0") == f"pay {sites.address(version)}"
+    assert {sites.server_of("retried.test", version=version) for _ in range(6)} == {"local"}
+
+
+def test_the_log_and_the_list_of_flows_have_the_service_that_the_name_chose(sites: Sites) -> None:
+    def services_of(port: int, *command: str) -> list[str]:
+        (part,) = sites.ctl("flows", *command)["load_balancers"]
+        rows = part["connections" if "history" in command else "flows"]
+        return [row["service"] for row in rows if row["client_port"] == port]
+
+    with sites.connect("pay.shop.test") as pay, sites.connect("shop.test", version=6) as shop:
+        ports = {ask(connection): connection.getsockname()[1] for connection in (pay, shop)}
+        assert services_of(ports["pay"], "list") == ["pay"]
+    for name, port in ports.items():
+        until(lambda name=name, port=port: mismatch(services_of(port, "history"), [name]), STARTS_WITHIN_S, 0.5)
+
+
+def test_explain_says_which_service_a_name_selects(sites: Sites) -> None:
+    def explained(port: int, *options: str) -> tuple[str, ...]:
+        ends = f"{sites.lab.topology.client.public}:999", f"{sites.address()}:{port}"
+        (part,) = sites.ctl("explain", "--timeout", "100", *ends, *options)["load_balancers"]
+        return part["verdict"], part["service"], part["node"], part["name_match"]
+
+    why = "a.shop.test: service shop has *.shop.test, the longest wildcard that covers it"
+    assert explained(SHARED, "--server-name", "A.shop.test") == ("opened", "shop", "node-0", why)
+    assert explained(SHARED)[:3] == ("opened", "rest", "node-0")
+    assert explained(SHARED, "--server-name", "office.test")[0] == "name_denied"
+    why = "a.test: no service at this port has it, and every service here has server_names"
+    assert explained(NAMES_ONLY, "--server-name", "a.test") == ("unknown_name", "", "", why)
+
+
+def test_names_are_routed_while_gale_lb_is_down_and_connections_outlive_it(sites: Sites) -> None:
+    expected = {"shop.test": "shop", "pay.shop.test": "pay", "local.test": "local", "other.test": "rest"}
+    with ExitStack() as stack:
+        opened = [(stack.enter_context(sites.connect(name)), server) for name, server in expected.items()]
+        sites.lab.kill("lb-0")
+        try:
+            opened += [
+                (stack.enter_context(sites.connect(name, version=6)), server) for name, server in expected.items()
+            ]
+            assert all(ask(connection) == server for connection, server in opened)
+            forwarded = sites.lab.log("lb-0").count("forwarding")
+        finally:
+            sites.lab.start("lb-0")
+        until(lambda: mismatch(sites.lab.log("lb-0").count("forwarding") > forwarded, True), STARTS_WITHIN_S, 0.2)
+        sites.lab.wait_routing(STARTS_WITHIN_S)
+        assert all(ask(connection) == server for connection, server in opened)
+        assert {name: sites.server_of(name) for name in expected} == expected
+
+
+def test_ten_thousand_names_change_without_breaking_a_connection(sites: Sites, tmp_path: Path) -> None:
+    def apply(*tables: dict[str, Any]) -> None:
+        keys = {"port": CHANGING, "addresses": [sites.address(4), sites.address(6)]}
+        (tmp_path / "services.toml").write_text(to_toml({"service": [table | keys for table in tables]}))
+        sites.ctl("apply", str(tmp_path / "services.toml"), "--owner", "tenant")
+
+    count = 10_000 - sum(len(table.get("server_names", ())) for table in SERVICES)
+    names = [f"n{number}.shop.test" for number in range(count)]
+    with ExitStack() as stack:
+        opened = []
+
+        def check(**servers: str) -> None:
+            """Wait until the change is in force, open a connection for each name, and try all that are open."""
+            sites.wait_for(CHANGING, **servers)
+            for name, server in servers.items():
+                if not server.endswith("Error"):
+                    opened.append((stack.enter_context(sites.connect(f"{name}.shop.test", CHANGING)), server))
+            assert [ask(connection) for connection, _ in opened] == [server for _, server in opened]
+
+        stack.callback(sites.ctl, "apply", "/dev/null", "--owner", "tenant")
+        apply(service("one", SHOP))
+        check(n0="shop")
+        apply(service("one", SHOP, *names[1:]), service("two", REST, names[0]))
+        check(n0="rest", n9000="shop", other="ConnectionResetError")
+        apply(service("one", SHOP, *names[1_000:]), service("two", REST, *names[:1_000]))
+        check(n999="rest", n1000="shop")
+        apply(service("one", SHOP, *names[1_000:]), service("two", PAY, proxy_protocol=True))
+        check(n999="pay", other="pay", n1000="shop")
