@@ -61,6 +61,14 @@ static __always_inline enum parser_status enter_structure(struct hello_reader *r
     return expect_field(reader, 0, field, size);
 }
 
+/* Remove the previous connection's name, which would make equal names differ as keys of `unknown_names`. */
+static __always_inline void clear_name(struct hello *hello) {
+    _Static_assert(__builtin_offsetof(struct hello, name) % 8 == 0, "it is cleared in whole words");
+#pragma unroll
+    for (int i = 0; i < (sizeof(hello->name) + sizeof(hello->name_padding)) / 8; i++)
+        ((volatile __u64 *)&hello->name)[i] = 0;
+}
+
 /* Store the character that has just been read. `left` counts those after it, which is its index in a reversed name. */
 static __always_inline enum parser_status take_character(struct hello *hello, __u8 character) {
     __u8 *stored = hello->name.reversed + (__u8)hello->reader.left;
@@ -102,6 +110,7 @@ static __always_inline enum parser_status take_field(struct hello *hello) {
     default: /* The list must consist of exactly one name, of type 0. */
         if (length != reader->left || value >> 16 != (length + 3) << 8 || length > SERVER_NAME_MAX + 1)
             return PARSER_HAS_NO_NAME;
+        clear_name(hello);
         hello->name.bits = length;                /* look_up_name() turns this into the prefix length. */
         hello->name.reversed[(__u8)length] = '.'; /* This makes a leading dot look like any other empty label. */
         return expect_field(reader, 0, NAME_CHARACTER, 1);
@@ -169,6 +178,16 @@ long run_hello_steps(struct hello *hello) {
     return status;
 }
 
+/* Count a connection that is about to be reset because no service has its name. */
+static __always_inline void count_unknown_name(struct server_name *name) {
+    __u64 *count = unknown_names.lookup(name), first = 1;
+
+    if (count)
+        __sync_fetch_and_add(count, 1);
+    else
+        unknown_names.update(name, &first);
+}
+
 /*
  * Find the listener for the name that has been read, and return an enum hello_outcome. This takes a ticket, because
  * Linux 6.1 accepts no key that lies in a global function's values.
@@ -196,8 +215,11 @@ long look_up_name(__u32 *ticket) {
 
     __u32 *listener = server_names.lookup(&hello->name);
 
-    if (!listener)
+    if (!listener) {
+        if (listener_at(hello->listener)->rest == NO_LISTENER)
+            count_unknown_name(&hello->name);
         return HELLO_UNMATCHED;
+    }
     hello->chosen = *listener;
     return HELLO_MATCHED;
 }

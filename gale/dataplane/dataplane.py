@@ -40,9 +40,8 @@ from gale.types import Counters, Explanation, PacketQuery
 
 log = structlog.get_logger()
 
-# A change of more listeners than this gets new programs, because writing it would block the event loop.
+# A change of more listeners or server names than this gets new programs, or it would block the event loop.
 IN_PLACE_MAX = 4_096
-NAMES_IN_PLACE_MAX = 8_192  # The same holds for this many entries of the map of server names.
 
 
 class BpfDataplane:
@@ -231,7 +230,7 @@ class BpfDataplane:
             directory = with_changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
-            if self._maps.names.count_writes(directory) > NAMES_IN_PLACE_MAX:
+            if self._maps.names.count_writes(directory) > IN_PLACE_MAX:
                 return False
             self._started.serve(settings, directory)
             self.nodes.use_settings(settings)
@@ -264,7 +263,8 @@ class BpfDataplane:
 
     async def counters(self) -> Counters:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
-        return replace(counted, moved=self._maps.slots.moved_counts())
+        unknown_names = self._maps.names.unknown() if self.directory.fronts else {}
+        return replace(counted, moved=self._maps.slots.moved_counts(), unknown_names=unknown_names)
 
     def handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
         """Return what has become of a service's new flows since the last call."""

@@ -4,8 +4,11 @@ An entry leads from a name and the number of a port's shared listener to the lis
 change adds its new entries before it removes the old ones, so a name that moves to another service is never unknown.
 """
 
+import re
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from itertools import islice
 
 from gale.core.services.server_names import WILDCARD, patterns_for
@@ -26,6 +29,7 @@ class ServerNames:
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._map = maps["server_names"]
+        self._unknown = maps["unknown_names"]
         self._groups: Groups = {}
         self._listeners: dict[int, dict[str, int]] = {}  # what was written, by the shared listener and the name
         self._outdated: set[tuple[int, str]] = set()  # These entries are about to be removed.
@@ -61,9 +65,8 @@ class ServerNames:
 
     def _differences(self, groups: Groups) -> tuple[dict[tuple[int, str], int], set[tuple[int, str]]]:
         """Return the entries that are new or lead elsewhere, and those that go."""
-        added = dict(_entries((pair, names) for pair, names in groups.items() if self._groups.get(pair) != names))
-        former = dict(_entries((pair, names) for pair, names in self._groups.items() if groups.get(pair) != names))
-        return dict(added.items() - former.items()), former.keys() - added.keys()
+        added = {(front, name): number for front, name, number in _only_in(groups, self._groups)}
+        return added, {(front, name) for front, name, _ in _only_in(self._groups, groups)} - added.keys()
 
     def select(self, directory: Directory, front: int, name: str) -> tuple[int, str]:
         """Return the listener that the kernel's map selects for a client's normalised name, and a line that says why.
@@ -80,6 +83,16 @@ class ServerNames:
         if directory.entries[front].is_placeholder:
             return NO_LISTENER, f"{unmatched}, and every service here has server_names"
         return front, f"{unmatched}, so service {directory.service_of(directory.entries[front])} gets the client"
+
+    def unknown(self) -> dict[str, int]:
+        """Return recent names that no service has, each with the number of connections that were reset for it."""
+        counts = Counter[str]()
+        for key, count in self._unknown.items():
+            bits, _, text = _KEY.unpack(key)
+            # The packet path accepts no other characters anyway.
+            name = re.sub(r"[^a-z0-9._-]", "?", _name(text[: max(0, bits // 8 - 2)]))
+            counts[name] += int.from_bytes(count, sys.byteorder)
+        return dict(counts)
 
     def verify(self) -> list[str]:
         """Compare the map with what was written, and return a line if it had to be repaired.
@@ -121,8 +134,11 @@ def _groups(directory: Directory) -> Groups:
     }
 
 
-def _entries(groups: Iterable[tuple[tuple[int, int], tuple[str, ...]]]) -> Iterator[tuple[tuple[int, str], int]]:
-    return (((front, name), number) for (front, number), names in groups for name in names)
+def _only_in(groups: Groups, others: Groups) -> Iterator[tuple[int, str, int]]:
+    """Yield the shared listener, the name and the named listener of each entry that `others` lacks."""
+    for (front, number), names in groups.items():
+        if (known := others.get((front, number), ())) != names:
+            yield from ((front, name, number) for name in set(names).difference(known))
 
 
 def _key(front: int, name: str) -> bytes:

@@ -15,7 +15,7 @@ from gale.lb.open_connections import OpenConnectionCounter
 from gale.runner import in_slices
 from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
 
-FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited")
+FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited", "cookie_unproved")
 """A client's packet gets one of these verdicts if it is from the middle of an unknown flow."""
 
 

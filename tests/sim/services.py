@@ -36,6 +36,7 @@ from tests.sim.machine import Machine
 from tests.sim.trace import Violation
 
 NAMES = "abcdefghijkl"  # There are few names and ports, so that owners collide.
+SERVER_NAMES = ("a.test", "b.test", "*.b.test", "c.b.test", *(f"{name}.example" for name in NAMES))
 MEMBERS = ("n1", "n2", "n3", "n1:81", "n2:82", "10.2.0.3:83")
 
 
@@ -80,6 +81,8 @@ class Editors:
                 keys["nodes"] = nodes
             if rng.random() < 0.3:
                 keys["check"] = {"tcp": 22}
+            if rng.random() < 0.25:  # These services meet at one port, and some of their names overlap.
+                keys |= {"port": 30, "server_names": rng.sample(SERVER_NAMES, rng.randint(1, 2))}
             if self._first.floating:  # inside their ranges
                 keys["addresses"] = [f"198.18.{rng.randrange(len(self._first.floating))}.{rng.randint(1, 9)}"]
                 keys["nodes"] = nodes
