@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from fnmatch import fnmatch
 from itertools import product
 from unittest import mock
 
@@ -172,7 +173,7 @@ class Editors:
                     raise Violation(f"index {index}: {command.change.owner} changes {name} of {owner}")
             if sum(len(owned.entries) for owned in after.owners.values()) != len(after.shared.entries):
                 raise Violation(f"index {index}: an entry has two owners")
-            _require_distinct(after.shared)
+            _require_distinct(after)
             if before.floating != after.floating:
                 raise Violation(f"index {index}: a change of services moves a floating address")
             if command.file:
@@ -206,7 +207,21 @@ def _keys(shared: SharedConfig, state: ClusterState) -> dict[tuple[str, str], st
     return {(name, key): text for name, entry in own.items() for key, text in pairs_of(entry).items()}
 
 
-def _require_distinct(shared: SharedConfig) -> None:
-    endpoints = [pair for service in shared.services for pair in product(service.addresses or ("",), [service.port])]
+def _require_distinct(state: ClusterState) -> None:
+    """Check that no client could belong to two services, and that no wildcard covers a name of another owner."""
+    services = state.shared.services
+    endpoints = [
+        endpoint
+        for service in services
+        for endpoint in product(service.addresses or ("",), [service.port], service.server_names or ("",))
+    ]
     if len(set(endpoints)) < len(endpoints):
-        raise Violation(f"two services have one address and port: {sorted(endpoints)}")
+        raise Violation(f"two services have one address, port and server name: {sorted(endpoints)}")
+    names = [
+        (name, service.port, owner_of(state, f"service {service.name}"))
+        for service in services
+        for name in service.server_names
+    ]
+    for (name, port, owner), (pattern, other_port, other_owner) in product(names, names):
+        if port == other_port and owner != other_owner and fnmatch(name, pattern):
+            raise Violation(f"{pattern} of {other_owner} covers {name} of {owner}")
