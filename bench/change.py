@@ -121,6 +121,8 @@ def run_scenario(
             intervals = [sample.endpoints[at] for sample in samples]
             broken = [flow for flow in kept[name].broken if flow.at_s >= began_s]
             by_contestant[name] = figures(intervals, broken, began_s, scenario.dead)
+            if failures := sum_of(intervals).failures:
+                click.echo(f"{name}: failed requests by kind: {dict(failures)}")
     scenario.after(setup)
     wait_recovered(setup)
     return by_contestant

@@ -12,8 +12,9 @@ from pathlib import Path
 
 from bench.consensus_costs import Figures, spread
 from bench.kernel_maps import NodeTable
-from bench.large_lab import SimulatedNodes, Usage, large_lab, pid_of, usage, wait
+from bench.large_lab import SimulatedNodes, Usage, large_lab, let_nodes_join, pid_of, usage, wait
 from bench.node_simulator import address_of, name_of
+from gale.core.shared_config import HealthPolicy
 from gale.errors import LabError
 from gale.lab import view
 from gale.lab.cluster import Lab
@@ -25,8 +26,9 @@ QUIET_S = {True: 2.0, False: 10.0}
 MANY = {True: 100, False: 10_000}
 SETTLE_S = 3.0
 USAGE_S = {True: 3.0, False: 7.0}
-CHECK_S = 5 / 3  # This is a third of the default checks_timeout.
-MANY_TIMEOUT_S = 10  # With the default, this many nodes would saturate a slow core.
+TIMEOUT_S = HealthPolicy().checks_timeout_ms // 1_000  # This is the default.
+CHECK_S = TIMEOUT_S / 3
+MANY_CASE = "many nodes into one"
 WITHIN_S = 120.0
 POLL_S = 0.0005
 
@@ -80,7 +82,7 @@ def tables(lab: Lab) -> Iterator[list[NodeTable]]:
 
 def quiet_log(disk: Path, quick: bool) -> Figures:
     """Count the log entries that a cluster writes while a thousand nodes send checks and nothing changes."""
-    options = LabOptions(nodes=1, checks_timeout="5s")
+    options = LabOptions(nodes=1, checks_timeout=f"{TIMEOUT_S}s")
     with (
         large_lab(options, disk) as lab,
         SimulatedNodes(lab, lab.topology.lbs, QUIET_NODES[quick], CHECK_S) as simulator,
@@ -107,17 +109,18 @@ def applied(lab: Lab) -> int:
         return int(entry["applied_index"])
 
 
-def many(disk: Path, quick: bool) -> dict[str, Figures]:
-    """Measure one load balancer with many nodes. gale-lb allows nodes only half of its limit of open files."""
+def many(disk: Path, quick: bool) -> Figures:
+    """Measure one load balancer whose many nodes send their checks at the default rate.
+
+    gale-lb allows nodes only half of its limit of open files, so there may be a few less than MANY.
+    """
     nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
-    options = LabOptions(nodes=1, checks_timeout=f"{MANY_TIMEOUT_S}s")
-    with (
-        large_lab(options, disk) as lab,
-        SimulatedNodes(lab, lab.topology.lbs[:1], nodes, MANY_TIMEOUT_S / 3) as simulator,
-    ):
-        simulator.wait_routing(WITHIN_S)
+    options = LabOptions(nodes=1, checks_timeout=f"{TIMEOUT_S}s")
+    with large_lab(options, disk) as lab, SimulatedNodes(lab, lab.topology.lbs[:1], nodes, CHECK_S) as simulator:
+        let_nodes_join([simulator], WITHIN_S)
         time.sleep(SETTLE_S)
-        return {f"{nodes:,} nodes into one": _measure_load(lab, simulator, USAGE_S[quick])}
+        load = _measure_load(lab, simulator, USAGE_S[quick])
+        return {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, "not_routing": simulator.not_routing(), **load}
 
 
 def _measure_load(lab: Lab, simulator: SimulatedNodes, seconds: float) -> Figures:
@@ -127,11 +130,15 @@ def _measure_load(lab: Lab, simulator: SimulatedNodes, seconds: float) -> Figure
     since = len(simulator.lines)
     time.sleep(seconds)
     after = [usage(pid) for pid in pids]
+    wait(lambda: None if simulator.lines[since:] else "the node simulator prints nothing", WITHIN_S, pause_s=0.1)
     lines = simulator.lines[since:]
+    checks_per_s = sum(line["checks"] for line in lines) / len(lines) / len(pids)
+    cores = statistics.mean(map(cores_between, before, after))
     return {
-        "checks_per_s": sum(line["checks"] for line in lines) / len(lines) / len(pids),
+        "checks_per_s": checks_per_s,
         "replies_per_s": sum(line["replies"] for line in lines) / len(lines) / len(pids),
-        "cores": statistics.mean(map(cores_between, before, after)),
+        "cores": cores,
+        "check_us": 1e6 * cores / max(checks_per_s, 1),
         "resident_mb": max(sample.resident_mb for sample in after),
         "reply_p50_ms": statistics.median(line["reply_p50_ms"] for line in lines),
         "reply_p99_ms": statistics.median(line["reply_p99_ms"] for line in lines),

@@ -5,7 +5,7 @@ simulated nodes (check_costs.py).
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import click
@@ -14,6 +14,7 @@ from rich.table import Table
 
 from bench import check_costs, consensus_costs
 from bench.about import about
+from bench.check_costs import MANY_CASE
 from bench.consensus_costs import Figures
 from gale.errors import GaleError
 
@@ -24,7 +25,7 @@ PARTS: dict[str, Part] = {
     "deciding": consensus_costs.measure,
     "removal": lambda disk, tls, quick: {"removal, checks_timeout 1s": check_costs.removal(disk, quick)},
     "quiet": lambda disk, tls, quick: {"quiet log": check_costs.quiet_log(disk, quick)},
-    "many": lambda disk, tls, quick: check_costs.many(disk, quick),
+    "many": lambda disk, tls, quick: {MANY_CASE: check_costs.many(disk, quick)},
 }
 TARGETS = {
     ("commit on the leader", "p50_ms"): 1.5,
@@ -35,8 +36,10 @@ TARGETS = {
     ("next commit", "most_ms"): 1_000,
     ("removal, checks_timeout 1s", "most_ms"): 1_050,
     ("quiet log", "commands_per_minute"): 0,
-    ("10,000 nodes into one", "cores"): 1,
-    ("10,000 nodes into one", "resident_mb"): 500,
+    (MANY_CASE, "not_routing"): 0,
+    (MANY_CASE, "cores"): 1,
+    (MANY_CASE, "check_us"): 100,
+    (MANY_CASE, "resident_mb"): 500,
 }
 TURN_MS = 50
 
@@ -44,6 +47,11 @@ TURN_MS = 50
 def target(case: str, figure: str) -> float | None:
     """Return the highest acceptable value of a figure, or None if it has no target."""
     return TURN_MS if figure == "worst_turn_ms" else TARGETS.get((case, figure))
+
+
+def unmeasured(figures: Mapping[str, Figures]) -> list[str]:
+    """Return the targets that the figures of a whole run lack. Such a target could never be missed."""
+    return [f"{case}: {figure}" for case, figure in TARGETS if figure not in figures.get(case, {})]
 
 
 def show(figures: dict[str, Figures]) -> None:
@@ -75,6 +83,8 @@ def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path 
             figures |= taken
     except GaleError as error:
         raise click.ClickException(str(error)) from error
+    if not parts and (missing := unmeasured(figures)):
+        raise click.ClickException(f"these targets match no figure: {'; '.join(missing)}")
     if file:
         rounded = {case: {name: round(value, 3) for name, value in values.items()} for case, values in figures.items()}
         metadata = about("python -m bench.control", quick=quick)

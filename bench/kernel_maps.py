@@ -55,13 +55,25 @@ def held_since_ns(pid: int, number: int = 1) -> int:
     return int(lease[1])
 
 
-def _map_of(pid: int, name: bytes) -> int:
-    """Open the newest map with this name that a process holds. A replaced map stays open for another minute."""
-    ids = set[int]()
+def map_bytes(pid: int) -> int:
+    """Return the kernel memory of all BPF maps that a process holds."""
+    return sum(_open_maps(pid).values())
+
+
+def _open_maps(pid: int) -> dict[int, int]:
+    """Return the size in bytes of each map that a process holds, by its id."""
+    sizes = {}
     for entry in Path(f"/proc/{pid}/fdinfo").iterdir():
         with suppress(FileNotFoundError):
-            ids.update(map(int, re.findall(r"^map_id:\s+(\d+)", entry.read_text(), re.MULTILINE)))
-    for number in sorted(ids, reverse=True):
+            fields = dict(re.findall(r"^(map_id|memlock):\s+(\d+)", entry.read_text(), re.MULTILINE))
+            if "map_id" in fields:
+                sizes[int(fields["map_id"])] = int(fields["memlock"])
+    return sizes
+
+
+def _map_of(pid: int, name: bytes) -> int:
+    """Open the newest map with this name that a process holds. A replaced map stays open for another minute."""
+    for number in sorted(_open_maps(pid), reverse=True):
         with suppress(FileNotFoundError):
             descriptor, _ = bpf(MAP_FD_BY_ID, struct.pack("=I", number))
             info = ctypes.create_string_buffer(NAME_OFFSET + 16)

@@ -6,7 +6,7 @@ Its state directories are on a real disk, and it has routes to the addresses of 
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -95,17 +95,23 @@ class SimulatedNodes(Feed):
         wait(lambda: None if node in self._silenced else f"{node} still sends checks", 5)
         return self._silenced[node]
 
+    def not_routing(self) -> float:
+        """Return how many nodes a load balancer does not report as healthy, on average. Raises LabError."""
+        if not self.running:
+            raise LabError("the node simulator has exited; see node-simulator.log in the lab's logs")
+        return float(self.nodes - self.line.get("standing", {}).get("routing", 0) / len(self.lbs))
+
     def wait_routing(self, within_s: float) -> float:
         """Wait until every load balancer reports every node as healthy, and return the seconds that this took."""
-        wanted = self.nodes * len(self.lbs)
+        streams = self.nodes * len(self.lbs)
+        return wait(lambda: f"of {streams} streams: {self.line}" if self.not_routing() else None, within_s, pause_s=0.1)
 
-        def missing() -> str | None:
-            if not self.running:
-                raise LabError("the node simulator has exited; see node-simulator.log in the lab's logs")
-            standing = self.line.get("standing", {})
-            return None if standing.get("routing", 0) == wanted else f"of {wanted} streams: {self.line}"
 
-        return wait(missing, within_s, pause_s=0.1)
+def let_nodes_join(simulators: Sequence[SimulatedNodes], within_s: float) -> None:
+    """Wait until all nodes are healthy, or for `within_s`. Overload is a result to report, and so raises no error."""
+    deadline_s = time.monotonic() + within_s
+    while any(simulator.not_routing() for simulator in simulators) and time.monotonic() < deadline_s:
+        time.sleep(0.1)
 
 
 def wait(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.002) -> float:

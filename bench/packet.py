@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import random
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -33,6 +34,9 @@ MOVED_FLOWS_MAX = 10_000
 """Moved slots are measured with at most this many flows, since no more need to be tracked in them at a time."""
 CAPACITY, CAPACITY_FOR_MANY = 1 << 18, 1 << 21
 """The l4 tables are sized for this many flows: the default, and a larger size for the case with a million."""
+SHUFFLED, RANDOM_READ, SHUFFLED_FLOWS = "established, shuffled", "one random read", 1 << 17
+SHUFFLED_AIM = 1.15
+"""A packet of shuffled flows should cost at most this many times as much as one random read of the flow table."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +45,7 @@ class Case:
 
     `program` rewrites the frame for each run and jumps into `target`, or into the empty program `floor`. The packets
     cycle through `flows` flows of the rig's flow list, starting at `first`. Nearly every packet must end with one of
-    the `verdicts`.
+    the `verdicts`, unless there are none because `target` is not the packet path.
     """
 
     name: str
@@ -127,6 +131,25 @@ def floating(rounds: int, packets: int) -> list[Figure]:
     return figures
 
 
+def shuffled(rounds: int, packets: int) -> list[Figure]:
+    """Measure l4 with flows whose packets come in another order than they were opened in, as on a real network.
+
+    That alternates with a program that only reads a random entry of the flow table, which is the least possible cost.
+    """
+    rig, family = Rig("l4", CAPACITY), Family(4, "tcp")
+    fill(rig, family, SHUFFLED_FLOWS)
+    clients = [client(family.ip, number) for number in range(SHUFFLED_FLOWS)]
+    random.Random(0).shuffle(clients)
+    rig.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
+    forwarding = replace(cases("l4", family, [SHUFFLED_FLOWS])[0], name=SHUFFLED)
+    reading = replace(forwarding, name=RANDOM_READ, target="bench_read", verdicts=frozenset())
+    timing = Timing(rig, packets)
+    for _ in range(3 * rounds):  # The ratio of two figures needs more rounds than one figure does.
+        timing.once(forwarding)
+        timing.once(reading)
+    return timing.figures()
+
+
 def moved_slot(family: Family, flows: int) -> Case:
     """Return the l2 and l3 case of connections that stay with their previous node after their slot has moved."""
     sent = frame(family, client(family.ip, 0), (SERVICES[family.ip], PORT))
@@ -163,7 +186,7 @@ class Timing:
         before = rig.counters()
         whole = rig.run(case.program, case.target, *where)
         moved = {name: count - before[name] for name, count in rig.counters().items() if count != before[name]}
-        if sum(moved.get(name, 0) for name in case.verdicts) < 0.97 * packets:
+        if case.verdicts and sum(moved.get(name, 0) for name in case.verdicts) < 0.97 * packets:
             raise SystemExit(f"{rig.mode} {case.family} {case.name}, {case.flows} flows: the packets ended in {moved}")
         self.runs.setdefault(case, []).append((whole, floor))
 
@@ -228,16 +251,22 @@ def everything(rounds: int, packets: int) -> list[Figure]:
         figures += measure(mode, rounds, packets, few)
         if mode == "l4":
             figures += measure(mode, rounds, packets, [MANY])
+    figures += shuffled(rounds, packets)
     median, spread = change_slots_ns(rounds)
     figures.append(Figure("l4", 4, "tcp", "slot table change", 0, median, 0, spread))
     return figures
 
 
-def format_figures(figures: Iterable[Figure]) -> str:
-    lines = [f"{'mode':<9}{'':<11}{'case':<20}{'flows':>8}{'ns':>9}{'spread':>8}{'floor':>8}"]
+def format_figures(figures: Sequence[Figure]) -> str:
+    lines = [f"{'mode':<9}{'':<11}{'case':<28}{'flows':>8}{'ns':>9}{'spread':>8}{'floor':>8}"]
     for row in figures:
-        what = f"{row.mode:<9}IPv{row.ip} {row.protocol:<6}{row.case:<20}{row.flows or '':>8}"
+        what = f"{row.mode:<9}IPv{row.ip} {row.protocol:<6}{row.case:<28}{row.flows or '':>8}"
         lines.append(f"{what}{row.ns:>9g}{row.spread:>8g}{row.floor_ns:>8g}")
+    ns = {row.case: row.ns for row in figures}
+    if SHUFFLED in ns:
+        ratio = ns[SHUFFLED] / ns[RANDOM_READ]
+        verdict = "reached" if ratio <= SHUFFLED_AIM else "MISSED"
+        lines.append(f"shuffled flows over one random read: {ratio:.2f}, at most {SHUFFLED_AIM:g}, {verdict}")
     return "\n".join(lines)
 
 
@@ -247,13 +276,14 @@ def main() -> None:
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
     parser.add_argument("--quick", action="store_true", help="run 3 rounds of 100,000 packets, as a trial only")
     parser.add_argument("--floating", action="store_true", help="measure only l4, with and without a floating address")
+    parser.add_argument("--shuffled", action="store_true", help="measure only shuffled flows and one random read")
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--packets", type=int, help="packets per run, by default 200,000")
     parser.add_argument("--cpu", type=int, default=max(os.sched_getaffinity(0)))
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {arguments.cpu})
     rounds, packets = (3, 100_000) if arguments.quick else (7, 200_000)
-    measured = floating if arguments.floating else everything
+    measured = floating if arguments.floating else shuffled if arguments.shuffled else everything
     figures = measured(arguments.rounds or rounds, arguments.packets or packets)
     print(format_figures(figures))
     if arguments.json:

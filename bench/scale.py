@@ -1,4 +1,4 @@
-"""Measures what the checks of 10 to 3,000 nodes cost each of three load balancers, in CPU time and memory."""
+"""Measures what the checks of 10 to 10,000 nodes cost each of three load balancers, in CPU time and memory."""
 
 import json
 import resource
@@ -16,14 +16,15 @@ from rich.table import Table
 from bench.about import about
 from bench.check_costs import SETTLE_S, WITHIN_S, cores_between
 from bench.control import DISK
-from bench.large_lab import SimulatedNodes, large_lab, pid_of, usage
+from bench.large_lab import SimulatedNodes, large_lab, let_nodes_join, pid_of, usage
 from gale.errors import GaleError
 from gale.lab.options import LabOptions
 
-NODES = {True: (10,), False: (10, 1_000, 3_000)}  # The key is `quick`. More nodes would saturate two slow cores.
+NODES = {True: (10,), False: (10, 1_000, 3_000, 10_000)}  # The key is `quick`.
 USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
+NOT_ROUTING = "not routing"
 
 
 @dataclass(frozen=True)
@@ -74,20 +75,24 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
             )
             for first in range(0, nodes, per_process)
         ]
-        for simulator in simulators:
-            simulator.wait_routing(WITHIN_S)
+        let_nodes_join(simulators, WITHIN_S)
         time.sleep(SETTLE_S)
         since = [len(simulator.lines) for simulator in simulators]
         before = [usage(pid) for pid in pids]
         time.sleep(USAGE_S[quick])
         after = [usage(pid) for pid in pids]
-        lines = [simulator.lines[first:] for simulator, first in zip(simulators, since, strict=True)]
+        # An overloaded simulator may not have printed anything in the meantime.
+        lines = [simulator.lines[first:] or [{"checks": 0}] for simulator, first in zip(simulators, since, strict=True)]
+        not_routing = sum(simulator.not_routing() for simulator in simulators)
     rate = sum(
         sum(line["checks"] for line in simulator_lines) / len(simulator_lines) for simulator_lines in lines
     ) / len(lbs)
     yield point("checks each second", "1/s", nodes, [rate])
     yield point("CPU", "cores", nodes, list(map(cores_between, before, after)))
     yield point("resident", "MB", nodes, [sample.resident_mb for sample in after])
+    yield point(NOT_ROUTING, "nodes", nodes, [not_routing])
+    if not_routing:
+        click.echo(f"MISSED: {not_routing:,.0f} of {nodes:,} nodes get no traffic after {WITHIN_S:g} s")
 
 
 @click.command()

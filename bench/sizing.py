@@ -3,8 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from bench.check_costs import MANY_TIMEOUT_S
-from bench.scale import checks_timeout_s
+from bench.check_costs import MANY_CASE
+from bench.control import target
+from bench.scale import NOT_ROUTING, checks_timeout_s
 from bench.tables import grid, origin, short
 
 AGENTLESS = {
@@ -16,22 +17,52 @@ AGENTLESS = {
     "deaths": "nodes killed",
 }
 FIGURES = "checks each second", "CPU", "resident"
+MANY_FIGURES = {
+    "nodes": "nodes",
+    "checks_timeout_s": "`checks_timeout`, s",
+    "checks_per_s": "checks per second",
+    "cores": "cores",
+    "resident_mb": "memory, MB",
+    "not_routing": "nodes without traffic",
+}
 
 
 def sizing(results: Mapping[str, Any]) -> str:
     """Return the table for nodes with gale-node."""
     measured = {(record["nodes"], record["figure"]): record["median"] for record in results["scale"]["results"]}
+    # Older results lack the last figure, because such a run ended without a result unless all nodes got traffic.
     rows = [
-        [nodes, checks_timeout_s(nodes), *(measured[nodes, figure] for figure in FIGURES)]
+        [
+            nodes,
+            checks_timeout_s(nodes),
+            *(measured[nodes, name] for name in FIGURES),
+            measured.get((nodes, NOT_ROUTING), 0),
+        ]
         for nodes in sorted({nodes for nodes, _ in measured})
     ]
-    for case, values in results["control"]["results"].items():
-        if "into one" in case:
-            nodes = int(case.split()[0].replace(",", ""))
-            rows.append([nodes, MANY_TIMEOUT_S, values["checks_per_s"], values["cores"], values["resident_mb"]])
-    head = ["nodes", "`checks_timeout`, s", "checks per second", "cores", "memory, MB"]
+    many = results["control"]["results"][MANY_CASE]
+    rows.append([many[name] for name in MANY_FIGURES])
     origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
-    return f"{grid(head, ([short(cell) for cell in row] for row in rows))}\n{origins}\n"
+    table = grid(list(MANY_FIGURES.values()), ([short(cell) for cell in row] for row in rows))
+    return f"{table}\n{_verdict(many)}\n\n{origins}\n"
+
+
+def _verdict(many: Mapping[str, float]) -> str:
+    """Return a sentence that says which aims the single load balancer with many nodes has missed."""
+    labels = {
+        "not_routing": "nodes without traffic",
+        "cores": "cores",
+        "resident_mb": "memory in MB",
+        "check_us": "CPU time for each check in µs",
+    }
+    missed = [
+        f"{label} ({short(many[name])}, and the aim is at most {short(aim)})"
+        for name, label in labels.items()
+        if (aim := target(MANY_CASE, name)) is not None and many[name] > aim
+    ]
+    return (
+        f"The last row misses its aims for {', and for '.join(missed)}." if missed else "The last row reaches its aims."
+    )
 
 
 def agentless(measured: Mapping[str, float]) -> str:

@@ -4,13 +4,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from bench.control import target
-from bench.packet import FLOWS, MODES
+from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED, SHUFFLED_AIM, SHUFFLED_FLOWS
 
 Figure = Mapping[str, Any]
 
 TRIAL = "**Only a trial: the run was shortened, or the machine was busy.**"
 PACKETS = (
     *((mode, "established", f"{mode}, to the node") for mode in MODES),
+    ("l4", SHUFFLED, "l4, to the node, flows in random order"),
+    ("l4", RANDOM_READ, "one random read of the flow table, without gale"),
     ("l4", "back to the client", "l4, to the client"),
     ("l4", "back, verified by the card", "l4, to the client, checksum verified by the network card"),
     ("l4", "new", "l4, first packet of a flow"),
@@ -81,9 +83,17 @@ def packets(figures: Sequence[Figure]) -> str:
         cost = costs.get((mode, case, flows)) or (costs.get((mode, case, 0)) if flows == 1 else None)
         return short(cost["ns"]) if cost else ""
 
-    return grid(
+    rows = ([label, *(cell(mode, case, flows) for flows in FLOWS)] for mode, case, label in PACKETS)
+    table = grid(
         ["nanoseconds per packet", *(f"{flows:,} flows" if flows > 1 else "one flow" for flows in FLOWS)],
-        ([label, *(cell(mode, case, flows) for flows in FLOWS)] for mode, case, label in PACKETS),
+        (row for row in rows if any(row[1:])),
+    )
+    if ("l4", SHUFFLED, SHUFFLED_FLOWS) not in costs:
+        return table
+    ratio = costs["l4", SHUFFLED, SHUFFLED_FLOWS]["ns"] / costs["l4", RANDOM_READ, SHUFFLED_FLOWS]["ns"]
+    verdict = "reaches" if ratio <= SHUFFLED_AIM else "misses"
+    return (
+        f"{table}\nFlows in random order cost {ratio:.2f} random reads, which {verdict} the aim of {SHUFFLED_AIM:g}.\n"
     )
 
 

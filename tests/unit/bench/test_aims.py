@@ -1,0 +1,34 @@
+"""Tests that the benchmarks compare their figures with their aims, and say when one is missed."""
+
+import pytest
+
+from bench import control, page
+from bench.check_costs import MANY_CASE
+from bench.packet import RANDOM_READ, SHUFFLED, SHUFFLED_FLOWS
+
+
+def test_every_target_of_the_control_plane_has_a_figure() -> None:
+    figures = page.load()["control"]["results"]
+    assert control.unmeasured(figures) == []
+    figures["9,990 nodes into one"] = figures.pop(MANY_CASE)
+    assert f"{MANY_CASE}: cores" in control.unmeasured(figures)
+
+
+def test_the_sizing_table_names_the_aims_that_many_nodes_miss() -> None:
+    results = page.load()
+    many = results["control"]["results"][MANY_CASE]
+    many.update(not_routing=0, cores=0.5, resident_mb=400, check_us=90)
+    assert "reaches its aims" in page.section("sizing", results)
+    many.update(not_routing=5_000)
+    assert "misses its aims for nodes without traffic (5,000," in page.section("sizing", results)
+
+
+@pytest.mark.parametrize(("shuffled_ns", "verdict"), [(220, "1.10 random reads, which reaches"), (280, "which misses")])
+def test_shuffled_flows_are_compared_with_one_random_read(shuffled_ns: int, verdict: str) -> None:
+    results = page.load()
+    figure = {"mode": "l4", "ip": 4, "protocol": "tcp", "flows": SHUFFLED_FLOWS}
+    results["packet"]["results"] += [
+        figure | {"case": SHUFFLED, "ns": shuffled_ns},
+        figure | {"case": RANDOM_READ, "ns": 200},
+    ]
+    assert verdict in page.section("packet", results)
