@@ -11,7 +11,7 @@ from pathlib import Path
 
 from gale.core.plan import SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.settings import Listener, ListenerOption, Splicing
+from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import live
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.oracle.proxy import header
@@ -131,11 +131,11 @@ def firewall(host: str, rule: str, hook: str = "input") -> Iterator[None]:
 
 
 @contextmanager
-def spliced_site(net: Network) -> Iterator[Site]:
+def spliced_site(net: Network, settings: DataplaneSettings = SETTINGS) -> Iterator[Site]:
     """Serve SERVICES in a network. Node 1 has every slot."""
     with ExitStack() as stack:
         with namespace(net.balancer):
-            dataplane = stack.enter_context(closing(BpfDataplane(SETTINGS)))
+            dataplane = stack.enter_context(closing(BpfDataplane(settings)))
         site = Site(net, dataplane, {})
         site.add_node(1, NODE, NODE6)
         for service, listener in SERVICES.items():
@@ -148,4 +148,5 @@ def spliced_site(net: Network) -> Iterator[Site]:
             site.listening[service] = stack.enter_context(listening)
         with namespace(net.balancer):
             dataplane.attach()
+            assert live.reachable(dataplane)
         yield site

@@ -4,19 +4,22 @@ import random
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from ipaddress import ip_address
 from itertools import product
 
 import pytest
 
+from tests.packet import tun
 from tests.packet.live import receive, send_both_directions, verdicts_since
-from tests.packet.network import PRIVATE, PRIVATE6, PUBLIC, Network, eventually
+from tests.packet.network import PRIVATE, PRIVATE6, PUBLIC, Network, eventually, network, one_arm
 from tests.packet.oracle.parse import ACK
 from tests.packet.oracle.proxy import header
 from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
 from tests.packet.spliced import (
     ADDRESSES,
     SERVICES,
+    SETTINGS,
     TLS,
     Site,
     client_hello,
@@ -248,3 +251,26 @@ def test_bytes_that_gale_has_acknowledged_are_sent_again(site: Site, cookies: st
         with site.accept("binary") as server:
             assert receive(server, 28 + len(hello)) == proxy_header("binary", client) + hello
     assert verdicts_since(site.dataplane, before)["hello_sent"] > 1
+
+
+@pytest.mark.thorough("networks of its own")
+@pytest.mark.parametrize("layout", ["tunnel", "bridge", "one arm"])
+def test_connections_work_with_every_kind_of_private_interface(layout: str) -> None:
+    """The tunnel has no Ethernet headers and a small MTU, like WireGuard. It and the bridge are reached through TC."""
+    with ExitStack() as stack:
+        net = stack.enter_context(one_arm() if layout == "one arm" else network())
+        if layout == "tunnel":
+            stack.enter_context(tun.tunnel(net))
+            for host in (net.balancer, net.node):
+                net.ip(host, "link", "set", tun.NAME, "mtu", "1420")
+            settings = replace(SETTINGS, private_interface=tun.NAME)
+        elif layout == "bridge":
+            net.bridge("bridge0", "private", (PRIVATE, PRIVATE6))
+            settings = replace(SETTINGS, private_interface="bridge0")
+        else:
+            settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
+        site = stack.enter_context(spliced_site(net, settings))
+        for service, address in product(("text", "cookies"), ADDRESSES):
+            with site.connection(service, address, padding=4000) as (client, server):
+                assert send_both_directions(client, server, DATA) == (DATA, DATA)
+        assert not site.dataplane.verdicts()["too_big"], "the client was told a segment size that does not fit"

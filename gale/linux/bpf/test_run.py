@@ -1,6 +1,7 @@
 """Runs a loaded BPF program on a packet without a network (BPF_PROG_TEST_RUN).
 
-The kernel sends nothing, but maps and counters change as they would for a real packet.
+Maps and counters change as they would for a real packet. The kernel does not send the packet, but copies that the
+program makes of it go out on lo.
 """
 
 import ctypes
@@ -14,7 +15,8 @@ _ATTRIBUTE = struct.Struct("=IIIIQQII24xI")
 duration, some unused fields, and flags.
 """
 
-_ROOM_TO_GROW = 256
+_ROOM_TO_GROW = 1500
+"""A node's SYN/ACK can become a segment with a client's first bytes (bpf/splice_node.c)."""
 
 
 @dataclass(frozen=True, slots=True)
