@@ -329,3 +329,24 @@ def test_ten_thousand_names_change_without_breaking_a_connection(sites: Sites, t
         check(n999="rest", n1000="shop")
         apply(service("one", SHOP, *names[1_000:]), service("two", PAY, proxy_protocol=True))
         check(n999="pay", other="pay", n1000="shop")
+
+
+def test_only_the_connections_of_a_service_end_when_it_denies_its_client_or_goes(sites: Sites) -> None:
+    def wait_for_reset(connection: ssl.SSLSocket) -> None:
+        connection.suppress_ragged_eofs = False
+        with pytest.raises((ConnectionResetError, ssl.SSLEOFError)):
+            connection.recv(1)
+
+    with ExitStack() as stack:
+        stack.callback(sites.ctl, "apply", "/dev/null", "--owner", "operator")
+        for name in "abc":
+            keys = f"--port {SHARED} --target-port {REST} --node node-0 --address {sites.address()}"
+            sites.ctl("service", "set", name, *keys.split(), "--set", f'server_names=["{name}.other.test"]')
+        a, b, c, rest = (stack.enter_context(sites.connect(f"{name}.other.test")) for name in "abcd")
+        assert {ask(connection) for connection in (a, b, c, rest)} == {"rest"}
+        sites.ctl("service", "change", "a", f"deny={sites.lab.topology.client.public}")
+        wait_for_reset(a)
+        sites.ctl("service", "remove", "b")
+        wait_for_reset(b)
+        assert (ask(c), ask(rest)) == ("rest", "rest")
+        assert [sites.server_of(f"{name}.other.test") for name in "ab"] == ["ConnectionResetError", "rest"]
