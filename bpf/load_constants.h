@@ -36,8 +36,16 @@
 #define PORT_KEY LOAD_CONST(8)           /* This keys port_hash(), and is the same on all load balancers. */
 #define LEARNING LOAD_CONST32(9)         /* This is a moved slot's learning period in jiffies (pinned_connections.h). */
 
-/* A switch is 1 or 0. The verifier removes the branch that is not taken. */
-#define LOAD_SWITCH(number) LOAD_CONST(number)
+/*
+ * A switch is 1 or 0. The verifier removes the branch that is not taken. It is volatile because LLVM would otherwise
+ * keep it in a register between its uses, or combine it with other conditions.
+ */
+#define LOAD_SWITCH(number)                                                                                            \
+    ({                                                                                                                 \
+        __u64 on;                                                                                                      \
+        asm volatile("%0 = %1 ll" : "=r"(on) : "i"(LATE_MARK + (number)));                                             \
+        on;                                                                                                            \
+    })
 #define SERVES_IPV6 LOAD_SWITCH(10)      /* Some listener or floating address uses IPv6. */
 #define HAS_SOURCE6 LOAD_SWITCH(11)      /* The load balancer has an IPv6 address of its own. */
 #define PRIVATE_ETHERNET LOAD_SWITCH(12) /* This is 0 for a private interface such as WireGuard. */

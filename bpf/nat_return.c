@@ -75,8 +75,15 @@ static __always_inline __u64 clear_flags(__u64 *word, __u64 seen, __u64 flags) {
     return __sync_val_compare_and_swap(word, seen, seen & ~flags) == seen ? seen & ~flags : seen;
 }
 
-/* Update a flow's state with a packet from its node. */
-static __always_inline void track_reply(const struct packet *packet, const struct reply_flow *reply, __u32 now) {
+/* Return true if a node's packet lies in the middle of its flow, and changes nothing in the flow's state word. */
+static __always_inline bool is_routine_reply(const struct packet *packet, __u64 word, __u32 now) {
+    return (word & (ANSWERED | ESTABLISHED | ENDED)) == (ANSWERED | ESTABLISHED) &&
+           !(packet->tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST)) && word_age(word, now) < JIFFIES_PER_S;
+}
+
+/* Update a flow's state with a packet from its node. `routine` is true if is_routine_reply() is known to be. */
+static __always_inline void track_reply(const struct packet *packet, const struct reply_flow *reply, __u32 now,
+                                        bool routine) {
     __u64 word = reply->word, new_flags = packet->protocol == IPPROTO_UDP ? ANSWERED : 0;
     const struct tcphdr *tcp = packet->transport;
     __u32 index = reply->index;
@@ -88,7 +95,7 @@ static __always_inline void track_reply(const struct packet *packet, const struc
         else if (packet->tcp_flags & TCP_RST && is_plausible_reset(tcp, tcp_state, word))
             new_flags = ENDED;
     }
-    if (likely((word & (ANSWERED | ENDED)) == ANSWERED && needs_no_update(packet, word, now)))
+    if (likely(routine))
         return;
     if (packet->tcp_flags & TCP_SYN) {
         track_synack(packet, reply, now);
@@ -111,6 +118,8 @@ static __always_inline void track_reply(const struct packet *packet, const struc
         /* derived_flows.c has checked the segment. With the PROXY protocol, only an ACK of data establishes a flow. */
         new_flags |= uses_proxy_protocol(listener_at(reply->listener)) ? ANSWERED : ANSWERED | ESTABLISHED;
     }
+    word = unknown_to_verifier(word);
+    new_flags = unknown_to_verifier(new_flags);
     if (packet->tcp_flags & TCP_FIN)
         new_flags |= word & CLIENT_FIN ? NODE_FIN : NODE_FIN | NODE_FIRST;
     if (update_word(&reply->path->word, word, new_flags, now, refresh_interval(word)) & ENDED & ~word)
@@ -196,6 +205,19 @@ static __always_inline bool only_needs_renumbering(const struct packet *packet, 
     return splice && splice->state == SPLICE_OPEN && !(packet->tcp_flags & TCP_SYN);
 }
 
+/* Return true if the state of its flow keeps a reply off the fast path. That is never so for a routine reply. */
+static __always_inline bool needs_full_path(const struct packet *packet, const struct reply_flow *reply,
+                                            const struct listener *listener, __u32 now) {
+    if (word_age(reply->word, now) >= refresh_interval(reply->word) &&
+        is_expired(reply->word, packet->protocol, reply->listener, now))
+        return true; /* The full path checks whether this machine uses the port by now. */
+    if ((!(reply->word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) && uses_proxy_protocol(listener))
+        return true; /* proxy_protocol_return.c has to see the segment first. */
+
+    /* So has derived_flows.c. */
+    return is_unconfirmed_derived(reply->path, reply->word);
+}
+
 /*
  * Translate a node's packet and send it to the client of its flow. Both the fast path and the full path use this. On
  * the fast path, UNDECIDED leaves the packet to the full path.
@@ -211,18 +233,13 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
                                        packet->tcp_flags & TCP_SYN && bpf_ntohs(packet->destination_port) < PORT_LOW);
 
     const struct listener *listener = listener_at(reply.listener);
+    bool routine = packet->on_fast_path && is_routine_reply(packet, reply.word, now);
 
-    if (packet->on_fast_path && unlikely(word_age(reply.word, now) >= refresh_interval(reply.word)) &&
-        is_expired(reply.word, packet->protocol, reply.listener, now))
-        return UNDECIDED; /* The full path checks whether this machine uses the port by now. */
-    if (packet->on_fast_path && unlikely(!(reply.word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) &&
-        uses_proxy_protocol(listener))
-        return UNDECIDED; /* proxy_protocol_return.c has to see the segment first. */
-    if (packet->on_fast_path && is_unconfirmed_derived(reply.path, reply.word))
-        return UNDECIDED; /* derived_flows.c has to see the segment first. */
+    if (packet->on_fast_path && unlikely(!routine) && needs_full_path(packet, &reply, listener, now))
+        return UNDECIDED;
     if (packet->on_fast_path && unlikely(listener->options & LOGGED))
         return UNDECIDED; /* connection_log.c has to see the packet. */
-    if (packet->on_fast_path && SPLICING && unlikely(reply.word & SPLICED) &&
+    if (packet->on_fast_path && unlikely(reply.word & SPLICED) && SPLICING &&
         !only_needs_renumbering(packet, reply.index))
         return UNDECIDED; /* splice_node.c has to see the segment first. */
     if (ttl_of(packet, version) <= 1)
@@ -244,7 +261,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
             if (is_watched_for_floods(listener, reply.word))
                 count_node_answer(listener, packet);
         }
-        track_reply(packet, &reply, now);
+        track_reply(packet, &reply, now, routine);
         count_traffic(listener->service, reply.node, OUT, packet->length, false);
     }
 
@@ -256,7 +273,7 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     };
     struct csum_changes changes = rewrite(packet, &tuple, version);
 
-    if (SPLICING && unlikely(reply.word & SPLICED) && packet->fragment != NON_FIRST_FRAGMENT)
+    if (unlikely(reply.word & SPLICED) && SPLICING && packet->fragment != NON_FIRST_FRAGMENT)
         changes.ports +=
             CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){reply.index, transport_frame_offset(packet)}));
 
