@@ -1,0 +1,166 @@
+"""Tests what a cluster does with connections whose handshake gale has answered, and how it reports a SYN flood."""
+
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+
+import pytest
+
+from bench.honest_clients import SERVER_NAME, client_hello
+from e2e.faults import helpers
+from e2e.test_flow_resets import (
+    COLOCATED,
+    PORT,
+    SERVICE,
+    Connection,
+    accept_client,
+    addresses,
+    assert_ended,
+    assert_reset,
+    connect_to_each,
+    ctl,
+    established,
+    open_socket,
+    servers,
+    set_service,
+)
+from e2e.test_site import SYNCHRONISED_S, missing_copies
+from e2e.tools.commands import gale
+from e2e.tools.faults import HostFaults
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale.lab.cluster import Lab
+from tests.packet.live import receive, send_both_directions
+from tests.timeouts import WAIT_S
+
+pytestmark = pytest.mark.thorough("a lab that other tests share")
+
+OPTIONS = COLOCATED
+NODES = ["node-0"]
+NAMED, NAMED_PORT = "by-name", 7002
+
+
+@contextmanager
+def named_service(lab: Lab) -> Iterator[None]:
+    """Add a service with a server name on another port, with the same server."""
+    where = " ".join(f"--address {address}" for address in addresses(lab))
+    keys = f'--set check={{tcp=80}} --set server_names=["{SERVER_NAME}"]'
+    ctl(lab, f"service set {NAMED} --port {NAMED_PORT} --target-port 7001 --node {NODES[0]} {where} {keys}")
+    try:
+        yield
+    finally:
+        gale(lab, "lb-0", "ctl", "service", "remove", NAMED, "--server", ",".join(lab.servers))
+
+
+def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitStack) -> list[Connection]:
+    """Open a connection to the named service by each of its addresses."""
+    made = []
+
+    def try_once(address: str) -> str | None:
+        with ExitStack() as ends, suppress(ConnectionRefusedError):
+            client = ends.enter_context(open_socket(lab, "client", address))
+            client.connect((address, NAMED_PORT))
+            client.sendall(client_hello())
+            node, server = accept_client(listening)
+            ends.enter_context(server).settimeout(WAIT_S)
+            assert receive(server, len(client_hello())) == client_hello()
+            made.append(Connection(node, client, server))
+            stack.push(ends.pop_all())
+            return None
+        return f"{address} refuses connections"
+
+    for address in addresses(lab):
+        until(partial(try_once, address), STARTS_WITHIN_S)
+    return made
+
+
+def wait_for_cookies(lab: Lab, service: str, port: int) -> None:
+    """Wait until every load balancer has the programs that splice, and has a node for the service."""
+
+    def missing() -> str | None:
+        for lb in lab.topology.lbs:
+            if lab.run(lb.name, ["curl", "-sf", f"http://{lb.private}:5556/readyz"]).returncode:
+                return f"{lb.name} is not ready"
+        if f'gale_service_nodes{{service="{service}"}} 1' not in metrics(lab, "lb-0"):
+            return f"{service} has no node"
+        with open_socket(lab, "client", addresses(lab)[0]) as client:
+            client.connect_ex((addresses(lab)[0], port))
+        return None if cookies_sent(lab) > before else "no SYN has got a cookie"
+
+    before = cookies_sent(lab)
+    until(missing, STARTS_WITHIN_S)
+
+
+def metrics(lab: Lab, name: str) -> str:
+    return lab.run(name, ["curl", "-s", f"http://{lab.topology.instance(name).private}:5556/metrics"]).stdout
+
+
+def cookies_sent(lab: Lab) -> float:
+    lines = (line for lb in lab.topology.lbs for line in metrics(lab, lb.name).splitlines())
+    return sum(float(line.split()[-1]) for line in lines if 'verdict="cookie_sent"' in line)
+
+
+def assert_transfers(connections: list[Connection]) -> None:
+    data = bytes(range(256)) * 400
+    for connection in connections:
+        assert send_both_directions(connection.client, connection.server, data) == (data, data)
+
+
+def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: HostFaults) -> None:
+    with ExitStack() as stack:
+        stack.enter_context(named_service(lab))
+        wait_for_cookies(lab, NAMED, NAMED_PORT)
+        listening = stack.enter_context(servers(lab, NODES))
+        set_service(lab, NODES, "--set syn_cookies=always")
+        before, cookies = helpers.received_flows(lab), cookies_sent(lab)
+        connections = [*connect_to_each(lab, listening, stack), *connect_by_name(lab, listening, stack)]
+        until(lambda: None if cookies_sent(lab) >= cookies + len(connections) else "too few cookies", WAIT_S)
+        assert_transfers(connections)
+        assert established(lab) == {connection.client.getsockname()[1] for connection in connections[:2]}
+        until(lambda: missing_copies(lab, before, len(connections)), WAIT_S)
+        time.sleep(SYNCHRONISED_S)
+
+        holder = helpers.holder(lab)
+        faults.block_replication(holder)
+        unreplicated = connect_by_name(lab, listening, stack)
+        faults.isolate(holder)
+        lab.kill(holder)
+        for connection in unreplicated:
+            connection.client.sendall(b"request")
+        assert_transfers(connections)
+        for connection in unreplicated:
+            assert_reset(connection.client)
+        assert helpers.holder(lab, other_than=holder)
+
+        faults.repair()
+        lab.start(holder)
+        lab.wait_routing(STARTS_WITHIN_S)
+        ctl(lab, f"service change {SERVICE} idle_timeout=1s")
+        assert_ended(lab, connections[:2], "idle_timeout")
+        assert_transfers(connections[2:])
+
+
+def test_a_flood_is_absorbed_and_reported(lab: Lab) -> None:
+    def flood_until_reported() -> str | None:
+        at = f"{addresses(lab)[0]}:{PORT}"
+        assert not lab.run(
+            "client", [sys.executable, "-m", "e2e.faults.flood", "--at", at, "--count", "500"]
+        ).returncode
+        return None if reported() else "no flood is reported"
+
+    def reported() -> bool:
+        return f'gale_service_syn_flood{{service="{SERVICE}"}} 1' in metrics(lab, holder)
+
+    with servers(lab, NODES) as listening, ExitStack() as stack:
+        set_service(lab, NODES, "--set syn_cookies=auto")
+        before = connect_to_each(lab, listening, stack)
+        holder = helpers.holder(lab)
+        ended = helpers.logged(lab, holder, "SYN flood has ended")
+        assert not reported()
+        until(flood_until_reported, STARTS_WITHIN_S)
+        assert f"SYN flood: many clients of service {SERVICE}" in str(ctl(lab, "cluster status"))
+        assert_transfers([*before, *connect_to_each(lab, listening, stack)])
+        until(lambda: "the flood is still reported" if reported() else None, STARTS_WITHIN_S)
+        assert helpers.logged(lab, holder, "SYN flood has ended") == ended + 1
