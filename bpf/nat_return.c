@@ -135,6 +135,24 @@ static __always_inline __u32 transport_frame_offset(const struct packet *packet)
 #define HOP_LIMIT_CHANGE csum_change16(bpf_htons(0x0001), 0)
 
 /*
+ * Apply both changes to a TCP checksum at the offset `check_at`. The helper moves a complete checksum in one direction
+ * and a partial one in the other. So its first result can show that the checksum is complete, which saves a second
+ * call.
+ */
+static __always_inline void update_tcp_checksum_tc(struct __sk_buff *skb, const struct packet *packet, __u32 check_at,
+                                                   __u16 addresses, __u16 ports) {
+    __be16 *check = packet->transport + TCP_CHECK;
+    __be16 if_complete = (void *)(check + 1) <= packet->end ? csum_apply(*check, addresses) : 0;
+
+    bpf_l4_csum_replace(skb, check_at, 0, addresses, BPF_F_PSEUDO_HDR);
+    check = FRAME(skb) + (check_at & OFFSET_MASK);
+    if (if_complete && !csum_unchanged(addresses) && (void *)(check + 1) <= FRAME_END(skb) && *check == if_complete)
+        *check = csum_apply(if_complete, ports);
+    else
+        bpf_l4_csum_replace(skb, check_at, 0, ports, 0);
+}
+
+/*
  * Update the transport checksum in TC. This may invalidate the packet's pointers.
  *
  * Some NICs sum the whole packet (CHECKSUM_COMPLETE), and the receiving stack compares that sum. A change that a
@@ -156,7 +174,9 @@ static __always_inline void update_l4_checksum_tc(struct __sk_buff *skb, const s
 
     if (unlikely(udp && !later && !((const struct udphdr *)packet->transport)->check))
         unsummed += changes.ports;
-    if (likely(!later)) {
+    if (packet->on_fast_path && !udp && !csum_unchanged(changes.ports)) {
+        update_tcp_checksum_tc(skb, packet, check_at, csum_fold(changes.addresses), csum_fold(changes.ports));
+    } else if (likely(!later)) {
         bpf_l4_csum_replace(skb, check_at, 0, csum_fold(changes.addresses), BPF_F_PSEUDO_HDR | zero_stays);
         if (!csum_unchanged(changes.ports))
             bpf_l4_csum_replace(skb, check_at, 0, csum_fold(changes.ports), zero_stays);
@@ -204,6 +224,9 @@ static __always_inline bool only_needs_renumbering(const struct packet *packet, 
 
     return splice && splice->state == SPLICE_OPEN && !(packet->tcp_flags & TCP_SYN);
 }
+
+/* This is defined in splice_numbers.c. */
+static __always_inline __u64 renumber_reply(struct __sk_buff *skb, const struct packet *packet, __u32 index);
 
 /* Return true if the state of its flow keeps a reply off the fast path. That is never so for a routine reply. */
 static __always_inline bool needs_full_path(const struct packet *packet, const struct reply_flow *reply,
@@ -273,9 +296,8 @@ static __always_inline enum verdict nat_return(struct __sk_buff *skb, struct pac
     };
     struct csum_changes changes = rewrite(packet, &tuple, version);
 
-    if (unlikely(reply.word & SPLICED) && SPLICING && packet->fragment != NON_FIRST_FRAGMENT)
-        changes.ports +=
-            CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){reply.index, transport_frame_offset(packet)}));
+    if (unlikely(unknown_to_verifier(reply.word) & SPLICED) && SPLICING && packet->fragment != NON_FIRST_FRAGMENT)
+        changes.ports += renumber_reply(skb, packet, reply.index);
 
     __u64 renumbered = likely(packet->fragment == UNFRAGMENTED) ? 0 : set_identification(packet, version);
 

@@ -32,6 +32,11 @@ static __always_inline __u64 renumber_client_header(struct tcphdr *tcp, const st
     return unlikely(splice->client_scale) ? change + rescale_window(tcp, splice->client_scale, 0) : change;
 }
 
+/* Translate the fixed part of a node's TCP header, and return the change to the checksum. */
+static __always_inline __u64 renumber_node_header(struct tcphdr *tcp, const struct splice *splice) {
+    return add_to_field(&tcp->seq, -splice->seq_delta) + rescale_window(tcp, splice->node_scale, splice->our_scale);
+}
+
 /* Return the sum over the bytes that can hold options. */
 static __always_inline __u16 options_sum(struct tcp_options *options) {
     return csum_fold((__u32)bpf_csum_diff(NULL, 0, (__be32 *)options->bytes, OPTIONS_MAX, 0));
@@ -117,8 +122,7 @@ long renumber_for_client(struct call call) {
     if (!splice || (void *)words > FRAME_END(skb))
         return 0;
 
-    __u64 change =
-        add_to_field(&tcp->seq, -splice->seq_delta) + rescale_window(tcp, splice->node_scale, splice->our_scale);
+    __u64 change = renumber_node_header(tcp, splice);
 
     if (tcp->doff < STAMPED_HEADER_WORDS || (void *)(words + 3) > FRAME_END(skb))
         return change;
@@ -140,4 +144,18 @@ long renumber_for_client(struct call call) {
     __u16 stamp_change = csum_fold(add_to_field(stamp, -splice->stamp_delta));
 
     return change + (at & 1 ? __builtin_bswap16(stamp_change) : stamp_change);
+}
+
+/* Do what renumber_for_client() does. The fast path needs no call if the first option is the timestamps. */
+static __always_inline __u64 renumber_reply(struct __sk_buff *skb, const struct packet *packet, __u32 index) {
+    struct tcphdr *tcp = packet->transport;
+    __be32 *words = (__be32 *)(tcp + 1);
+
+    if (packet->on_fast_path && (void *)(words + 3) <= packet->end && tcp->doff >= STAMPED_HEADER_WORDS &&
+        likely(words[0] == TIMESTAMPS)) {
+        const struct splice *splice = splices.lookup(&index);
+
+        return splice ? renumber_node_header(tcp, splice) + add_to_field(words + 1, -splice->stamp_delta) : 0;
+    }
+    return CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){index, transport_frame_offset(packet)}));
 }
