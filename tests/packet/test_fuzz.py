@@ -13,7 +13,7 @@ from gale.linux.bpf.headers import verdicts
 from tests.packet.dsr import on_one_cpu
 from tests.packet.fuzz.__main__ import ROOT, repeat_command
 from tests.packet.fuzz.harness import Harness, patched_source
-from tests.packet.fuzz.mutants import MUTANTS
+from tests.packet.fuzz.mutants import MUTANTS, SPLICING_MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
 from tests.sampling import first_half, sampled
@@ -29,7 +29,7 @@ REFUSED = {"banned", "denied"}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
 SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
 SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
-RARE = SPLICING | {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
+RARE = {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
 """These verdicts need full tables, a change of layout or several load balancers. Other tests cover them."""
 
 
@@ -70,13 +70,14 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.parametrize("part", first_half(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
-    assert {verdict.name for verdict in verdicts()} - reached <= RARE | PROXY | REFUSED, "the frames do not reach these"
+    elsewhere = RARE | PROXY | REFUSED | SPLICING
+    assert {verdict.name for verdict in verdicts()} - reached <= elsewhere, "the frames do not reach these"
 
 
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed"}))
+@pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
 def test_smaller_configurations_agree_with_the_model(name: str) -> None:
     """The load-time constants differ, and the tables may be too small for all flows."""
     fuzzed(name, EPOCHS)
@@ -89,6 +90,15 @@ def test_smaller_configurations_agree_with_the_model(name: str) -> None:
 def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never
+
+
+@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.usefixtures("bpf", "one_cpu")
+@pytest.mark.parametrize("epochs", [8, pytest.param(60, marks=thorough)])
+def test_spliced_connections_agree_with_the_model(epochs: int) -> None:
+    """Only a full store displaces connections, which test_hellos.py covers."""
+    random.seed(epochs)
+    assert SPLICING - fuzzed("splicing", epochs).verdicts.keys() == {"hello_displaced"}
 
 
 @thorough
@@ -115,9 +125,20 @@ def test_a_mutant_is_detected(name: str) -> None:
     assert len(first_failure.inputs) < 20, "the sequence that shows it could be shorter"
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@thorough
+@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.usefixtures("bpf", "one_cpu")
+@pytest.mark.parametrize("name", sampled(SPLICING_MUTANTS))
+def test_a_mutant_of_splicing_is_detected(name: str) -> None:
+    scenario = SCENARIOS["splicing"]
+    harness = Harness(scenario.settings, patched_source(source(), SPLICING_MUTANTS[name]), explain=False)
+    fuzzer = Fuzzer(harness, 1, scenario)
+    assert any(fuzzer.epoch(number) for number in range(EPOCHS_FOR_A_MUTANT)), "nobody noticed"
+
+
+@pytest.mark.parametrize("name", [*MUTANTS, *SPLICING_MUTANTS])
 def test_every_mutant_still_fits_the_source(name: str) -> None:
-    assert patched_source(source(), MUTANTS[name]) != patched_source(source(), ())
+    assert patched_source(source(), {**MUTANTS, **SPLICING_MUTANTS}[name]) != patched_source(source(), ())
 
 
 def test_lists_and_bans_agree_with_the_model() -> None:

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
+from pathlib import Path
 
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
@@ -16,10 +17,11 @@ from gale.dataplane.local_addresses import mac_number, set_macs
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings
+from gale.linux.bpf import jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 from gale.linux.bpf.syscall import PROG_TEST_RUN
 from tests.packet.balancer import hold_for_ever
-from tests.packet.fuzz.scenarios import LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, Change
+from tests.packet.fuzz.scenarios import LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, START_NS, Change
 from tests.packet.moving_slots import forget_moves, pass_time
 from tests.packet.oracle import Hop, World
 from tests.packet.oracle.floating import HOLDER_MAC, Floating, LeaseState
@@ -44,6 +46,16 @@ TIMELESS = [
     for name in ("EJECTION_TIME", "RETRY_MEMORY", "SYN_RETRANSMIT_MIN")
 ]
 """These changes make retries independent of the fuzzer's speed. test_retries.py tests the real timeouts."""
+STOPPABLE_CLOCKS = (
+    "struct floods {",
+    """#define bpf_jiffies64() (bpf_jiffies64() & ~FLOODS->stopped | FLOODS->jiffies)
+#define bpf_ktime_get_boot_ns() (bpf_ktime_get_boot_ns() & ~FLOODS->stopped | FLOODS->boot_ns)
+struct floods {
+    __u64 stopped, jiffies, boot_ns;""",
+)
+"""This lets the harness set the clocks. It borrows room in a map that the programs can read without a lookup."""
+_SPLICE_NODE = '#line 1 "bpf/splice_node.c"'
+PROBES = (_SPLICE_NODE, Path(__file__).with_name("probes.c").read_text() + _SPLICE_NODE)
 _BPF = 321 if os.uname().machine == "x86_64" else 280
 _BUFFER_SIZE = 4096
 _FOR_EVER = 1 << 63
@@ -57,9 +69,9 @@ class NotFound(Exception):
 def patched_source(text: bytes, changes: Sequence[tuple[str, str]]) -> bytes:
     """Return the packet path as one text with its headers inlined, and with each change applied once.
 
-    The harness always makes three changes. The verdict counters become one memory-mapped array instead of one per CPU.
-    A flow's random port depends only on the flow and not on the time, so that equal frames get equal ports. And the
-    timeouts of retries become very long.
+    The harness always makes some changes. The verdict counters become one memory-mapped array instead of one per CPU.
+    A flow's random port depends only on the flow and not on the time, so that equal frames get equal ports. The
+    timeouts of retries become very long, the clocks can be stopped, and probes.c is added.
     """
     seen: set[str] = set()
 
@@ -170,7 +182,7 @@ class Harness:
     """
 
     def __init__(self, settings: DataplaneSettings, text: bytes, explain: bool = True) -> None:
-        shared = patched_source(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE])
+        shared = patched_source(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE, STOPPABLE_CLOCKS, PROBES])
         self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
         self.maps.set_link(LINK, 1)
@@ -183,6 +195,12 @@ class Harness:
         self._numbers: set[int] = set()
         self._traffic: dict[str, tuple[int, ...]] = {}
         self._tables = [self.program.maps[name].mmap() for name in ("flows", "returns")]
+        hellos = self.program.maps["hellos"]
+        self.hello_words = memoryview(hellos.mmap()).cast("Q")[:: hellos.stride // 8][: hellos.max_entries]
+        """These are the state words of the entries that keep clients' first bytes."""
+        self.probes = self.program.maps["probes"].Leaf.from_buffer(self.program.maps["probes"].mmap())
+        self._clocks = self.program.maps["floods"].mmap()
+        self.now_ns = 0
         counters = memoryview(self.program.maps["verdicts"].mmap()).cast("Q")[: len(verdicts())]
         counted = list(counters)
         fds = self.program.fds
@@ -198,6 +216,10 @@ class Harness:
 
     def set_world(self, world: World) -> None:
         """Write a world's bans, nodes, slots and floating addresses into the maps."""
+        constants = self.program.load_constants
+        world.cookie_key = struct.pack("<2Q", constants["SPLICE_KEY_0"], constants["SPLICE_KEY_1"])
+        if world.now_ns:
+            self.set_clocks(world.now_ns)
         self.maps.access.set_bans(0, set(world.access.bans))
         for number in self._numbers | world.nodes.keys():
             self.change(world, ("node", number))
@@ -205,6 +227,21 @@ class Harness:
             self.change(world, ("slots", service))
         if world.floating.addresses:
             self.set_floating(world.floating)
+
+    def set_clocks(self, now_ns: int) -> None:
+        """Stop the programs' clocks at this time of day. The low 32 bits of the jiffies wrap 20 s after the start."""
+        self.now_ns = now_ns
+        ticks = (1 << 32) + 1 + (now_ns - START_NS - 20 * 10**9) * jiffies.per_second() // 10**9
+        boot_ns = (now_ns - self.program.load_constants["CLOCK_OFFSET"]) % (1 << 64)
+        struct.pack_into("=q2Q", self._clocks, 0, -1, ticks, boot_ns)
+
+    def run(self, side: str, frame: bytes) -> Result:
+        """Run a frame on one side. If the program sends copies, they come before the frame in the result."""
+        verdict, left = self.sides[side].run(frame)
+        if size := self.probes.copied:
+            self.probes.copied = 0
+            return verdict, ctypes.string_at(self.probes.copies, size) + left
+        return verdict, left
 
     def set_floating(self, floating: Floating) -> None:
         """Write the leases and holders as the model has them, and discard what the programs have learned."""
@@ -229,6 +266,9 @@ class Harness:
             return
         if kind == "floating":
             self.set_floating(world.floating)
+            return
+        if kind == "clock":
+            self.set_clocks(world.now_ns)
             return
         if kind == "seconds":
             pass_time(self.maps, self.program.maps["strays"], int(subject))
@@ -275,11 +315,14 @@ class Harness:
         return tuple(map(sum, zip(*words, strict=True)))
 
     def forget(self) -> None:
-        """Remove all flows, fragments, pinned connections, ejections and slot moves."""
+        """Remove all flows, fragments, waiting connections, pinned connections, ejections and slot moves."""
         for table in self._tables:
             table[:] = bytes(len(table))
         for name in ("fragments", "strays", "outliers", "attempts", "suspects"):
             self.program.maps[name].clear()
+        if self.program.load_constants["SPLICING"]:
+            self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
+            self.program.maps["unproved_segments"].clear()
         forget_moves(self.maps)
 
 

@@ -8,17 +8,21 @@ from dataclasses import dataclass, field
 from random import Random
 from zlib import crc32
 
+from tests.packet.fuzz.conversations import SplicedTraffic
 from tests.packet.fuzz.harness import LONGEST, SHORTEST_TC, SHORTEST_XDP, Harness
 from tests.packet.fuzz.scenarios import SCENARIOS, Scenario, event
 from tests.packet.fuzz.traffic import EVENT, PUBLIC, Input, Traffic
 from tests.packet.oracle import Model
 from tests.packet.oracle.flows import CLOCK_S, Span
+from tests.packet.oracle.splicing import SplicingModel
 
 EXPLAINED = 32
 """One in this many frames is explained before it is sent, to check that an explanation is right and leaves no trace."""
 UNEXPLAINED = {"opened", "too_big", "too_big_quiet", "derived", "address_answered", "address_claimed", "not_held"}
 """An explanation cannot predict every byte for these verdicts, or it ignores them because they are for ARP and
 neighbour discovery."""
+UNFOLLOWED = {"hello_kept", "cookie_unproved", "splice_awaited"}
+"""An explanation stops with one of these verdicts at a connection that no node has taken over yet."""
 EPOCH = 1000
 """An epoch has this many inputs."""
 _SHORTEST_IPV6 = 54
@@ -58,7 +62,7 @@ class Fuzzer:
     def epoch(self, number: int) -> Failure | None:
         """Run one epoch, and return its failure if there is one."""
         rng, model = self._start_epoch(number)
-        traffic = Traffic(rng, model)
+        traffic = SplicedTraffic(rng, model) if isinstance(model, SplicingModel) else Traffic(rng, model)
         sent: list[Input] = []
         for _ in range(EPOCH):
             side, frame = runnable(self._on_existing_side(traffic.next()))
@@ -75,7 +79,7 @@ class Fuzzer:
 
     def _start_epoch(self, number: int) -> tuple[Random, Model]:
         rng = Random(f"{self.seed} {number}")
-        model = Model(self.scenario.world(rng), self.scenario.crowded)
+        model = (SplicingModel if self.scenario.splices else Model)(self.scenario.world(rng), self.scenario.crowded)
         self.harness.set_world(model.world)
         self.harness.forget()  # This also forgets that slots have moved since the previous world.
         self.harness.traffic()
@@ -88,18 +92,25 @@ class Fuzzer:
     def _check(self, model: Model, side: str, frame: bytes) -> str:
         """Run one input through the program and the model, and return what is wrong with the result, or ""."""
         if side == EVENT:
-            self.harness.change(model.world, event(Random(frame), model.world))
+            change = event(Random(frame), model.world)
+            self.harness.change(model.world, change)
+            if change[0] == "clock":  # The model does not know when fragments expire, so both sides forget them.
+                self.harness.program.maps["fragments"].clear()
+                model.fragments.clear()
+                model.numbers.clear()
             return ""
         began_s = time.monotonic()
         explained = self.harness.explain(side, frame) if not crc32(frame) % EXPLAINED else None
-        got = self.harness.sides[side].run(frame)
+        got = self.harness.run(side, frame)
         ran = Span(began_s, time.monotonic())
         check = model.public if side == PUBLIC else model.private
-        complaint = check(frame, got, ran)
+        stopped_s = model.world.now_ns / 1e9
+        complaint = check(frame, got, Span(stopped_s, stopped_s) if stopped_s else ran)
         if model.world.floating.claimed:
             self.harness.set_floating(model.world.floating)
         held_up = ran.ended_s - ran.began_s > CLOCK_S  # A flow may then have expired between the two runs.
-        if not complaint and explained and explained != got and got[0] not in UNEXPLAINED and not held_up:
+        is_predictable = got[0] not in UNEXPLAINED and not held_up
+        if not complaint and explained and explained != got and is_predictable and explained[0] not in UNFOLLOWED:
             return f"{got[0]}, but explained as {explained[0]}: {explained[1].hex()} instead of {got[1].hex()}"
         return complaint
 
@@ -127,6 +138,8 @@ class Fuzzer:
         inputs = _shrink_inputs(failure.inputs, lambda some: bool(fails(some)))
         if not fails(inputs):
             return failure
+        if self.scenario.splices:  # A changed frame would only have a wrong checksum.
+            return Failure(failure.seed, failure.epoch, fails(inputs), inputs)
         *before, (side, frame) = inputs
         frame = _shrink_frame(frame, lambda smaller: bool(fails([*before, runnable((side, smaller))])))
         inputs = [*before, runnable((side, frame))]

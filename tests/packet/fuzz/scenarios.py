@@ -11,13 +11,15 @@ from random import Random
 
 from gale.core.access.networks import AccessList
 from gale.core.shared_config import FloatingAddress
-from gale.dataplane.settings import DataplaneSettings
+from gale.dataplane.settings import DataplaneSettings, Splicing
 from gale.dataplane.settings import Listener as Setting
+from tests.packet.fuzz.hellos import LONGEST_NAME
 from tests.packet.oracle import Hop, Listener, Node, World, packed
 from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Address, Floating, LeaseState
 from tests.packet.oracle.parse import TCP, UDP
 from tests.packet.oracle.pinned import LEARNING_S
+from tests.packet.oracle.world import Front
 
 SLOTS = 64
 NODES = 11
@@ -33,6 +35,9 @@ PUBLIC_MACS = frozenset({ROUTER_MACS[:6], bytes.fromhex("00005e000133")})
 PRIVATE_MACS = frozenset({OWN_MAC, bytes(6)})
 """The zero address belongs to `lo`, on which test runs of TC programs arrive."""
 PROTOCOLS = {"tcp": TCP, "udp": UDP}
+INTERN_DENIES = ("128.0.0.0/1", "8000::/1")
+START_NS = 1_800_000_000 * 10**9
+"""A scenario with splicing starts at this time of day."""
 
 
 def _listeners() -> tuple[Setting, ...]:
@@ -67,6 +72,44 @@ def _ranges() -> tuple[Setting, ...]:
     )
 
 
+def _spliced() -> tuple[Setting, ...]:
+    """Return a shared port with a service for the rest, one without, and a service with SYN cookies."""
+    shared = [
+        ("shop", 8443, ("shop.example.com", "*.shop.example.com")),
+        ("wild", 9443, ("*.example.com", LONGEST_NAME)),
+        ("mail", 443, ("mail.example.org", "down.example.org")),
+        ("intern", 8443, ("intern.example.org",)),
+        ("rest", 4430, ()),
+    ]
+    named_only = [("second", 8443, ("shop.example.com", "*.org")), ("intern", 8443, ("*.example.com",))]
+    lists = {"intern": AccessList.of((), INTERN_DENIES)}
+    named = (
+        Setting(service, address, 443, "tcp", target, access=lists.get(service), server_names=names)
+        for rows, addresses in ((shared, ("192.0.2.70", "2001:db8::70")), (named_only, ("192.0.2.71",)))
+        for service, target, names in rows
+        for address in addresses
+    )
+    guarded = (
+        Setting("guarded", address, 80, "tcp", 8080, cookies=Splicing.COOKIES_ALWAYS)
+        for address in ("192.0.2.70", "2001:db8::70")
+    )
+    return *named, *guarded
+
+
+def _at_one_destination(entries: Sequence[Setting]) -> Listener:
+    """Return the model's listener for the settings that share an address, a port and a protocol."""
+    first = entries[0]
+    destination = packed(first.address), first.port, PROTOCOLS[first.protocol], first.mode
+    listeners = {
+        entry.server_names: Listener(entry.service, *destination, entry.target_port, entry.tunnel, entry.affinity)
+        for entry in entries
+    }
+    names = {name: listener for names, listener in listeners.items() for name in names}
+    if not names and not first.cookies:
+        return listeners[()]
+    return Front("", *destination, 0, names=names, rest=listeners.get(()))
+
+
 @dataclass(frozen=True)
 class Scenario:
     """A Scenario is a load balancer's configuration. If it is `crowded`, its tables are so small that flows get
@@ -79,19 +122,15 @@ class Scenario:
 
     @cached_property
     def listeners(self) -> tuple[Listener, ...]:
-        return tuple(
-            Listener(
-                entry.service,
-                packed(entry.address),
-                entry.port,
-                PROTOCOLS[entry.protocol],
-                entry.mode,
-                entry.target_port,
-                entry.tunnel,
-                entry.affinity,
-            )
-            for entry in self.settings.listeners
-        )
+        """Return the model's listener for each destination."""
+        sharing: dict[tuple[str, int, str], list[Setting]] = {}
+        for entry in self.settings.listeners:
+            sharing.setdefault(entry.key, []).append(entry)
+        return tuple(map(_at_one_destination, sharing.values()))
+
+    @cached_property
+    def splices(self) -> bool:
+        return any(isinstance(listener, Front) for listener in self.listeners)
 
     def world(self, rng: Random) -> World:
         """Generate a world in which some nodes are missing, and each service's slots belong to a few nodes or to
@@ -101,6 +140,7 @@ class Scenario:
             del present[number]
         world = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
         world.access = self.access
+        world.now_ns = START_NS * self.splices
         world.floating = Floating(
             [
                 Address(tuple(map(packed, address.public)), tuple(map(packed, address.source)))
@@ -113,7 +153,9 @@ class Scenario:
         for service in self.settings.services:
             world.slots[service] = slots(rng)
         # The IPv6 clients of one l4 service have a table of their own, which events leave alone.
-        for service in sorted({to.service for to in world.listeners if to.mode == "l4" and len(to.address) == 16})[:1]:
+        for service in sorted(
+            {to.service for to in world.listeners if to.mode == "l4" and len(to.address) == 16} - {""}
+        )[:1]:
             world.slots[f"{service}/IPv6"] = world.slots[service][::-1]
         return world
 
@@ -159,6 +201,12 @@ def _with_lists() -> Scenario:
     return Scenario(replace(_scenario().settings, listeners=listeners), access=access)
 
 
+def _with_splicing() -> Scenario:
+    """Return a scenario with server names and SYN cookies. It has no UDP, whose flows would expire as time passes."""
+    plain = tuple(entry for entry in _listeners() if (entry.mode, entry.protocol) == ("l4", "tcp"))
+    return replace(_scenario(modes=(), more=plain + _spliced()), access=Access(deny={"intern": INTERN_DENIES}))
+
+
 SCENARIOS = {
     "all": _scenario(),
     "crowded": _scenario(flows=8),
@@ -167,6 +215,7 @@ SCENARIOS = {
     "affinity": _scenario(affinity=("web", "near", "farther")),
     "ranges": _scenario(more=_ranges()),
     "access": _with_lists(),
+    "splicing": _with_splicing(),
     "l2": _scenario(modes=["l2"]),
     "l3": _scenario(modes=["l3"]),
     "l4": _scenario(modes=["l4"]),
@@ -207,7 +256,8 @@ def nodes() -> dict[int, Node]:
 Change = tuple[str, str | int]
 """A Change says what an event has changed.
 
-It is ("slots", service), ("node", number), ("floating", 0), or ("seconds", count) if only time has passed.
+It is ("slots", service), ("node", number), ("floating", 0), ("seconds", count) if only time has passed, or
+("clock", 0) if a clock that stands still has been advanced.
 """
 
 
@@ -216,6 +266,9 @@ def event(rng: Random, now: World) -> Change:
 
     Slots or floating addresses may move, time may pass, a node may go or come, or its number may go to another node.
     """
+    if now.now_ns and rng.random() < 0.85:
+        now.now_ns += rng.choice((60, 60, 120, 120, 120, 120, 600, 600, 1200, 10_020, 35_000)) * 10**6
+        return "clock", 0
     if now.floating.addresses and rng.random() < 0.5:
         for address in now.floating.addresses:
             address.state = rng.choice(list(LeaseState))

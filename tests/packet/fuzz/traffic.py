@@ -28,7 +28,7 @@ DIALOGUES = 12
 EVENTS = 0.994
 """This is the probability that an input is a frame. Otherwise it is an event that changes the world."""
 PUSH = 0x08
-_TAGS = (b"", b"", b"", b"\x81\x00\x00\x05", b"\x88\xa8\x00\x05\x81\x00\x00\x06")
+TAGS = (b"", b"", b"", b"\x81\x00\x00\x05", b"\x88\xa8\x00\x05\x81\x00\x00\x06")
 _ERRORS = {4: ((3, 1, 0), (3, 3, 0), (3, 4, 1300), (11, 0, 0), (12, 0, 0)), 16: ((1, 4, 0), (2, 0, 1280), (3, 0, 0))}
 """These are the type, code and next word of ICMP errors, by the length of the addresses."""
 
@@ -80,7 +80,7 @@ class Traffic:
         address = rng.choice(self._model.world.floating.addresses)
         asked = rng.choice(address.public + address.sources)
         asker = rng.choice((rng.randbytes(len(asked)), rng.randbytes(len(asked)), bytes(len(asked)), asked))
-        side, tags, asks = rng.choice((PUBLIC, PRIVATE)), rng.choice(_TAGS), rng.random() < 0.8
+        side, tags, asks = rng.choice((PUBLIC, PRIVATE)), rng.choice(TAGS), rng.random() < 0.8
         macs = rng.choice((b"\xff" * 6, ROUTER_MACS[:6], OWN_MAC)) + ROUTER_MACS[6:]
         if len(asked) == 4:
             message = (REQUEST if asks else REPLY) + rng.randbytes(6) + asker + bytes(6) + asked
@@ -113,7 +113,7 @@ class Traffic:
         client = rng.randbytes(size) if rng.random() < 0.8 else bytes(size - 1) + b"\x07"
         here = client, rng.choice((40000, 40001, 1, 65535, rng.randrange(1, 65536)))
         there = listener.address, listener.port
-        tags = rng.choice(_TAGS)
+        tags = rng.choice(TAGS)
         self._queue_new_fragments(here, there, listener, tags)
         packets = self._tcp(here, there) if listener.protocol == TCP else self._udp(here, there)
         packets += self._errors(here, there, listener)

@@ -2,10 +2,12 @@
 
 import re
 from collections.abc import Mapping
+from typing import TypeVar
 
 LIMIT = 16384
 """A name must end within this many bytes of the start of the connection."""
 
+_Owner = TypeVar("_Owner")
 _HOST_NAME = re.compile(rb"([a-z0-9_-]+(\.[a-z0-9_-]+)*)\.?")
 _UNFINISHED_HOST_NAME = re.compile(rb"([a-z0-9_-]+\.)*[a-z0-9_-]*")
 
@@ -89,7 +91,7 @@ def _only_name(message: _Message, start: int, end: int) -> str:
     return match[1].decode() if match and len(match[1]) <= 253 else ""
 
 
-def best_match(name: str, owners: Mapping[str, int]) -> int | None:
+def best_match(name: str, owners: Mapping[str, _Owner]) -> _Owner | None:
     """Return the owner of the name itself, or else that of the longest wildcard that covers it."""
     labels = name.split(".")
     patterns = [name, *(".".join(["*", *labels[count:]]) for count in range(1, len(labels)))]

@@ -9,6 +9,8 @@ from tests.packet.oracle.world import Listener
 NUMBERS, NEAR = 1 << 32, 1 << 16
 ENDED_S = 0.5
 """A flow that has ended is kept for this long, for packets that are still in flight."""
+HALF_OPEN_S = 60
+"""A TCP flow whose handshake has not been completed may be dropped after this time."""
 CLOCK_S = 0.02
 """This is the tolerance between the test's clock and the kernel's, which counts in jiffies."""
 
@@ -62,6 +64,7 @@ class Flow:
     return_routes: list[tuple[bytes, bytes]] = field(default_factory=list)
     client_fin: bool = False
     node_fin: bool = False
+    opened_s: float = 0
     ended_s: float | None = None
     answered: bool = False
     isn: int = 0  # The client has to acknowledge this number.
@@ -159,6 +162,8 @@ class Flows:
 
     def may_have_expired(self, flow: Flow, ran: Span) -> bool:
         """Return whether the program may have dropped a flow. In a crowded table, any flow may have been evicted."""
+        if not flow.established and ran.ended_s - flow.opened_s >= HALF_OPEN_S - CLOCK_S:
+            return True
         return self.crowded or (flow.ended_s is not None and ran.ended_s - flow.ended_s >= ENDED_S - CLOCK_S)
 
     def open(self, flow: Flow, ran: Span) -> str:
@@ -169,6 +174,7 @@ class Flows:
         if holder and holder.key != flow.key and not self.may_have_expired(holder, ran):
             return f"source port {flow.source_port} belongs to another flow of that node"
         self.opened += 1
+        flow.opened_s = ran.began_s
         if flow.source_port != flow.client_port:
             wanted = self.by_node_tuple.get((*flow.node_tuple[:-1], flow.client_port))
             self.moved += wanted is None

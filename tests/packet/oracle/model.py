@@ -151,7 +151,7 @@ class Model:
                 self.numbers.pop(_fragment_key(packet), None)
             return refusal, frame
         if listener.mode == "l4":
-            return self._with_fragment_id(frame, packet, self._translate_in(frame, packet, listener, got, ran), got)
+            return self._nat(frame, packet, listener, got, ran)
         if packet.fragment == FIRST:
             self.numbers.pop(_fragment_key(packet), None)
         return self._dsr(frame, packet, listener, packet.source, packet.source_port, got, ("bridged", "tunnelled"))
@@ -304,14 +304,17 @@ class Model:
             return build.check_too_big_error(frame, packet, got[1], mtu) or got
         return "too_big_quiet", frame
 
-    def _translate_in(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
+    def _nat(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
         """Return the expected result for a client's packet in l4."""
+        return self._with_fragment_id(frame, packet, self._translate_in(frame, packet, listener, got, ran), got)
+
+    def _translate_in(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
         if not packet.ttl:
             return "ttl_expired", frame
         opens = packet.protocol == UDP or packet.flags & (SYN | ACK | FIN | RST) == SYN
         opens = opens and packet.fragment != LATER
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
-        if flow and (back := _return_route(frame, packet)) not in flow.return_routes:
+        if flow and (back := return_route(frame, packet)) not in flow.return_routes:
             flow.return_routes.append(back)
         if flow and self._is_left_to_holder(flow, opens, got):
             del self.flows.by_key[flow.key]
@@ -386,7 +389,7 @@ class Model:
         at = 14 + len(hop.tags) + packet.transport - packet.at
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
-        flow.return_routes.append(_return_route(frame, packet))
+        flow.return_routes.append(return_route(frame, packet))
         if verdict == "derived":
             flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
             flow.numbers = (packet.sequence, flow.isn) if flow.isn else (0, 0)
@@ -417,8 +420,14 @@ class Model:
         if listener.mode != "l4":
             client = inner.destination, inner.destination_port
             return self._dsr(frame, packet, listener, *client, got, ERRORS)
+        return self._error_to_node(frame, packet, inner, listener, got, ran)
+
+    def _error_to_node(
+        self, frame: bytes, packet: Packet, inner: Packet, listener: Listener, got: Result, ran: Span
+    ) -> Result | str:
+        """Return the expected result for such an error in l4. `inner` is the packet that it quotes."""
         flow = self.flows.by_key.get((inner.destination, inner.destination_port, listener))
-        if flow and (back := _return_route(frame, packet)) not in flow.return_routes:
+        if flow and (back := return_route(frame, packet)) not in flow.return_routes:
             flow.return_routes.append(back)
         if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] == "unrelated_error"):
             return "unrelated_error", frame
@@ -466,6 +475,10 @@ class Model:
         )
         if flow is None or (may_be_gone and got[0] == unexpected):
             return unexpected, frame
+        return self._reply(frame, packet, flow, got, ran)
+
+    def _reply(self, frame: bytes, packet: Packet, flow: Flow, got: Result, ran: Span) -> Result | str:
+        """Return the expected result for a node's packet that has a flow."""
         if packet.ttl <= 1:
             return "ttl_expired", frame
         segment, verdict = Segment.of(frame, packet), "returned"
@@ -481,6 +494,9 @@ class Model:
             self.flows.forget(flow)
             frame = as_unexpected_ack(frame, packet)
         flow.track(segment, False, ran)
+        return self._send_to_client(frame, packet, flow, verdict, got)
+
+    def _send_to_client(self, frame: bytes, packet: Packet, flow: Flow, verdict: str, got: Result) -> Result | str:
         listener = flow.listener
         self._count(listener, flow.node, packet, False)
         results = [
@@ -520,6 +536,11 @@ class Model:
         flow, may_be_gone = self.flows.answered(node_tuple, ran)
         if flow is None or (may_be_gone and got[0] == "not_a_reply"):
             return "not_a_reply", frame
+        return self._error_to_client(frame, packet, inner, flow, got, ran)
+
+    def _error_to_client(
+        self, frame: bytes, packet: Packet, inner: Packet, flow: Flow, got: Result, ran: Span
+    ) -> Result | str:
         if packet.ttl <= 1:
             return "ttl_expired", frame
         if self.retries.follows(flow, frame, packet):
@@ -549,7 +570,7 @@ def _may_fragment(frame: bytes, packet: Packet, hop: Hop) -> bool:
     return hop.by_tc and plain and not frame[packet.at + 6] & 0x40
 
 
-def _return_route(frame: bytes, packet: Packet) -> tuple[bytes, bytes]:
+def return_route(frame: bytes, packet: Packet) -> tuple[bytes, bytes]:
     """Return the MAC addresses and tags for replies to a frame. The inner of two tags is a C-tag (IEEE 802.1ad)."""
     tags = packet.tags
     return frame[6:12] + frame[:6], tags if len(tags) < 8 else tags[:4] + b"\x81\x00" + tags[6:]

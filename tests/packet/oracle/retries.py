@@ -40,10 +40,8 @@ class Retries:
             if packet.flags != RST | ACK or packet.sequence or not (unanswered or flow.closing):
                 return False
             self._ejected.add((flow.node, node.generation, flow.listener.target_port, len(flow.client)))
-        else:
-            kind, code = frame[packet.transport : packet.transport + 2]
-            if not unanswered or not (kind == 1 if packet.version == 6 else kind == 3 and code != 4):
-                return False
+        elif not unanswered or not is_unreachable(frame, packet):
+            return False
         self._suspects |= {flow.node, next(self._draws(flow.key))}
         tried = [*self._tried.get(flow.key, []), flow.node]
         if len(tried) > RETRIES or not self._first(flow.key, tried):
@@ -71,6 +69,12 @@ class Retries:
         for _ in range(DRAWS):
             value = (value * 1664525 + 1013904223) % (1 << 32)
             yield owners[(value >> 16) % len(owners)]
+
+
+def is_unreachable(frame: bytes, packet: Packet) -> bool:
+    """Return whether an ICMP error says "destination unreachable", for another reason than the packet's size."""
+    kind, code = frame[packet.transport : packet.transport + 2]
+    return kind == 1 if packet.version == 6 else kind == 3 and code != 4
 
 
 def as_unexpected_ack(frame: bytes, packet: Packet) -> bytes:

@@ -8,7 +8,7 @@ _SEED = 0x9E3779B97F4A7C15
 _HALF = 64
 
 
-def _splitmix(x: int) -> int:
+def splitmix(x: int) -> int:
     """Apply the finaliser of Steele, Lea and Flood's SplitMix64."""
     x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _MASK
@@ -21,16 +21,16 @@ def flow_hash(client: bytes, client_port: int, address: bytes, port: int, protoc
     ports = protocol << 32 | client_port << 16 | port
     who, where = int.from_bytes(client, "big"), int.from_bytes(address, "big")
     if len(client) == 4:
-        return _splitmix(_splitmix(_SEED ^ (who << 32 | where)) ^ ports)
+        return splitmix(splitmix(_SEED ^ (who << 32 | where)) ^ ports)
     folded = ((where >> _HALF) * _SEED + (where & _MASK)) & _MASK
-    return _splitmix(_splitmix(_splitmix(_SEED ^ who >> _HALF) ^ (who & _MASK) ^ folded) ^ ports)
+    return splitmix(splitmix(splitmix(_SEED ^ who >> _HALF) ^ (who & _MASK) ^ folded) ^ ports)
 
 
 @lru_cache(maxsize=1 << 16)
 def client_hash(client: bytes) -> int:
     """Return the hash for client affinity. An IPv4 address is hashed in its IPv4-mapped form (RFC 4291, 2.5.5.2)."""
     who = int.from_bytes(client if len(client) == 16 else bytes(10) + b"\xff\xff" + client, "big")
-    return _splitmix(_splitmix(_SEED ^ who >> _HALF) ^ (who & _MASK))
+    return splitmix(splitmix(_SEED ^ who >> _HALF) ^ (who & _MASK))
 
 
 def slot(client: str, client_port: int, address: str, port: int, slots: int, protocol: int = 6) -> int:

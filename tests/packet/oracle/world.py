@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from ipaddress import ip_address
 
 from tests.packet.oracle.access import Access
@@ -25,6 +26,22 @@ class Listener:
     tunnel: int = 4
     affinity: bool = False
     """If this is true, all connections of a client reach one node."""
+
+
+@dataclass(frozen=True, eq=False)
+class Front(Listener):
+    """A Front is a destination at which gale answers handshakes itself. It has no service and no flows of its own.
+
+    `names` has the listener for each server name or wildcard, and `rest` gets all other connections. With
+    `syn_cookies = "always"`, there is only the latter.
+    """
+
+    names: Mapping[str, Listener] = field(default_factory=dict)
+    rest: Listener | None = None
+
+    @cached_property
+    def listeners(self) -> tuple[Listener, ...]:
+        return tuple(dict.fromkeys(filter(None, (*self.names.values(), self.rest))))
 
 
 @dataclass(frozen=True)
@@ -79,6 +96,9 @@ class World:
     floating: Floating = field(default_factory=Floating)
     moves: SlotMoves = field(default_factory=SlotMoves)
     access: Access = field(default_factory=Access)
+    cookie_key: bytes = bytes(16)
+    now_ns: int = 0
+    """If this is not 0, the programs' clocks stand still at this time of day, and only events advance them."""
     _last: dict[int, Node] = field(default_factory=dict)
 
     def set_node(self, number: int, node: Node) -> None:
