@@ -81,7 +81,7 @@ static __always_inline void abandon(struct return_path *path, __u64 word) {
  */
 long retry_silent(struct packet_meta *meta) {
     struct flow_match match;
-    __u64 word;
+    __u64 word = 0; /* Without a value, LLVM may copy an unset register, which the verifier rejects. */
 
     if (!meta || !find_flow(&meta->source, meta->source_port, meta->listener, &match))
         return false;
