@@ -25,7 +25,7 @@ from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
 from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import SlotPages
+from gale.dataplane.slot_pages import IPV6_TABLES, SlotPages
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
 from tests.packet.oracle.build import flow_label
@@ -199,6 +199,7 @@ class DsrBalancer:
         index = SlotPages(self.maps).add(FlaggedSlotTable.of(struct.pack(f"={SLOTS}H", *numbers)))
         for service in range(len(self.settings.services)):
             self.maps["active"].update(service, index)
+            self.maps["active"].update(IPV6_TABLES + service, index)
 
     def traffic(self, method: Method) -> dict[str, int]:
         """Return the traffic counters of a method's service that are not zero."""
