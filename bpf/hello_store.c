@@ -253,15 +253,17 @@ static __always_inline __u64 bounded_size(__u64 size, const __u64 most) {
     return size + 1;
 }
 
+static __always_inline struct splice_work *current_work(void); /* tcp_options.c defines this. */
+
 /* Add the next part of a range to its sum, and remove that part from the range. Return true if there is more to do. */
 long sum_frame_part(struct call call) {
     struct frame_range *range = call.values;
-    __u32 zero = 0;
-    struct summed_part *part = summed_parts.lookup(&zero);
+    struct splice_work *work = current_work();
 
-    if (!range || !part)
+    if (!range || !work)
         return false;
 
+    struct summed_part *part = &work->summed;
     __u64 size = bounded_size(range->size, SUMMED_PART);
 
     if (frame_load(call.ctx, range->offset, part->bytes, size))

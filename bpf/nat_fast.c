@@ -328,16 +328,15 @@ long search_other_ways(struct flow_search *search) {
 }
 
 /* splice_fast.c defines these two. */
-static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *front,
-                                               const int version);
-static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct packet *packet, __u16 listener, __u32 index,
+static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet *packet, const int version);
+static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct packet *packet, __u32 index,
                                                  const int version);
 
 /* Forward an l4 packet on the fast path. Return UNDECIDED to leave it to the full path. */
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
-    if (SPLICING && unlikely(listener->splicing & READS_NAMES))
-        return front_fast(ctx, packet, listener, version);
+    if (unlikely(listener->splicing & READS_NAMES) && SPLICING)
+        return front_fast(ctx, packet, version);
 
     const union address *client = &packet->source;
     __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;
@@ -358,10 +357,12 @@ static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *
         if (!read_flow(index, client, packet->source_port, packet->listener, &match))
             return UNDECIDED;
     }
-    if (unlikely(match.word & ENDED))
-        return UNDECIDED;
-    if (SPLICING && unlikely(match.word & SPLICED))
-        return spliced_fast(ctx, packet, packet->listener, index, version);
+    if (unlikely(match.word & (ENDED | SPLICED))) {
+        if (match.word & ENDED)
+            return UNDECIDED;
+        if (SPLICING && packet->protocol == IPPROTO_TCP)
+            return spliced_fast(ctx, packet, index, version);
+    }
     if (unlikely(!needs_no_update(packet, match.word, bpf_jiffies64())))
         return open_or_track(ctx, packet, listener, index, true, version);
 

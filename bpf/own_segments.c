@@ -223,12 +223,12 @@ _Static_assert(60 + OWN_DATA_MAX <= OWN_SEGMENT_PARTS * SUMMED_PART, "the whole 
 /* This is sum_frame_part() for TC. */
 long sum_packet_part(struct call call) {
     struct frame_range *range = call.values;
-    __u32 zero = 0;
-    struct summed_part *part = summed_parts.lookup(&zero);
+    struct splice_work *work = current_work();
 
-    if (!range || !part)
+    if (!range || !work)
         return false;
 
+    struct summed_part *part = &work->summed;
     __u64 size = bounded_size(range->size, SUMMED_PART);
 
     if (bpf_skb_load_bytes(call.ctx, range->offset, part->bytes, size))

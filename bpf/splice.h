@@ -33,6 +33,19 @@ struct splice {
 };
 _Static_assert(sizeof(struct splice) == 16, "load balancers exchange it in this size");
 
+/* This is a copy of what a client's segments need from a struct splice, at the flow's index in `flows`. */
+struct cached_splice {
+    /* The copy belongs to the flow only while this equals the result of cache_tag(). */
+    union {
+        __u64 tag;
+        struct {
+            __u32 node_and_port;
+            __u16 front, version;
+        };
+    };
+    __u32 seq_delta, stamp_delta;
+};
+
 /* This is what gale must remember about a client until its node has taken over. It is part of a struct hello. */
 struct opening {
     __u64 answered;     /* This is 1 once a node has sent its SYN/ACK. It is accessed atomically. */

@@ -127,6 +127,31 @@ static __always_inline void note_flow(struct splice_work *work, const struct ret
     work->cookie = splice ? splice->cookie : 0;
 }
 
+/* Return the entry of `cached_splices` for an index of `flows`. */
+static __always_inline struct cached_splice *cached_splice_at(__u32 index) {
+    index &= SPLICES - 1;
+    return cached_splices.lookup(&index);
+}
+
+/* Return the tag of a flow whose client's packets arrive at the listener `front`. `word` is the flow's state word. */
+static __always_inline __u64 cache_tag(const struct flow *flow, __u64 word, __u16 front) {
+    return (word & (SPLICED | VERSION_MASK)) | (__u64)front << 32 | *(const __u32 *)&flow->node;
+}
+
+/* Let the fast path handle the flow that the scratch space describes, unless its windows need translation. */
+static __always_inline void cache_splice(const struct splice_work *work, const struct flow_match *match, __u32 index) {
+    __u32 splice_index = work->index;
+    const struct splice *splice = splices.lookup(&splice_index);
+    struct cached_splice *cached = cached_splice_at(index);
+    __u64 tag = cache_tag(match->entry, match->word, work->front);
+
+    if (!splice || !cached || splice->client_scale || !(match->word & SPLICED))
+        return;
+    cached->seq_delta = splice->seq_delta;
+    cached->stamp_delta = splice->stamp_delta;
+    __sync_lock_test_and_set(&cached->tag, tag);
+}
+
 /* Describe the flow that `meta->listener` has for a client's packet in the scratch space. Return false if it has none.
  */
 long describe_client_flow(struct packet_meta *meta) {
@@ -134,7 +159,13 @@ long describe_client_flow(struct packet_meta *meta) {
     struct flow_match match;
     __u64 word;
 
-    if (!meta || !work || !find_flow(&meta->source, meta->source_port, meta->listener, &match))
+    if (!meta || !work)
+        return false;
+
+    __u32 index = search_set(first_index(&meta->source, meta->source_port, meta->listener), 0, &meta->source,
+                             meta->source_port, meta->listener);
+
+    if (!read_flow(index, &meta->source, meta->source_port, meta->listener, &match))
         return false;
     work->owner = meta->listener;
 
@@ -146,6 +177,8 @@ long describe_client_flow(struct packet_meta *meta) {
 
     if (path)
         note_flow(work, path, index_of_path(path), word);
+    if (!DRY_RUN && work->state == SPLICE_OPEN)
+        cache_splice(work, &match, index);
     return true;
 }
 

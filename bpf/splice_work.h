@@ -4,6 +4,7 @@
  * map, because the stack has no room for it.
  */
 #pragma once
+#include "hello.h"
 #include "load_constants.h"
 #include "packet.h"
 
@@ -75,6 +76,7 @@ struct splice_work {
     struct own_segment own;
     struct own_headers headers;
     struct tcp_options options;
+    struct summed_part summed;
 };
 
 /* This counts how often a segment has come that may carry a cookie, but cannot prove it (splice_cookies.c). */

@@ -105,7 +105,7 @@ def programs(bpf: None) -> SplicingBalancer:
 
 @pytest.fixture
 def lb(programs: SplicingBalancer, own_namespace: str) -> Iterator[SplicingBalancer]:
-    for name in ("server_names", "logged_flows", "finished", "uplink", "turns", "handshake_counters"):
+    for name in ("server_names", "logged_flows", "finished", "uplink", "turns", "cached_splices"):
         programs.table(name).clear()
     with programs.table("hellos").mmap() as memory:
         for start in range(0, len(memory) - 8, programs.table("hellos").stride):

@@ -72,6 +72,7 @@ _SIZES = {
     "returns": "RETURN_ENTRIES",
     "sequences": "RETURN_ENTRIES",
     "splices": "SPLICES",
+    "cached_splices": "SPLICES",
     "strays": "PINNED_CONNECTIONS",
     "logged_flows": "LOGGED_FLOWS",
     "finished": "FINISHED_RECORDS",
