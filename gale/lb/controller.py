@@ -180,14 +180,17 @@ class Controller:
 
     def _idle_ms(self, now_ms: int) -> float:
         """Return how long all parts can wait for the next step. There is no rest while anything is wrong."""
+        idle_ms = self.health.detector.until_overdue_ms(now_ms)
+        for feature in self.features:
+            if (idle_ms := min(idle_ms, feature.idle_ms(now_ms))) <= 0:
+                return 0
         state = self.state
         is_steady = self.consensus.ready and self.reconciler.is_steady and self._proposer.idle
         if not is_steady or any(self.conditions) or self.health.needs_attention(state):
             return 0
         if self.leads and is_timed_proposal_due(state, self.clock.wall_ms() + REST_MAX_MS):
             return 0
-        waits_ms = [feature.idle_ms(now_ms) for feature in self.features]
-        return min([self.health.detector.until_overdue_ms(now_ms), *waits_ms])
+        return idle_ms
 
     def step(self) -> None:
         """Write the committed state to the kernel, step each feature, and start the next proposal."""

@@ -314,7 +314,7 @@ class RaftConsensus:
     def _idle_ms(self, now_ms: int) -> float:
         """Return how long the next tick can wait. Heartbeats, leases and a failing disk allow no rest."""
         has_work = self._deadlines or self._failing or self._recovery.disk or self.state.floating
-        return math.inf if self._replica.is_idle and not has_work else 0
+        return 0 if has_work or not self._replica.is_idle else math.inf
 
     def _tick_soon(self) -> None:
         """Tick once in the next turn of the event loop, however many messages arrive in this one."""
@@ -347,7 +347,8 @@ class RaftConsensus:
         if self.state is not self._last_state:  # States are immutable, so a new object means a commit.
             self._last_state = self.state
             self._changed()
-        self._announce_status()
+        if not self.state.floating:  # With floating addresses the controller never rests, so it needs no notice.
+            self._announce_status()
 
     def _announce_status(self) -> None:
         """Call `status_changed` if anything that the controller acts on has changed. This is cheaper than `status`."""
