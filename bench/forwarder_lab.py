@@ -53,16 +53,18 @@ class ForwarderLab:
     def bulk_port(self, mode: str) -> int:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
-    def tune_links(self, nice: int = 0) -> None:
+    def tune_links(self, nice: int = 0, realtime: bool = False) -> None:
         """Configure the forwarder's links as `forwarder_lab` describes. Repeat it after attaching or detaching a
-        program.
+        program. With `realtime`, their receive work preempts every process at once, as a card's interrupts would.
         """
         # The client's frames have complete checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
         _run(namespace_command(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
         for interface in ("public", "private"):
-            _pin_receive_work(self.forwarder.namespace, interface, FORWARDER_CORE, nice)
-            _pin_receive_work(self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", LOAD_CORE, nice)
+            _pin_receive_work(self.forwarder.namespace, interface, FORWARDER_CORE, nice, realtime)
+            _pin_receive_work(
+                self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", LOAD_CORE, nice, realtime
+            )
 
     def pin(self, name: str = FORWARDER) -> None:
         """Pin the programs of a load balancer to the forwarder's core."""
@@ -146,7 +148,7 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
         time.sleep(0.02)
 
 
-def _pin_receive_work(namespace: str, interface: str, core: int, nice: int) -> None:
+def _pin_receive_work(namespace: str, interface: str, core: int, nice: int, realtime: bool) -> None:
     """Make one core process everything that an interface receives. Raises HostError if the kernel cannot do that."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
@@ -162,6 +164,8 @@ def _pin_receive_work(namespace: str, interface: str, core: int, nice: int) -> N
     for pid in threads:
         os.sched_setaffinity(pid, {core})
         os.setpriority(os.PRIO_PROCESS, pid, nice)
+        if realtime:
+            os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(1))
 
 
 def _napi_threads(interface: str) -> set[int]:

@@ -71,6 +71,7 @@ def connection_rows(testbed: ForwarderLab, effort: Effort) -> Iterator[tuple[str
 
     def measure(contestant: str) -> None:
         port, turn = ports[contestant], sum(map(len, taken_us.values()))
+        handshake_lab.real_connection_us(testbed, port, 0.5)  # Both programs still have work to do after their start.
         taken_us["Linux sockets", contestant].append(handshake_lab.real_connection_us(testbed, port, 1))
         taken_us["minimal endpoints", contestant].append(handshake_lab.minimal_connection_us(testbed, port, turn))
 
@@ -99,8 +100,12 @@ def flood_rows(testbed: ForwarderLab, effort: Effort) -> tuple[Table, Table]:
         largest[HAPROXY] = handshake_lab.served_in_largest_flood(testbed, HAPROXY, effort.flood_s)
     floods = Table()
     for contestant in FLOODED_PORTS:
-        served, rate = largest[contestant]
-        row: Row = {"forged SYNs/s": round(rate), "served at the first try, %": round(served, 1)}
+        served, rate, lost = largest[contestant]
+        row: Row = {
+            "forged SYNs/s": round(rate),
+            "frames lost by the link": lost,
+            "served at the first try, %": round(served, 1),
+        }
         if contestant not in ("off", HAPROXY):
             row |= {"aim": "all", "result": "met" if served == 100 else MISSED}
         floods[f'syn_cookies = "{contestant}"' if contestant in handshake_lab.SETTINGS else contestant] = row

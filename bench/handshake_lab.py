@@ -1,5 +1,6 @@
 """Measures new connections whose handshake gale answers, in the lab of bench/forwarder_lab.py."""
 
+import json
 import os
 import signal
 import socket
@@ -36,6 +37,7 @@ LOSS = 10  # This percentage of frames is lost in each direction between the cli
 MILD_FLOOD = 2_000  # Each service gets this many forged SYNs per second.
 CROWD = 1_500  # This many clients come to each service within one second.
 READY_WITHIN_S = 30
+RING = 4_096  # A network card's receive ring holds this many frames.
 
 
 def add_services(testbed: ForwarderLab) -> None:
@@ -136,7 +138,7 @@ def flood(testbed: ForwarderLab, ports: Iterable[int], rate: float = float("inf"
     command = [sys.executable, "-m", "bench.syn_sender", "--interface", "public", "--mac", mac, "--rate", str(rate)]
     command += ["--host", testbed.address, "--ports", *map(str, ports)]
     # Like interrupts, the links must preempt the sender, because their queues hold only 256 frames.
-    testbed.tune_links(nice=-20)
+    testbed.tune_links(realtime=True)
     sent: list[float] = []
     with subprocess.Popen(
         testbed.lab.command(testbed.client.name, command), stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
@@ -155,13 +157,34 @@ def set_node_cookies(testbed: ForwarderLab, on: bool) -> None:
         testbed.run(node.name, ["sysctl", "-qw", f"net.ipv4.tcp_syncookies={on:d}"])
 
 
-def served_in_largest_flood(testbed: ForwarderLab, contestant: str, seconds: int) -> tuple[float, float]:
-    """Return the percentage of clients served at the first try, and the SYNs per second. Both begin at once."""
+def _on_switch(testbed: ForwarderLab, *command: str) -> str:
+    return subprocess.check_output(["ip", "netns", "exec", testbed.lab.topology.switch_namespace, *command], text=True)
+
+
+def _lost_on_public_link(testbed: ForwarderLab) -> int:
+    """Return how many frames the forwarder's public link has dropped in both directions, because a queue was full."""
+    port = f"{FORWARDER}-pub"
+    ends = (
+        _on_switch(testbed, "ip", "-j", "-s", "link", "show", port),
+        testbed.run(FORWARDER, ["ip", "-j", "-s", "link", "show", "public"]),
+    )
+    (queue,) = json.loads(_on_switch(testbed, "tc", "-j", "-s", "qdisc", "show", "dev", port, "root"))
+    return int(queue["drops"] + sum(json.loads(end)[0]["stats64"]["tx"]["dropped"] for end in ends))
+
+
+def served_in_largest_flood(testbed: ForwarderLab, contestant: str, seconds: int) -> tuple[float, float, int]:
+    """Return the percentage of clients served at the first try, the SYNs per second, and the frames that the link lost.
+
+    The clients and the flood begin at once. A veth holds only 256 frames, and a virtual processor may take longer to
+    wake up than those take to arrive. So the link gets a queue of the size that a network card has.
+    """
     port = FLOODED_PORTS[contestant]
     set_node_cookies(testbed, on=False)
+    _on_switch(testbed, "tc", "qdisc", "replace", "dev", f"{FORWARDER}-pub", "root", "pfifo", "limit", str(RING))
+    lost_before = _lost_on_public_link(testbed)
     with closing(HonestClients(testbed, {port: False})) as clients, flood(testbed, [port]) as sent:
         served = clients.run([port], CLIENTS_PER_S * seconds, seconds, FIRST_TRY_S)
-    return served[port], sent[0]
+    return served[port], sent[0], _lost_on_public_link(testbed) - lost_before
 
 
 def served_by_setting(testbed: ForwarderLab, seconds: int) -> Iterator[tuple[str, Mapping[str, float]]]:
