@@ -36,7 +36,9 @@ MEASURED_S = {True: 10.0, False: 60.0}  # A full run includes the work that is d
 WITHIN_S = 180.0
 SINGLE = LabOptions(load_balancers=3, members=1, nodes=2, agentless=True, one_arm=True)
 """This lab only provides three machines and two servers. The benchmark starts the contestants itself."""
-CLUSTER = LabOptions(nodes=2, agentless=True, floating=True, checks_timeout=f"{HealthPolicy().checks_timeout_ms}ms")
+CLUSTER = LabOptions(
+    nodes=2, agentless=True, floating=True, checks_timeout=f"{HealthPolicy().checks_timeout_ms}ms", hook=""
+)
 
 Rows = dict[str, dict[str, float]]
 

@@ -57,7 +57,7 @@ def wait_routing(lab: Lab, count: int, within_s: float) -> float:
 
 def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
     """Start a new gale-lb from a source tree, add the nodes with a reload, and measure how they join."""
-    options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True)
+    options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s", agentless=True, hook="")
     with large_lab(options, disk, prefix) as lab, services(lab), lab.store.log("joining").open("w") as log:
         config = lab.store.config("lb-0")
         processes.end([lab.running("lb-0")["lb"]], STARTS_WITHIN_S)

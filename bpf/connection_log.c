@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file keeps one record for each l4 connection of a listener with the option LOGGED. Only the full path calls it,
- * so the fast paths leave all packets of those listeners alone.
+ * This file keeps one record for each l4 connection of a listener with the option LOGGED. Only the full path and
+ * tc_forwarding.c call it, so the fast paths leave all packets of those listeners alone.
  *
  * A record is created in `logged_flows` when the client completes the TCP handshake, so spoofed SYNs leave none, or
  * when a datagram opens a flow. Packets then only add their bytes and note who closes first. gale-lb regularly runs
@@ -260,18 +260,17 @@ long describe_logged_flow(struct log_step *step) {
     return true;
 }
 
-/* Log a client's packet. TCP calls this before the packet has updated its flow, and UDP after it has found or opened
- * one. */
-long log_client_packet(struct call call) {
-    struct xdp_md *ctx = call.ctx;
-    struct packet_meta *meta = call.values;
-
+/*
+ * Log a client's packet. TCP calls this before the packet has updated its flow, and UDP after it has found or opened
+ * one.
+ */
+static __always_inline long log_client_frame(const struct packet_meta *meta, void *frame, const void *end) {
     if (!meta)
         return 0;
 
     struct log_step step = {.key = {meta->source, meta->source_port, meta->listener}, .direction = IN};
 
-    if (!describe_packet(&step, meta, FRAME(ctx), FRAME_END(ctx)) || !CALL(describe_logged_flow, &step))
+    if (!describe_packet(&step, meta, frame, end) || !CALL(describe_logged_flow, &step))
         return 0;
     if (meta->protocol == IPPROTO_UDP)
         step.opens = meta->verdict == OPENED;
@@ -281,6 +280,13 @@ long log_client_packet(struct call call) {
                      step.acknowledged - bpf_ntohl(step.isn) < NODE_FIRST_FLIGHT;
     log_packet(&step, may_resume(meta, step.word));
     return 0;
+}
+
+/* This is log_client_frame() as a global function for XDP. */
+long log_client_packet(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+
+    return log_client_frame(call.values, FRAME(ctx), FRAME_END(ctx));
 }
 
 /* Log a node's packet, if it belongs to a flow that is logged. */

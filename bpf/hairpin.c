@@ -11,6 +11,8 @@
  *     client <- entrance <- near end <- private side <- node
  *     public side -> handover.c -> lo -> server -> lo -> far end, private side
  *
+ * In the middle of a flow, a client's packets skip the pair, and go from the entrance to the node (tc_forwarding.c).
+ *
  * An entrance is an interface on which such clients arrive. Their frames get the entrance's number as their source MAC
  * address, and the flow stores that as its return route, like any other MAC address.
  *
@@ -236,7 +238,7 @@ static __always_inline __u64 udp_request_key(const union address *client, __be16
     return flow_hash(client, port, listener);
 }
 
-/* Redirect a client's packet into the hairpin, or to the holder if its address is held elsewhere. */
+/* Send a client's packet to its node, into the hairpin, or to the holder if its address is held elsewhere. */
 static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta *meta, __u16 entrance) {
     const struct listener *listener = listener_at(meta->listener);
     bool local = entrance == THIS_MACHINE;
@@ -270,7 +272,12 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
             return redirect_to_holder(skb, *public, PUBLIC_SIDE);
     }
 #endif
-    return set_hairpin_macs(skb, FOR_PUBLIC_SIDE, entrance) ? bpf_redirect(HAIRPIN->near, 0) : TC_ACT_SHOT;
+    if (!set_hairpin_macs(skb, FOR_PUBLIC_SIDE, entrance))
+        return TC_ACT_SHOT;
+
+    enum verdict verdict = nat_in_tc(skb, meta);
+
+    return verdict == UNDECIDED ? bpf_redirect(HAIRPIN->near, 0) : finish_tc(verdict);
 }
 
 /*

@@ -16,6 +16,12 @@ struct hairpin {
     __u32 shares_port; /* This is 1 if a local server has the same address and port as a listener. */
 };
 
+/* This describes the veth pair of public_tc.c, which is a different one. */
+struct detour {
+    __u32 near; /* This is the ifindex of the end that frames are sent into. */
+    __u32 mtu;
+};
+
 /*
  * An entrance is an interface on which clients' packets enter the hairpin. `entrances` has it under two keys: its
  * ifindex, and its number combined with BY_NUMBER.

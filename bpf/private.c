@@ -94,7 +94,7 @@ int gale_explain_private(struct __sk_buff *skb) {
 #if WITH_FLOATING
 /* This is handle_neighbour_tc() as a global function. */
 long private_neighbour(struct call call) {
-    return call.values ? handle_neighbour_tc(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
+    return call.values ? handle_neighbour_tc(call.ctx, PRIVATE_SIDE, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif
 

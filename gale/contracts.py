@@ -282,6 +282,10 @@ class Inspection(Protocol):
         """Return how each interface's program is attached: "native", "generic" or "tc". It is empty until `attach`."""
 
     @property
+    def hook_reason(self) -> str:
+        """Return why the public interface has XDP or TC. It is empty until `attach`."""
+
+    @property
     def flows(self) -> FlowTable: ...
 
     def verdicts(self) -> Mapping[str, int]:

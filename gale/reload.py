@@ -24,6 +24,7 @@ _LB_NEEDS_RESTART = {
     "public_interface": "public_interface.net_interface_public",
     "more_public": "public_interface.net_interface_public",
     "arp_per_second": "public_interface.arp_per_second",
+    "hook": "public_interface.hook",
     "flows": "forwarding.flows",
     "learning_s": "forwarding.learning_time",
     "node_port": "private_interface.node_port",

@@ -67,6 +67,7 @@ class LocalStatus:
     consensus: ConsensusStatus
     verdicts: Mapping[str, int]
     attachments: Mapping[str, str]  # For each interface, this says how its program is attached.
+    hook_reason: str = field(default="", kw_only=True)  # This says why the public interface has XDP or TC.
     degraded: tuple[str, ...] = ()  # It has removed these nodes on its own, because there is no quorum.
     # For each node that does not serve, this is the node's own explanation.
     not_serving: Mapping[str, str] = field(default_factory=dict)

@@ -181,6 +181,7 @@ class MemoryDataplane:
         self.view = View()
         self.writes: list[Write] = []
         self.attachments: dict[str, str] = {}
+        self.hook_reason = ""
         self.node_interfaces: dict[str, str] = {}
         self.refuse: Callable[[Write], bool] = lambda write: False
         self.counted = Counters()

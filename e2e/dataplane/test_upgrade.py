@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -47,7 +48,7 @@ def released_lab(
     try:
         with monkeypatch.context() as patched:
             patched.setenv("PYTHONPATH", release)
-            lab.up(getattr(request, "param", OPTIONS))
+            lab.up(replace(getattr(request, "param", OPTIONS), hook=""))
         lab.wait_routing(UP_WITHIN_S)
         yield lab
     finally:
@@ -150,6 +151,7 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
         lab.stop(name)
         result = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
         assert result.returncode == 0, result.stderr
+        lab.configure(name, hook="")
         with lab.edit_record() as notes:
             notes.environments[name] = {"PYTHONPATH": release}
         start(lab, name)

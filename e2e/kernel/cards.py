@@ -156,6 +156,7 @@ def configuration(case: Case, state: str) -> str:
 net_interface_private = "{case.interface("private")}"
 [public_interface]
 net_interface_public = "{case.interface("public")}"
+hook = "xdp"
 clients_port = {PORT}
 [node_health]
 checks_before_routing = 2

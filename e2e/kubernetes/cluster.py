@@ -32,6 +32,7 @@ PROGRAM = [sys.executable, "-m", "gale.cli.kubernetes"]
 LB_TOML = """\
 private_interface.net_interface_private = "private"
 public_interface.net_interface_public = "public"
+public_interface.hook = "xdp"
 load_balancer_quorum.addresses = [{{ ip = "10.77.2.10" }}, {{ ip = "10.77.2.11" }}, {{ ip = "10.77.2.12" }}]
 state.directory = "{0}"
 api.socket = "{0}.sock"

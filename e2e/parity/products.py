@@ -227,6 +227,8 @@ class Gale:
         own.write_text(f"listen imports\nmode tcp\n{binds}server spare {SPARE_ADDRESS}:{PLAIN_PORT} check\n")
         files = map(str, (own, *self.files, self.folder / "keepalived.conf"))
         imported = self.ctl("import", *files, "--source", self.lab.topology.sources[0])
+        hook = f'hook = "{self.lab.options.hook}"\n'  # A reload cannot change it.
+        imported = imported.replace("[public_interface]\n", f"[public_interface]\n{hook}", 1)
         # As MIGRATING.md says, the operator lists the other load balancers. The lab also needs its own directories.
         machine = r"(?ms)^\[(?:load_balancer_quorum|state|api|web)\]\n.*?(?=^\[|\Z)"
         edit(self.lab, lambda text: re.sub(machine, "", imported) + "\n" + "".join(re.findall(machine, text)))

@@ -30,6 +30,7 @@ network = "10.99.0.0/24"
 
 [public_interface]
 net_interface_public = "public"
+hook = "xdp"
 virtual_addresses = [{served}]
 
 [node_health]

@@ -33,6 +33,7 @@ def check_lb_config(file: Path) -> LbConfig:
         settings.private_interface,
         settings.shared.bridged,
         settings.shared.floating_sources,
+        settings.hook,
     )
     slow = slow_failover_warning(settings.shared.ranged, settings.arp_per_second)
     return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow])))

@@ -90,6 +90,15 @@ def unassigned_address_lines(status: Mapping[str, Any]) -> list[str]:
     return lines
 
 
+def hook_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each load balancer that does not run XDP in a driver, which says why."""
+    return [
+        f"{lb['address']}: forwards in {'generic XDP' if 'generic' in modes else 'TC'}: {lb['hook_reason']}"
+        for lb in status["load_balancers"]
+        if lb.get("hook_reason") and "native" not in (modes := " ".join(lb["attachments"].values()))
+    ]
+
+
 def warning_lines(status: Mapping[str, Any]) -> list[str]:
     return [f"{lb['address']}: warning: {text}" for lb in status["load_balancers"] for text in lb.get("warnings", ())]
 

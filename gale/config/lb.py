@@ -40,6 +40,7 @@ from gale.config.services import (
 )
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
 from gale.core.floating.announcements import ARP_PER_SECOND
+from gale.core.hooks import HOOKS
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.endpoints import Endpoint
 from gale.core.services.file_edits import FileVersion
@@ -69,6 +70,7 @@ class PublicInterface(Table, frozen=True):
     virtual_addresses: Any = ()
     announce: str = "arp"
     arp_per_second: int | None = None
+    hook: str = "xdp"
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -212,6 +214,8 @@ class LbConfig:
     web_names: tuple[str, ...] = ()
     # None selects the default budget, which first announcements may exceed.
     arp_per_second: int | None = None
+    # This is one of HOOKS.
+    hook: str = "xdp"
     api_socket: Path | None = None
     # This says whether every local user may give commands without TLS. If it is None, they may only in an installation
     # that was upgraded from before 0.5.0.
@@ -297,6 +301,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     )
     rate = ARP_PER_SECOND if public.arp_per_second is None else public.arp_per_second
     refuse_unless(3 <= rate <= 10_000, path, "public_interface.arp_per_second", rate, "must be from 3 to 10000")
+    refuse_unless(public.hook in HOOKS, path, "public_interface.hook", public.hook, 'must be "auto", "xdp" or "tc"')
     without_quorum = listed.without_quorum if listed else "take"
     refuse_unless(
         without_quorum in ("take", "release"),
@@ -352,6 +357,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
         arp_per_second=public.arp_per_second,
+        hook=public.hook,
         takes_over_without_quorum=without_quorum == "take",
         state_directory=Path(file.state.directory),
         warnings=(

@@ -22,6 +22,7 @@ class LayeredInterface:
     below: tuple[str, ...] = ()  # its lower interfaces
     vlans: tuple[str, ...] = ()  # VLAN interfaces on top of it
     features: frozenset[str] = frozenset()  # offloads that are on
+    mtu: int = 0
 
 
 # This says how packets reach an interface towards nodes. The alternative is "through TC: " and a reason.
@@ -61,13 +62,15 @@ def why_floating_source_unsupported(private: LayeredInterface, sources: Collecti
     )
 
 
-def warnings(public: LayeredInterface, known: Interfaces) -> tuple[str, ...]:
+def warnings(public: LayeredInterface, known: Interfaces, in_tc: bool = False) -> tuple[str, ...]:
     """Return a warning with a remedy for each setting of the public interface that makes gale work worse."""
     lines = []
     if public.master:
         master = known.get(public.master, LayeredInterface(public.master))
         why = "clients' packets also arrive at its other ports" if master.kind == "bond" else "it has the addresses"
         lines.append(f"{public.name} is a port of {public.master}: name that as the public interface: {why}")
+    if in_tc:  # TC accepts merged segments, and sees the tags that a NIC has stripped.
+        return tuple(lines)
     if public.kind in STACKED and not public.below:
         lines.append(
             f"{public.name} is on top of an interface in another network namespace: gale cannot stop it from merging"

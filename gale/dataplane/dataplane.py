@@ -171,6 +171,11 @@ class BpfDataplane:
         """Return how the program on each interface is attached now: "native", "generic" or "tc"."""
         return self._monitor.last_result.attached if self._monitor else {}
 
+    @property
+    def hook_reason(self) -> str:
+        """Return why the public side runs in XDP or in TC. It is empty until the programs are attached."""
+        return self._started.hook.reason if self.attachment else ""
+
     def check_attachment(self) -> tuple[str, ...]:
         """Check that the programs are attached, attach them again if not, and return a line for each repair.
 

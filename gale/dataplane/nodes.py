@@ -45,7 +45,7 @@ class NodeEntries:
         self._settings = settings
         self._public = started.indexes[0]
         self._required_mtus = required_mtus(settings.listeners)
-        self._targets = EgressTargets(self._public, self._started.pins, self._reread_link)
+        self._targets = EgressTargets(self._public, started.pins, self._reread_link, started.hook.why_handover)
         self._targets.native = self._started.native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(

@@ -158,6 +158,8 @@ class DataplaneSettings:
     flow whose floating address moves, and nobody else can predict them. If it is empty, this load balancer uses random
     numbers of its own.
     """
+    hook: str = "xdp"
+    """This is the value of `public_interface.hook` (gale/core/hooks.py)."""
     more_public: tuple[str, ...] = ()
     """Clients of l4 may also arrive on these interfaces, through the hairpin."""
     public_addresses: tuple[str, ...] = field(default=(), compare=False)

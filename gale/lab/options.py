@@ -49,6 +49,8 @@ class LabOptions:
     - `colocated`: This many load balancers, the first ones, also run a server and are listed as nodes of the l4
       service.
     - `prefer`: The load balancer that holds the floating address whenever it can.
+    - `hook`: The value of `public_interface.hook`. gale would choose TC on a lab's veths, but the default here is
+      "xdp", so that a lab runs the same programs as real network cards do. An empty one leaves the key out.
 
     The options for the network are explained at NetworkLayout in topology.py.
     """
@@ -82,6 +84,7 @@ class LabOptions:
     agentless: bool = False
     site: bool = False
     colocated: int = 0
+    hook: str = "xdp"
 
     def __post_init__(self) -> None:
         """Raise ConfigError for a combination of options that cannot be built."""
@@ -204,6 +207,7 @@ def lb_toml(topology: Topology, options: LabOptions, state_directory: Path, memb
     quorum = _addresses(members or topology.lbs[: options.members])
     first, *more = options.services
     flows = f"flows = {options.flows}\n" if options.flows else ""
+    hook = f'hook = "{options.hook}"\n' if options.hook else ""  # Releases before 0.5.0 do not know the key.
     services = "".join(_service_toml(topology, options, service) for service in more)
     return f"""\
 [private_interface]
@@ -212,7 +216,7 @@ net_interface_private = "private"
 [public_interface]
 clients_port = {first.port}
 net_interface_public = "{topology.layout.front}"
-{_virtual(topology, "virtual_addresses")}{ROUTED if topology.layout.routed else ""}
+{hook}{_virtual(topology, "virtual_addresses")}{ROUTED if topology.layout.routed else ""}
 [node_health]
 checks_before_routing = {options.checks_before_routing}
 checks_timeout = "{options.checks_timeout}"

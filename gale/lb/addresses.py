@@ -75,6 +75,7 @@ def initial_settings(
         slots=SLOTS,
         flows=config.flows,
         arp_per_second=config.arp_per_second,
+        hook=config.hook,
         learning_s=config.learning_s,
         floating=config.shared.floating,
         more_public=config.more_public,

@@ -113,6 +113,7 @@ class Controller:
             consensus=status,
             verdicts=self.dataplane.inspection.verdicts(),
             attachments=self.dataplane.inspection.attachments,
+            hook_reason=self.dataplane.inspection.hook_reason,
             degraded=tuple(sorted(self.reconciler.removed)),
             not_serving=self.health.reasons_by_node(self.state, self.clock.monotonic_ms()),
             check_reasons=dict(self.health.check_reasons),

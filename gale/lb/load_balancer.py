@@ -152,7 +152,11 @@ class LoadBalancerDaemon:
         for warning in (
             *config.warnings,
             *check_interfaces(
-                config.public_interface, config.private_interface, config.shared.bridged, config.shared.floating_sources
+                config.public_interface,
+                config.private_interface,
+                config.shared.bridged,
+                config.shared.floating_sources,
+                config.hook,
             ),
         ):
             log.warning(warning)

@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,7 +71,7 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
             ["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True
         )
     with ExitStack() as stack, continuous_traffic(net, stack):
-        started(net, SETTINGS4).close()
+        started(net, replace(SETTINGS4, hook="tc" if version == "0.4.0" else "xdp")).close()
         started(net, SETTINGS4).close()
 
 

@@ -219,6 +219,7 @@ async def test_the_status_has_the_documented_fields() -> None:
         "refused": 0,
         "attachments": {"private": "memory", "public": "memory"},
         "node_interfaces": {},
+        "hook_reason": "",
         "problems": {},
         "warnings": [],
         "drained": False,

@@ -29,6 +29,7 @@ async def status(session: Session, strong: bool) -> CommandResult:
         from rich.text import Text  # JSON output does not need this slow import.
 
         from gale.cli.tables import (
+            hook_lines,
             load_balancer_table,
             node_interface_table,
             node_table,
@@ -43,6 +44,7 @@ async def status(session: Session, strong: bool) -> CommandResult:
         return (
             load_balancer_table(cluster),
             *node_interface_table(cluster),
+            *map(Text, hook_lines(cluster)),
             node_table(cluster),
             *problems,
             summary(cluster),

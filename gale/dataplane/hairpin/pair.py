@@ -1,4 +1,4 @@
-"""Creates, repairs and removes the hairpin's veth pair."""
+"""Creates, repairs and removes the veth pairs that lead packets from TC to the XDP program."""
 
 import ctypes
 import fcntl
@@ -9,14 +9,15 @@ import zlib
 from collections.abc import Mapping
 from contextlib import closing, suppress
 
+from gale.core.hooks import PAIR_MTU
 from gale.dataplane.links import hairpin_mac
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import program_info
-from gale.linux.netlink import dumps
+from gale.linux.netlink import dumps, ethtool
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.messages import IFINFOMSG, NLM_F_ACK, NLM_F_CREATE, attribute
 
-MTU = 3000  # XDP on a veth needs each packet to fit into one page.
+MTU = PAIR_MTU
 _QUEUES_MAX = 8
 _FOR_PRIVATE_SIDE = 0xFFFF  # bpf/hairpin.h
 
@@ -32,7 +33,7 @@ _u32 = struct.Struct("=I").pack
 
 
 class VethPair:
-    """A VethPair is the pair that belongs to one public interface. Its methods raise DataplaneError or OSError."""
+    """A VethPair is the hairpin's pair for one public interface. Its methods raise DataplaneError or OSError."""
 
     def __init__(self, public: str) -> None:
         stem = f"gale-{zlib.crc32(public.encode()) >> 12:05x}"
@@ -56,14 +57,18 @@ class VethPair:
 
         It is attached in native mode, because generic XDP would skip the packets that TC redirects.
         """
-        if len(self.ends()) < 2:
-            self.remove()
-            self._make()
+        self.create()
         _ethtool(self.near, _SET_TX_CHECKSUM)  # XDP needs complete checksums, so checksum offload is turned off.
         _change(self.near, {_MTU: _u32(MTU)}, _NOARP)
         _change(self.far, {_MTU: _u32(MTU), _XDP: _nested({_XDP_FD: _u32(program), _XDP_FLAGS: _u32(_XDP_NATIVE)})})
         for name in (self.far, self.near):
             _change(name, {}, _UP | _NOARP)
+
+    def create(self) -> None:
+        """Create the pair unless it exists."""
+        if len(self.ends()) < 2:
+            self.remove()
+            self._make()
 
     def remove(self) -> None:
         for end in self.ends()[:1]:
@@ -77,6 +82,25 @@ class VethPair:
         for name in (self.near, self.far):
             with suppress(DataplaneError):  # The kernel may have no IPv6.
                 _change(name, {_AF_SPEC: attribute(socket.AF_INET6, attribute(_ADDR_GEN_MODE, _NO_ADDRESSES))})
+
+
+class DetourPair(VethPair):
+    """A DetourPair is the pair through which bpf/public_tc.c sends the packets that it does not forward itself."""
+
+    _NEAR_FEATURES = (("rx-gro", True), ("tx-vlan-hw-insert", False), ("tx-vlan-stag-hw-insert", False))
+    """Only with GRO does a veth receive what XDP sends at its other end. VLAN tags must be in the frame for XDP."""
+
+    def __init__(self, public: str) -> None:
+        super().__init__(f"{public}/detour")
+
+    def runs(self, program: int) -> bool:
+        features = ethtool.features(self.near)
+        return super().runs(program) and all((name in features) == enabled for name, enabled in self._NEAR_FEATURES)
+
+    def run(self, program: int) -> None:
+        super().run(program)
+        for name, enabled in self._NEAR_FEATURES:
+            ethtool.set_feature(self.near, name, enabled=enabled)
 
 
 def is_far_end(interface: str) -> bool:

@@ -4,7 +4,7 @@
   every other interface that leads to a node, such as a bridge.
 - The public interface has the filter of bpf/reset.c in mode l4. It also has the handover filter (bpf/handover.c) as
   soon as a node needs it: XDP marks the frames that it cannot redirect itself, and that filter sends them on.
-- The hairpin (gale/dataplane/hairpin/) says which filters it needs.
+- The hairpin (gale/dataplane/hairpin/) says which filters it needs, and so does the detour (public_hook.py).
 
 During a hot restart, the new filters are added in front of the previous ones, which are removed after the XDP swap.
 """
@@ -15,6 +15,8 @@ from contextlib import suppress
 
 from gale.dataplane.hairpin.hairpin import FILTERS as HAIRPIN_FILTERS
 from gale.dataplane.hairpin.hairpin import Hairpin
+from gale.dataplane.host.public_hook import FILTERS as DETOUR_FILTERS
+from gale.dataplane.host.public_hook import PublicHook
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM, RESET_PROGRAM, Program
 from gale.errors import DataplaneError, HostError
 from gale.linux.host.interfaces import ClsactQdisc, IngressFilter
@@ -23,7 +25,12 @@ from gale.linux.host.reconcile import HostState, Requirement, apply_missing, rec
 
 _REPLIES = "gale_answers"
 _ONE_PER_INTERFACE = (PRIVATE_PROGRAM, RESET_PROGRAM, HANDOVER_PROGRAM)
-_PROGRAMS = {_REPLIES: PRIVATE_PROGRAM, **HAIRPIN_FILTERS, **{name: name for name in _ONE_PER_INTERFACE}}
+_PROGRAMS = {
+    _REPLIES: PRIVATE_PROGRAM,
+    **HAIRPIN_FILTERS,
+    **DETOUR_FILTERS,
+    **{name: name for name in _ONE_PER_INTERFACE},
+}
 """This maps each kind of filter to the name of the program that it runs."""
 
 
@@ -46,11 +53,14 @@ def is_tc_change(change: HostChange) -> bool:
 class TcFilters:
     """TcFilters manages the filters of one set of programs. Its methods raise DataplaneError or HostError."""
 
-    def __init__(self, public: str, private: str, program: Program, hairpin: Hairpin, undo_log: UndoLog) -> None:
+    def __init__(
+        self, public: str, private: str, program: Program, hairpin: Hairpin, hook: PublicHook, undo_log: UndoLog
+    ) -> None:
         self._public = public
         self._private = private
         self._program = program
         self._hairpin = hairpin
+        self._hook = hook
         self._undo_log = undo_log
         self._node_interfaces = frozenset[str]()
         self._needs_handover = False
@@ -137,11 +147,12 @@ class TcFilters:
         """Return the filters that are needed now. `exclusive` selects the kinds that replace previous filters."""
         node_interfaces = sorted(self._node_interfaces)
         wanted = [(PRIVATE_PROGRAM, self._private)]
-        if self._needs_handover:
+        if self._needs_handover or self._hook.in_tc:  # The hook's own filter relies on this one's qdisc.
             wanted.append((HANDOVER_PROGRAM, self._public))
         wanted.append((RESET_PROGRAM, self._public))
         wanted += [(_REPLIES, interface) for interface in node_interfaces]
         wanted += self._hairpin.update_interfaces(node_interfaces)
+        wanted += self._hook.update_interfaces()
         return [
             self._filter(kind, interface, exclusive(kind))
             for kind, interface in wanted

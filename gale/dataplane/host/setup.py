@@ -8,14 +8,15 @@ import structlog
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
-from gale.dataplane.hairpin.pair import MTU, VethPair
+from gale.dataplane.hairpin.pair import MTU, DetourPair, VethPair
 from gale.dataplane.host import arp
 from gale.dataplane.host.filters import TcFilters, filter_kind, filter_name, is_tc_change
+from gale.dataplane.host.public_hook import PublicHook
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.next_hops import egress
 from gale.dataplane.own_ports import ReservedPorts
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.programs.program import HAIRPIN_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, Program
+from gale.dataplane.programs.program import HAIRPIN_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import GaleError
 from gale.linux.host.interfaces import DisabledOffload, IngressFilter
@@ -34,13 +35,14 @@ class HostSetup:
     The TC filters are reconciled separately, by `filters`, because they have to be changed in step with the XDP swap.
     """
 
-    def __init__(self, settings: DataplaneSettings, program: Program, pins: Pins) -> None:
+    def __init__(self, settings: DataplaneSettings, program: Program, pins: Pins, hook: PublicHook) -> None:
         self.settings = settings
+        self._hook = hook
         self._public = settings.public_interface
         self._private = settings.private_interface
         self._undo_log = PinnedUndoLog(pins, self._public, self._private)
         self.hairpin = Hairpin(settings, program, self._undo_log)
-        self.filters = TcFilters(self._public, self._private, program, self.hairpin, self._undo_log)
+        self.filters = TcFilters(self._public, self._private, program, self.hairpin, hook, self._undo_log)
 
     def _requirements(self, host: HostState) -> list[Requirement]:
         floating = _floating_addresses(self.settings)
@@ -89,7 +91,7 @@ class HostSetup:
         """Return whether a change must stay although `_requirements` does not list it."""
         if change.key == ACCEPT_LOCAL.key:
             return self.hairpin.is_needed or _has_other_hairpin(self._public)
-        return is_tc_change(change) or isinstance(change, DisabledOffload)
+        return is_tc_change(change) or (isinstance(change, DisabledOffload) and not self._hook.in_tc)
 
     def disable_receive_offloads(self) -> None:
         """Stop the NICs below the public interface from merging segments (GRO), until gale-lb is detached.
@@ -147,14 +149,16 @@ def detach(public: str, private: str) -> None:
 
 
 def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] = ()) -> None:
-    """Remove the XDP program, and before it everything that it does not need in order to forward."""
+    """Remove the public side's program. XDP goes last, after everything that it does not need in order to forward."""
 
     def outlasts_xdp(change: HostChange) -> bool:
         is_private_filter = isinstance(change, IngressFilter) and change.name == PRIVATE_PROGRAM
         return is_private_filter or isinstance(change, DisabledOffload) or change.key == ACCEPT_LOCAL.key
 
+    attach.remove_filters(public, PUBLIC_TC_PROGRAM)  # It would keep its qdisc from being removed.
     reconcile((), HostState(undo_log), keep=lambda change: change.key in needed or outlasts_xdp(change))
     VethPair(public).remove()
+    DetourPair(public).remove()
     attach.detach_xdp(public, PUBLIC_PROGRAM)
 
 

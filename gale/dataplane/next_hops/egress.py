@@ -72,14 +72,17 @@ class EgressTargets:
         public: int = 0,
         pins: Pins | None = None,
         reread_link: Callable[[int], EgressInterface | None] = lambda _: None,
+        why_always_handover: Callable[[], str] = str,
     ) -> None:
         """`pins` belong to the public interface. Without them, no programs are attached.
 
-        `reread_link` reads an interface from the kernel again.
+        `reread_link` reads an interface from the kernel again. `why_always_handover` returns a reason while XDP must
+        not redirect to any interface.
         """
         self._public = public
         self._pins = pins
         self._reread_link = reread_link
+        self._why_always_handover = why_always_handover
         self._refused: dict[tuple[int, int], str] = {}  # index and MTU of an interface -> why it refused the program
         self._unused: dict[str, float] = {}  # interface -> since when it has led to no node
         self.native = False
@@ -90,6 +93,8 @@ class EgressTargets:
         """Return why packets must reach this interface through TC, or an empty string if XDP can redirect them."""
         if link.without_ethernet:
             return f"{link.name} has no MAC addresses"
+        if reason := self._why_always_handover():
+            return reason
         if not self.native or link.accepts_redirects:
             return ""
         if needs_program(link) and self._has_program(link):

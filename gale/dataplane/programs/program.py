@@ -28,6 +28,7 @@ from gale.linux.bpf.verifier import load_verified
 from gale.linux.netlink.interfaces import has_ethernet, interface_index
 
 PUBLIC_PROGRAM = "gale_public"
+PUBLIC_TC_PROGRAM = "gale_public_tc"
 PRIVATE_PROGRAM = "gale_private"
 RESET_PROGRAM = "gale_reset"
 HAIRPIN_PROGRAM = "gale_hairpin"
@@ -178,7 +179,9 @@ def load(
     all_modes = frozenset(modes) | required_features(settings.listeners)
     load_constants = load_time_constants(settings, secrets or Secrets.of(settings), all_modes)
     programs = programs_of(settings)
-    unused = set() if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, HANDOVER_PROGRAM}
+    unused = set() if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, HANDOVER_PROGRAM}
+    if settings.hook == "xdp":
+        unused.add(PUBLIC_TC_PROGRAM)
     if LOG in all_modes:
         unused.discard(LOG_PROGRAM)
     return load_source(
@@ -208,6 +211,7 @@ def programs_of(settings: DataplaneSettings) -> dict[str, str]:
     programs[KILL_PROGRAM] = "xdp"
     programs[LOG_PROGRAM] = "xdp"
     programs[HAIRPIN_PROGRAM] = "tc"
+    programs[PUBLIC_TC_PROGRAM] = "tc"
     if settings.floating:
         programs |= {EXPORT_PROGRAM: "tc", IMPORT_PROGRAM: "tc", EXPIRE_PROGRAM: "tc", IMPORT_COOKIE_PROGRAM: "tc"}
     return programs

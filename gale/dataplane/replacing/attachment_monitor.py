@@ -99,14 +99,13 @@ class AttachmentMonitor:
         return len(self._attached_programs()) == expected_programs and has_filters and self._start.is_pinned()
 
     def _attached_programs(self) -> list[tuple[str, str]]:
-        """Return the interface and the mode of the XDP program and of the private filter, if they are attached."""
+        """Return the interface and the mode of the public program and of the private filter, if they are attached."""
         program = self._start.program
         public = dumps.interface(self._public, self._kernel)
         private = dumps.interface(self._private, self._kernel)
         attached = []
-        if public:
-            own_id = program_info(program.public_fd).id
-            attached += [(self._public, mode) for mode, program_id in public.xdp.items() if program_id == own_id]
+        if public and (mode := self._start.hook.attached_mode(public)):
+            attached.append((self._public, mode))
         if private and program.private_fd is not None:
             ids = [entry.program for entry in dumps.filters(private.index, INGRESS) if entry.name == PRIVATE_PROGRAM]
             if ids == [program_info(program.private_fd).id]:
@@ -117,7 +116,7 @@ class AttachmentMonitor:
         modes: dict[str, list[str]] = {}
         for interface, mode in self._attached_programs():
             modes.setdefault(interface, []).append(mode)
-        return {interface: ", ".join(names) for interface, names in modes.items()}
+        return {interface: ", ".join(dict.fromkeys(names)) for interface, names in modes.items()}
 
     def _link_error(self) -> DataplaneError | None:
         """Return the error that describes an interface which carries no packets, or None if there is none."""

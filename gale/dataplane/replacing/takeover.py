@@ -19,19 +19,18 @@ from gale.dataplane.flows.records import copy_open_records
 from gale.dataplane.flows.sources import write_sources
 from gale.dataplane.flows.splices import SpliceCopier, has_spliced_flows, has_splices
 from gale.dataplane.flows.table import forget
-from gale.dataplane.hairpin.pair import is_far_end
+from gale.dataplane.hairpin.pair import DetourPair
+from gale.dataplane.host.public_hook import PublicHook, present_mode, public_interfaces
 from gale.dataplane.host.setup import HostSetup
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.dataplane.maps import Maps, NodeIncarnation, read_nodes
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
-from gale.dataplane.programs.program import PUBLIC_PROGRAM, Program, Secrets, load
+from gale.dataplane.programs.program import Program, Secrets, load
 from gale.dataplane.settings import LOG, SPLICE, DataplaneSettings
 from gale.dataplane.slot_tables import read_slot_tables
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.linux.bpf.syscall import program_info
-from gale.linux.netlink import attach
 from gale.linux.netlink.attach import Attachment
 from gale.linux.netlink.interfaces import interface_index
 
@@ -57,7 +56,7 @@ class HotRestart:
         self.indexes = interface_index(self._public), interface_index(self._private)
         """These are the indexes that the public and the private interface had when the programs were loaded."""
         self.pins = Pins(self._public)
-        old = self.pins.find()
+        old = _previous_instance(self._public, self.pins)
         old_maps = old.maps if old else {}
         flows = [old_maps[name] for name in TABLES if name in old_maps]
         self._numbered_at = jiffies.now()
@@ -93,11 +92,6 @@ class HotRestart:
         had_log = "finished" in old_maps and old_maps["finished"].max_entries > 1
         inherited = ({LOG} if had_log else set()) | ({SPLICE} if _may_have_spliced_flows(old_maps, before) else set())
         self.program = _loaded(settings, adopt, self.secrets, directory.features | inherited)
-        mode = attach.xdp_mode(self._public, PUBLIC_PROGRAM)
-        self.replaces = mode is not None
-        """This is set if previous programs are forwarding until these ones are attached."""
-        self.native = mode == "native"
-        """This is set if the previous programs run in the driver rather than in the kernel's generic hook."""
         self.nodes_must_prepare = bool(directory.node_requirements() - before.node_requirements())
         """This is set if nodes must configure new service addresses (l2, l3) before they get packets for them."""
         self.awaits_nodes = directory.awaits_nodes(before)
@@ -124,7 +118,12 @@ class HotRestart:
         self._copy_learned_neighbours(old_maps)
         self._lost: set[FlowKey] = set()
         """These flows could not be copied to the new tables."""
-        self._host = HostSetup(settings, self.program, self.pins)
+        self.hook = PublicHook(settings, self.program, self.maps.set_link)
+        self.replaces = self.hook.previous is not None
+        """This is set if previous programs are forwarding until these ones are attached."""
+        self.native = self.hook.previous == "native"
+        """This is set if the previous programs run in the driver rather than in the kernel's generic hook."""
+        self._host = HostSetup(settings, self.program, self.pins, self.hook)
         self.hairpin = self._host.hairpin
         self.filters = self._host.filters
         self._attachment: Attachment | None = None
@@ -154,7 +153,7 @@ class HotRestart:
         return self._attachment
 
     def steps(self) -> tuple[Callable[[], object], ...]:
-        """Return the steps of `attach` in order. The swap of the XDP program is the moment that traffic moves over."""
+        """Return the steps of `attach` in order. Traffic moves over when the public program is swapped."""
         return (
             self._stage,
             self._host.prepare,
@@ -210,10 +209,7 @@ class HotRestart:
         """
         if interface_index(self._public) != self.indexes[0]:
             raise DataplaneError(f"{self._public} was recreated, so it needs new programs")
-        repairs = []
-        if attach.xdp_program_id(self._public) != program_info(self.program.public_fd).id:
-            attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
-            repairs.append(f"{self._public}: gale's XDP program was not attached")
+        repairs = self.hook.repair(self.filters.attach)
         if self.program.private_fd is not None:
             interface_index(self._private)  # This raises HostError if the interface is gone.
         repairs += self.hairpin.attach() + self.filters.repair()
@@ -251,10 +247,10 @@ class HotRestart:
                 raise DataplaneError(BUCKET_COLLISION)
 
     def _swap(self) -> None:
-        """Swap the XDP program. If that fails, the new filters are withdrawn and the old programs keep forwarding."""
+        """Swap the public program. If that fails, the new filters are withdrawn and the old programs go on."""
         self.maps.date_changes_to_now(self._numbered_at)
         try:
-            mode = attach.attach_xdp(self._public, self.program.public_fd, PUBLIC_PROGRAM)
+            mode = self.hook.swap(self.filters.attach)
         except (DataplaneError, HostError):
             self.filters.withdraw()
             raise
@@ -290,6 +286,7 @@ class HotRestart:
         """Remove the filters of the previous programs, and revert the changes to the host that only they needed."""
         self.filters.remove_unused()
         self.hairpin.remove_if_unused()
+        self.hook.remove_if_unused()
         self._host.reconcile()
 
     def _leave_other_interfaces(self) -> None:
@@ -298,8 +295,8 @@ class HotRestart:
         They would go on forwarding by maps that nobody updates. An interface that has a running gale-lb of its own
         keeps its programs.
         """
-        for interface in attach.interfaces_with(PUBLIC_PROGRAM):
-            if interface == self._public or is_far_end(interface) or is_interface_locked(interface):
+        for interface in public_interfaces():
+            if interface == self._public or is_interface_locked(interface):
                 continue
             self._host.absorb(interface)
             log.warning("removed the programs and maps from a previous public interface", interface=interface)
@@ -332,6 +329,14 @@ class HotRestart:
             for name in TABLES
             if name in old.maps and name not in self.adopted
         }
+
+
+def _previous_instance(public: str, pins: Pins) -> PreviousInstance | None:
+    """Return the maps of the programs that forward now. In TC, the XDP program that leads to them is on the detour."""
+    detour = DetourPair(public)
+    if present_mode(public) == "tc" and len(detour.ends()) == 2 and (running := Pins(detour.far).find()):
+        return running
+    return pins.find()
 
 
 def _may_have_spliced_flows(old_maps: Mapping[str, BpfMap], before: listeners.Directory) -> bool:

@@ -13,6 +13,7 @@ from contextlib import closing
 from functools import partial
 
 from gale.config import LbConfig
+from gale.core.hooks import choose_hook
 from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState
 from gale.dataplane.hairpin.hairpin import Endpoint
@@ -105,7 +106,8 @@ def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
     for link in dumps.interfaces().values():
         if link.name in (public, private) and not link.flags & _LOWER_UP:
             yield f"{link.name} is down, or has no carrier: ip link show {link.name}"
-        if link.name == public and os.geteuid() == 0:
+        uses_xdp = not choose_hook(settings.hook, link.name, link.kind, link.mtu).prefers_tc
+        if link.name == public and uses_xdp and os.geteuid() == 0:
             for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
                 yield f"{public}: another XDP program is attached, {name!r}: detach it first"
     if is_interface_locked(private) and not is_interface_locked(public):

@@ -74,7 +74,9 @@ PARTS = (
     "public.c",
     "private.c",
     "reset.c",
+    "tc_forwarding.c",
     "hairpin.c",
+    "public_tc.c",
 )
 """These files make up the packet path. They are joined in this order, because BCC only finds maps in the main file."""
 

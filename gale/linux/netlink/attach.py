@@ -23,6 +23,7 @@ from gale.linux.netlink.messages import (
     IFINFOMSG,
     NLM_F_CREATE,
     NLM_F_EXCL,
+    NLM_F_REPLACE,
     RTM_DELQDISC,
     RTM_DELTFILTER,
     RTM_NEWQDISC,
@@ -57,6 +58,7 @@ _ETH_P_ALL = 3
 _DIRECT_ACTION = 1
 _PRIORITY = 7070
 _PRIORITIES = {
+    "gale_public_tc": 7067,
     "gale_far_end": 7068,
     "gale_far_handover": 7069,
     "gale_handover": 7069,
@@ -69,6 +71,10 @@ does not handle goes on to the next.
 _HANDLES = range(1, 100)
 
 
+class RefusedError(DataplaneError):
+    """A RefusedError says that the kernel cannot run a program in this hook of an interface. Another hook may work."""
+
+
 class NoEgressError(DataplaneError):
     """A NoEgressError says that an ingress qdisc is in the way of attaching TC programs for outgoing packets."""
 
@@ -79,7 +85,7 @@ class Attachment:
 
     public_interface: str
     public_mode: str
-    """This is "native" if XDP runs in the driver, or "generic" if it runs later in the kernel, which is slower."""
+    """This is "native" if XDP runs in the driver, "generic" if it runs later in the kernel, or "tc"."""
     private_interface: str | None
     """This interface has the TC filter for the nodes' replies. It is None if no service is in mode l4."""
 
@@ -87,7 +93,7 @@ class Attachment:
     def interfaces(self) -> dict[str, str]:
         """Return the mode of each interface: "native", "generic" or "tc". An interface may have XDP and "tc"."""
         modes = {self.public_interface: self.public_mode}
-        if self.private_interface:
+        if self.private_interface and modes.get(self.private_interface) != "tc":
             modes[self.private_interface] = ", ".join(filter(None, [modes.get(self.private_interface), "tc"]))
         return modes
 
@@ -132,7 +138,7 @@ def attach_xdp(interface: str, descriptor: int, own: str, modes: Collection[str]
                     log.warning(f"{interface}: falling back to generic XDP, which is slower: {reason}")
                 return mode
     refused = "; ".join(f"{mode}: {reason}" for mode, reason in reasons.items())
-    raise DataplaneError(f"{interface}: XDP program refused, {refused}")
+    raise RefusedError(f"{interface}: XDP program refused, {refused}")
 
 
 def detach_xdp(interface: str, own: str) -> bool:
@@ -149,6 +155,20 @@ def attach_filter(interface: str, descriptor: int, name: str, direction: str = "
     """Replace the filters with this name. At any moment, packets pass through the new filter or the old one."""
     handle = add_filter(interface, descriptor, name, direction)
     remove_filters(interface, name, direction, but=handle)
+
+
+def replace_filter(interface: str, descriptor: int, name: str) -> None:
+    """Attach an ingress filter, or swap its program atomically, so that no packet passes both the old and the new."""
+    index = interface_index(interface)
+    present = filters_named(index, name)
+    if not present:
+        add_filter(interface, descriptor, name)
+        return
+    try:
+        _set_filter(index, present[0].handle, descriptor, name, "ingress", NLM_F_REPLACE)
+    except OSError as error:
+        raise DataplaneError(f"{interface}: TC filter refused: {error.strerror}") from error
+    remove_filters(interface, name, but=present[0].handle)
 
 
 def add_filter(interface: str, descriptor: int, name: str, direction: str = "ingress") -> int:
@@ -251,14 +271,18 @@ def _add_filter(index: int, descriptor: int, name: str, direction: str) -> int:
     """Add a filter with the first free handle. Among equal priorities, the kernel runs the newest filter first."""
     taken = {entry.handle for entry in dumps.filters(index, _PARENTS[direction])}
     handle = next(handle for handle in _HANDLES if handle not in taken)
+    _set_filter(index, handle, descriptor, name, direction, NLM_F_CREATE | NLM_F_EXCL)
+    return handle
+
+
+def _set_filter(index: int, handle: int, descriptor: int, name: str, direction: str, flags: int) -> None:
     options = (
         attribute(_TCA_BPF_FD, _INT.pack(descriptor))
         + attribute(_TCA_BPF_NAME, name.encode() + b"\0")
         + attribute(_TCA_BPF_FLAGS, _INT.pack(_DIRECT_ACTION))
     )
     head, values = _filter_head(index, handle, name, direction), {_TCA_KIND: b"bpf\0", _TCA_OPTIONS: options}
-    change(NetlinkRequest(RTM_NEWTFILTER, head, values, NLM_F_CREATE | NLM_F_EXCL))
-    return handle
+    change(NetlinkRequest(RTM_NEWTFILTER, head, values, flags))
 
 
 def _filter_head(index: int, handle: int, name: str, direction: str) -> bytes:

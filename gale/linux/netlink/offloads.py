@@ -3,6 +3,7 @@
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+from gale.core.hooks import choose_hook
 from gale.core.interface_checks import (
     STACKED,
     Interfaces,
@@ -32,7 +33,7 @@ def read_interface_stack(name: str) -> Interfaces:
 
 
 def check_interfaces(
-    public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = ()
+    public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = (), hook: str = "xdp"
 ) -> tuple[str, ...]:
     """Return warnings about the public interface. There are none if it does not exist.
 
@@ -49,7 +50,8 @@ def check_interfaces(
         return ()
     if reason := refusal(interfaces[public]):
         raise ConfigError(reason)
-    return warnings(interfaces[public], interfaces)
+    link = interfaces[public]
+    return warnings(link, interfaces, choose_hook(hook, public, link.kind, link.mtu).prefers_tc)
 
 
 def merging_offloads_below(name: str) -> dict[str, tuple[str, ...]]:
@@ -74,6 +76,7 @@ def _interfaces(links: Mapping[int, dumps.Interface]) -> dict[str, LayeredInterf
             name=link.name,
             ethernet=link.hardware_type in (_ETHER, _LOOPBACK),
             kind=link.kind,
+            mtu=link.mtu,
             master=links[link.master].name if link.master in links else "",
             below=below[link.name],
             vlans=vlans[link.name],

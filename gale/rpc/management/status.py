@@ -35,6 +35,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         verdicts=local.verdicts,
         problems={part: reason for part, reason in local.problems.items() if part != "consensus"},
         attachments=local.attachments,
+        hook_reason=local.hook_reason,
         node_interfaces=local.node_interfaces,
         learner=consensus.learner,
         ignored=consensus.ignored,
@@ -158,6 +159,7 @@ def _answering(answer: pb.LocalStatus, role: str, reason: str) -> pb.LoadBalance
         problems=answer.problems,
         warnings=answer.warnings,
         attachments=answer.attachments,
+        hook_reason=answer.hook_reason,
         node_interfaces=answer.node_interfaces,
     )
 

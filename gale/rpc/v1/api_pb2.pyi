@@ -371,6 +371,7 @@ class LoadBalancerStatus(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    HOOK_REASON_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """This is leader, follower, learner, joining, leaving, unreachable or ignored."""
@@ -385,6 +386,8 @@ class LoadBalancerStatus(_message.Message):
     """This counts the connections to its Raft port that it has refused since it started."""
     drained: _builtins.bool
     """An operator has drained it, so it takes no floating address."""
+    hook_reason: _builtins.str
+    """This says why the public interface has XDP or TC."""
     @_builtins.property
     def degraded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It has removed these nodes locally, because it has no quorum and cannot reach them."""
@@ -431,10 +434,11 @@ class LoadBalancerStatus(_message.Message):
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        hook_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "hook_reason", b"hook_reason", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -766,6 +770,7 @@ class LocalStatus(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     DOUBTED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    HOOK_REASON_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -777,6 +782,8 @@ class LocalStatus(_message.Message):
     learner: _builtins.bool
     """A learner copies the log, but does not vote yet."""
     refused: _builtins.int
+    hook_reason: _builtins.str
+    """This says why the public interface has XDP or TC."""
     @_builtins.property
     def verdicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts packets by verdict, since the maps were created."""
@@ -853,10 +860,11 @@ class LocalStatus(_message.Message):
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         doubted: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        hook_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "hook_reason", b"hook_reason", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

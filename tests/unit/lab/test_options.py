@@ -87,6 +87,7 @@ def test_every_mode_has_its_services_and_its_own_ports(tmp_path: Path) -> None:
     assert read["public_interface"] == {
         "clients_port": 8080,
         "net_interface_public": "public",
+        "hook": "xdp",
         "virtual_addresses": addresses,
     }
     both = {"protocols": ["tcp", "udp"]}

@@ -1,0 +1,152 @@
+"""Attaches the public side of the packet path to its interface, in XDP or in TC (gale/core/hooks.py).
+
+In TC, the XDP program still handles the first packets of each flow. It then runs on the far end of a veth pair, which
+is called the detour (bpf/public_tc.c).
+
+The public interface always has a program while the hook changes. XDP runs before TC, so traffic moves over at the
+moment when the XDP program is attached to it or detached from it.
+"""
+
+from collections.abc import Callable
+from contextlib import closing
+from itertools import groupby
+
+import structlog
+
+from gale.core.hooks import PAIR_MTU, choose_hook
+from gale.dataplane.hairpin.pair import DetourPair, is_far_end
+from gale.dataplane.links import PUBLIC_LINK
+from gale.dataplane.programs.program import HANDOVER_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import DataplaneError, HostError
+from gale.linux.bpf.syscall import program_info
+from gale.linux.netlink import attach, dumps
+from gale.linux.netlink.client import NetlinkSocket
+from gale.linux.netlink.interfaces import interface_index
+
+log = structlog.get_logger()
+
+FILTERS = {"gale_far_handover": HANDOVER_PROGRAM, "gale_detour": PUBLIC_TC_PROGRAM}
+"""This maps each kind of TC filter on the detour to its program."""
+
+
+def present_mode(public: str) -> str | None:
+    """Return how any gale-lb's programs forward on an interface: "native", "generic", "tc" or None."""
+    return attach.xdp_mode(public, PUBLIC_PROGRAM) or ("tc" if attach.find_filters(public, PUBLIC_TC_PROGRAM) else None)
+
+
+def public_interfaces() -> list[str]:
+    """Return the interfaces of this network namespace on which any gale-lb's programs forward."""
+    links, with_qdisc = dumps.interfaces(), {index for index, kind in dumps.qdiscs() if kind in ("clsact", "ingress")}
+    in_tc = [links[index].name for index in with_qdisc & links.keys() if attach.filters_named(index, PUBLIC_TC_PROGRAM)]
+    return [name for name in dict.fromkeys(attach.interfaces_with(PUBLIC_PROGRAM) + in_tc) if not is_far_end(name)]
+
+
+class PublicHook:
+    """A PublicHook attaches one set of programs to the public interface. It raises DataplaneError or HostError."""
+
+    def __init__(self, settings: DataplaneSettings, program: Program, set_link: Callable[[int, int], None]) -> None:
+        """`set_link(slot, ifindex)` writes the map `links`."""
+        self._public = settings.public_interface
+        self._program = program
+        self._set_link = set_link
+        self._pair = DetourPair(self._public)
+        self._written_ends: list[int] = []
+        self.previous = present_mode(self._public)
+        """This says how the previous programs are attached, or is None if there are none."""
+        link = _link(self._public)
+        self._choice = choose_hook(settings.hook, link.name, link.kind, link.mtu, self.previous)
+        self._is_attached = False
+        self.in_tc = self._choice.prefers_tc
+        self.reason = self._choice.reason
+        """This tells operators why the programs use their hook."""
+
+    def why_handover(self) -> str:
+        """Return why XDP has to leave all sending to TC, or an empty string if it may redirect frames itself."""
+        may_stay_in_tc = self.previous == "tc" and not self._is_attached
+        return "the public side runs there" if self.in_tc or may_stay_in_tc else ""
+
+    def swap(self, attach_filters: Callable[[], None]) -> str:
+        """Move the traffic to these programs, and return the mode: "native", "generic" or "tc".
+
+        `attach_filters` has to attach the filters of `update_interfaces`, and the qdisc of the public interface.
+        """
+        attempts = [tuple(modes) for _, modes in groupby(self._choice.modes, key=lambda mode: mode == "tc")]
+        for modes in attempts[:-1]:
+            try:
+                return self._attach(modes, attach_filters)
+            except attach.RefusedError as error:
+                if self.in_tc and self.previous == "tc":
+                    raise  # The previous programs work, so the fault is not this hook's.
+                self.reason = str(error)
+                log.warning("trying another hook", reason=self.reason)
+        return self._attach(attempts[-1], attach_filters)
+
+    def _attach(self, modes: tuple[str, ...], attach_filters: Callable[[], None]) -> str:
+        self.in_tc = modes == ("tc",)
+        if self.in_tc:
+            try:
+                self._attach_in_tc(attach_filters)
+            except (DataplaneError, OSError) as error:
+                raise attach.RefusedError(f"{self._public}: gale cannot forward in TC: {error}") from error
+            attach.detach_xdp(self._public, PUBLIC_PROGRAM)
+            mode = "tc"
+        else:
+            if self._written_ends:
+                self._written_ends = []
+                self._set_link(PUBLIC_LINK, interface_index(self._public))
+            mode = attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM, modes)
+            attach.remove_filters(self._public, PUBLIC_TC_PROGRAM)
+        self._is_attached = True
+        return mode
+
+    def _attach_in_tc(self, attach_filters: Callable[[], None]) -> None:
+        """Complete the detour from its end, so that no frame is sent to a part that is missing."""
+        self._pair.create()
+        attach_filters()
+        self._pair.run(self._program.public_fd)
+        attach.replace_filter(self._public, self._program.fds[PUBLIC_TC_PROGRAM], PUBLIC_TC_PROGRAM)
+
+    def attached_mode(self, public: dumps.Interface) -> str | None:
+        """Return the mode in which these programs forward on the public interface now, or None if they do not."""
+        if not self.in_tc:
+            own = program_info(self._program.public_fd).id
+            return next((mode for mode, number in public.xdp.items() if number == own), None)
+        own = program_info(self._program.fds[PUBLIC_TC_PROGRAM]).id
+        has_filter = [entry.program for entry in attach.filters_named(public.index, PUBLIC_TC_PROGRAM)] == [own]
+        return "tc" if has_filter and self._pair.runs(self._program.public_fd) else None
+
+    def repair(self, attach_filters: Callable[[], None]) -> list[str]:
+        """Attach the programs again in the same hook if someone has removed them, and return a line if so."""
+        if self.attached_mode(_link(self._public)):
+            return []
+        if self.in_tc:
+            self._attach_in_tc(attach_filters)
+            return [f"{self._public}: gale's TC program or its veth pair {self._pair.near} was not in place"]
+        attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM)
+        return [f"{self._public}: gale's XDP program was not attached"]
+
+    def update_interfaces(self) -> list[tuple[str, str]]:
+        """Write the ends of the detour to the maps, and return the kind and interface of each filter that it needs."""
+        ends = [end.index for end in self._pair.ends()] if self.in_tc else []
+        if len(ends) < 2:
+            return []
+        if ends != self._written_ends:
+            table = self._program.maps["detour"]
+            table.update(0, table.Leaf(near=ends[0], mtu=PAIR_MTU))
+            self._set_link(PUBLIC_LINK, ends[1])
+            self._written_ends = ends
+        return [*((kind, self._pair.far) for kind in FILTERS), ("gale_detour", self._pair.near)]
+
+    def remove_if_unused(self) -> None:
+        """Remove the detour of the previous programs if these ones need none."""
+        if not self.in_tc:
+            self._pair.remove()
+
+
+def _link(name: str) -> dumps.Interface:
+    with closing(NetlinkSocket()) as kernel:
+        link = dumps.interface(name, kernel)
+    if link is None:
+        raise HostError(f"there is no interface {name!r} on this machine")
+    return link
