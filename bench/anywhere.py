@@ -1,6 +1,6 @@
 """Compares gale with HAProxy when the server or the client is on the load balancer's own machine.
 
-All programs share all cores.
+All programs share all cores. gale chooses its own hook, which is TC, because the lab's links are veths.
 """
 
 import argparse
@@ -22,6 +22,8 @@ from gale.lab.topology import Instance
 LB = "lb-0"
 CASES = {"server on the load balancer": ("client", LB, 8101), "client on the load balancer": (LB, "node-0", 8102)}
 NGINX_PORT, IPERF_PORT, IPERF_ABOVE = 8100, 8200, 100
+UPLOAD_AIM = 1.5
+"""An upload through gale should be this many times as fast as one through HAProxy."""
 KINDS = {"kept": [], "new": ["-H", "Connection: close"]}
 
 
@@ -79,6 +81,14 @@ def measure(lab: Lab, rounds: int) -> dict[str, int]:
     return {row: round(median(values)) for row, values in samples.items()}
 
 
+def compared(row: str, gale: int, haproxy: int) -> dict[str, float | str]:
+    """Return the cells of a row: both figures, their ratio, and for an upload whether that reaches the aim."""
+    cells: dict[str, float | str] = {"gale": gale, "HAProxy": haproxy, "gale ÷ HAProxy": round(gale / haproxy, 2)}
+    if ": upload" in row:
+        cells["aim"] = f"{UPLOAD_AIM:g}, {'reached' if gale >= UPLOAD_AIM * haproxy else 'MISSED'}"
+    return cells
+
+
 def main() -> None:
     """Measure gale, replace it with HAProxy in the same lab, and measure again."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -87,7 +97,7 @@ def main() -> None:
     options = parser.parse_args()
     lab = Lab("gale-anywhere")
     rounds = 1 if options.quick else 3
-    lab.up(LabOptions(1, 1, colocated=1, agentless=True, checks_timeout="3s", checks_before_routing=1))
+    lab.up(LabOptions(1, 1, colocated=1, agentless=True, checks_timeout="3s", checks_before_routing=1, hook="auto"))
     try:
         lab.wait_routing(6 * WITHIN_S)
         run(lab, LB, "sysctl", "net.ipv4.tcp_tw_reuse=1", "net.ipv4.ip_local_port_range=10000 65535")
@@ -99,7 +109,7 @@ def main() -> None:
         with_haproxy = measure(lab, rounds)
     finally:
         lab.down()
-    results = {row: {"gale": with_gale[row], "HAProxy": with_haproxy[row]} for row in with_gale}
+    results = {row: compared(row, with_gale[row], with_haproxy[row]) for row in with_gale}
     text = json.dumps({"results": results, "rounds": rounds}, indent=1)
     print(text)
     if options.json:

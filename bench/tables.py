@@ -3,8 +3,10 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from bench import offloads
 from bench.control import target
 from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED, SHUFFLED_AIM, SHUFFLED_FLOWS
+from bench.traffic import OFFLOAD_AIM
 
 Figure = Mapping[str, Any]
 
@@ -18,6 +20,16 @@ PACKETS = (
     ("l4", "new", "l4, first packet of a flow"),
     ("l4", "no service", "l4, to no service"),
 )
+WITH_OFFLOADS = {
+    (offloads.PREFIX + case, metric): label
+    for case, rate, labels in (
+        ("bulk to the node", "throughput", ("upload, Gbit/s", "CPU, s per GB")),
+        ("bulk from the node", "throughput", ("download, Gbit/s", "CPU, s per GB")),
+        ("requests, kept", "requests", ("wrk: requests/s", "CPU, µs each")),
+        ("requests, one per request", "requests", ("wrk: new connections/s", "CPU, µs each")),
+    )
+    for metric, label in zip((rate, offloads.CPU), labels, strict=True)
+}
 TRAFFIC = {
     ("requests, as many as the forwarder can", "requests"): "minimal: requests/s",
     ("requests, as many as the forwarder can", "forwarder's CPU"): "CPU, µs each",
@@ -99,11 +111,32 @@ def packets(figures: Sequence[Figure]) -> str:
 
 def traffic(figures: Sequence[Figure]) -> str:
     """Return a table of medians, with a row for each contestant and a column for each measurement."""
+    offloaded = [record for record in figures if record["case"].startswith(offloads.PREFIX)]
+    table = _by_contestant([record for record in figures if record not in offloaded], "", TRAFFIC)
+    if not offloaded:
+        return table
+    table += "\n" + _by_contestant(offloaded, "veths with offloads; CPU time of all programs", WITH_OFFLOADS)
+    costs = {
+        record["contestant"]: record["median"]
+        for record in offloaded
+        if (record["case"], record["metric"]) == (OFFLOAD_AIM.case, OFFLOAD_AIM.metric)
+    }
+    if not {OFFLOAD_AIM.contestant, OFFLOAD_AIM.other} <= costs.keys():
+        return table
+    ratio = costs[OFFLOAD_AIM.contestant] / costs[OFFLOAD_AIM.other]
+    verdict = "reaches" if ratio <= OFFLOAD_AIM.bound else "misses"
+    return (
+        f"{table}\nWith offloads, an upload costs {ratio:.2f} times as much CPU time as with nftables, which {verdict}"
+        f" the aim of {OFFLOAD_AIM.bound:g}.\n"
+    )
+
+
+def _by_contestant(figures: Sequence[Figure], corner: str, columns: Mapping[tuple[str, str], str]) -> str:
     medians = {(record["contestant"], record["case"], record["metric"]): record["median"] for record in figures}
     return grid(
-        ["", *TRAFFIC.values()],
+        [corner, *columns.values()],
         (
-            [name, *(short(medians[name, *column]) if (name, *column) in medians else "" for column in TRAFFIC)]
+            [name, *(short(medians[name, *column]) if (name, *column) in medians else "" for column in columns)]
             for name in dict.fromkeys(record["contestant"] for record in figures)
         ),
     )

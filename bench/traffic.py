@@ -10,7 +10,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from bench import packages
+from bench import offloads, packages
 from bench.about import about
 from bench.contestants import CONTESTANTS, Target, detach_gale, versions
 from bench.forwarder_lab import ForwarderLab, forwarder_lab
@@ -50,6 +50,9 @@ class Aim:
         return {"case": self.case, "aim": name, **bound, **figures, "held": is_met}
 
 
+OFFLOAD_AIM = Aim(offloads.UPLOAD, offloads.CPU, offloads.GALE, "nftables", 1.0, least=False)
+
+
 def cases() -> dict[str, Measurement]:
     """Return the measurements by name, in the order in which they run."""
     return {**client_cases(), LIMIT_CASE: minimal_requests}
@@ -76,6 +79,8 @@ def measure(
     machine's speed affect them all alike. Aims are ratios, which are computed for each round.
     """
     chosen = {case: measurement for case, measurement in cases().items() if case.startswith(wanted)}
+    if not chosen:
+        return
     with forwarder_lab() as testbed:
         detach_gale(testbed)
         for number in range(rounds):
@@ -146,9 +151,10 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
     try:
         packages.install()
         measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
+        offloads.measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    verdicts = [verdict for aim in aims() if (verdict := aim.evaluate(records))]
+    verdicts = [verdict for aim in (*aims(), OFFLOAD_AIM) if (verdict := aim.evaluate(records))]
     console.print(table(records.all()))
     console.print(aims_table(verdicts))
     if file:

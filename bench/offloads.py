@@ -1,0 +1,100 @@
+"""Measures the contestants over veths with their usual offloads, as between containers. bench/traffic.py runs this.
+
+On such links a segment can have 64 KiB, and the core that sends it does all the work up to the receiver's socket. The
+forwarder's share cannot be separated, so the figures are the CPU time of all programs on both cores.
+"""
+
+import json
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from bench.contestants import CONTESTANTS, Target, Turn, detach_gale, gale
+from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
+from bench.load_generators import DIRECTIONS, KINDS, Figures, bulk, cpu_sample, requests
+from bench.records import Records
+from gale.lab.processes import namespace_command
+
+PREFIX = "with offloads: "
+UPLOAD = f"{PREFIX}bulk to the node"
+CPU = "CPU of all programs"
+GALE, GALE_IN_XDP = "gale l4", "gale l4 in XDP"
+
+
+class OffloadedLab(ForwarderLab):
+    """An OffloadedLab has links with the settings of a new veth, except for those without which XDP cannot work."""
+
+    in_xdp = False
+
+    def tune_links(self, nice: int = 0) -> None:
+        switch = self.lab.topology.switch_namespace
+        self.run("client", ["ethtool", "-K", "public", "tx", "on"])
+        for port, needs_checksums in ((f"{FORWARDER}-pub", self.in_xdp), (f"{FORWARDER}-pri", False)):
+            settings = ["gro", "on" if self.in_xdp else "off", "tx", "off" if needs_checksums else "on"]
+            subprocess.run(
+                namespace_command(switch, ["ethtool", "-K", port, *settings]), check=True, capture_output=True
+            )
+
+
+@contextmanager
+def gale_l4(testbed: OffloadedLab, name: str, hook: str) -> Iterator[list[Target]]:
+    """Run gale with this value of `public_interface.hook`, and yield the target of mode l4."""
+    file = testbed.lab.store.config(FORWARDER)
+    text = file.read_text()
+    file.write_text(text.replace('hook = "xdp"', f"hook = {json.dumps(hook)}"))
+    testbed.in_xdp = hook == "xdp"
+    try:
+        with gale(testbed) as targets:
+            yield [Target(name, target.web, target.bulk) for target in targets if target.contestant == GALE]
+    finally:
+        testbed.in_xdp = False
+        file.write_text(text)
+
+
+def turns(names: list[str]) -> Iterator[Callable[[OffloadedLab], Turn]]:
+    for name in names:
+        if name == "gale":
+            yield partial(gale_l4, name=GALE, hook="auto")
+            yield partial(gale_l4, name=GALE_IN_XDP, hook="xdp")
+        else:
+            yield CONTESTANTS[name]
+
+
+def with_all_cpu(measurement: Callable[..., Figures], testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
+    """Return a measurement's rate, and the CPU time of both cores for each request or gigabyte."""
+    before = {core: cpu_sample(core) for core in (LOAD_CORE, FORWARDER_CORE)}
+    figures = measurement(testbed, target, seconds)
+    busy_s = sum(cpu_sample(core).busy_s(sample) for core, sample in before.items())
+    if "requests" in figures:
+        return {
+            "requests": figures["requests"],
+            CPU: ("µs per request", 1e6 * busy_s / seconds / figures["requests"][1]),
+        }
+    return {"throughput": figures["throughput"], CPU: ("s per GB", 8 * busy_s / seconds / figures["throughput"][1])}
+
+
+CASES = {
+    **{f"{PREFIX}bulk {way}": partial(with_all_cpu, partial(bulk, direction=way)) for way in DIRECTIONS},
+    **{f"{PREFIX}requests, {kind}": partial(with_all_cpu, partial(requests, kind=kind)) for kind in KINDS},
+}
+
+
+def measure(
+    records: Records, names: list[str], wanted: str, rounds: int, seconds: int, progress: Callable[[str], None]
+) -> None:
+    """Measure the cases whose names start with `wanted`, with the contestants in turn."""
+    chosen = {case: measurement for case, measurement in CASES.items() if case.startswith(wanted)}
+    if not chosen:
+        return
+    with forwarder_lab("gale-offloads") as plain:
+        testbed = OffloadedLab(plain.lab)
+        detach_gale(testbed)
+        for number in range(rounds):
+            progress(f"round {number + 1} of {rounds} with offloads")
+            for turn in turns(names):
+                with turn(testbed) as targets:
+                    testbed.tune_links()
+                    for target in targets:
+                        for case, measurement in chosen.items():
+                            records.add(case, target.contestant, measurement(testbed, target, seconds))
