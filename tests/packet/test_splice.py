@@ -1,8 +1,8 @@
 """Test spliced connections frame by frame, together with the other features of mode l4."""
 
-import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import pytest
@@ -15,6 +15,7 @@ from gale.core.connection_log import Query
 from gale.core.round_robin import round_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.slots import SlotTable, pack_weights, rebalance
+from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
@@ -75,6 +76,15 @@ def settings_with(**changes: dict[str, Any]) -> DataplaneSettings:
 
 
 class SplicingBalancer(Balancer):
+    """A SplicingBalancer is a Balancer with services whose handshakes gale answers."""
+
+    @cached_property
+    def hellos(self) -> list[Any]:
+        """Return the entries of `hellos`, whose memory is shared with the kernel."""
+        table = self.table("hellos")
+        memory = table.mmap()
+        return [table.Leaf.from_buffer(memory, number * table.stride) for number in range(table.max_entries)]
+
     def traffic(self) -> dict[str, tuple[int, ...]]:
         return {}
 
@@ -107,9 +117,8 @@ def programs(bpf: None) -> SplicingBalancer:
 def lb(programs: SplicingBalancer, own_namespace: str) -> Iterator[SplicingBalancer]:
     for name in ("server_names", "logged_flows", "finished", "uplink", "turns", "cached_splices"):
         programs.table(name).clear()
-    with programs.table("hellos").mmap() as memory:
-        for start in range(0, len(memory) - 8, programs.table("hellos").stride):
-            memory[start : start + 8] = bytes(8)
+    for hello in programs.hellos:
+        hello.word = 0
     programs.reset()
     with namespace(own_namespace):
         yield programs
@@ -354,25 +363,17 @@ def test_a_client_that_gives_up_leaves_no_connection_on_the_node(lb: Balancer) -
     ends.accept().must_be("node_reset", built_by_gale(ends.to_node("R", 0, 0, ttl=64, ack=0, window=0)))
 
 
-def age_openings(lb: Balancer, field: str, seconds: float) -> None:
-    """Set a time in the state of every connection that waits for a node."""
-    table = lb.table("hellos")
-    offset = table.Leaf.opening.offset + getattr(type(table.Leaf().opening), field).offset
-    with table.mmap() as memory:
-        for number in range(table.max_entries):
-            struct.pack_into("=I", memory, number * table.stride + offset, lb.jiffies(-seconds))
-
-
-def test_a_silent_node_is_called_again_then_replaced_and_at_last_given_up(lb: Balancer) -> None:
+def test_a_silent_node_is_called_again_then_replaced_and_at_last_given_up(lb: SplicingBalancer) -> None:
     ends, hello = Connection(lb), client_hello("blog.example")
     lb.set_owners([1, 2] * (plain.SLOTS // 2), "blog")
     ends.syn()
     assert ends.call(hello).verdict == "opened"
     silent = ends.node
-    age_openings(lb, "called", 1)
+    (opening,) = (entry.opening for entry in lb.hellos if entry.word)
+    opening.called = opening.first_call = lb.jiffies(-1)
     lb.idle(0.6)
     assert (ends.call(hello).verdict, {silent, ends.node}) == ("opened", {NODE_A, NODE_B})
-    age_openings(lb, "first_call", 11)
+    opening.first_call = lb.jiffies(-11)
     ends.call(hello).must_be("splice_failed", built_by_gale(ends.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
     assert not lb.flows.entries()
 
@@ -403,6 +404,33 @@ def test_each_named_service_balances_in_its_own_way(lb: SplicingBalancer) -> Non
         nodes.append(ends.node)
     assert nodes[0] == nodes[2] != nodes[1] == nodes[3]
     assert len(set(nodes[4:])) == 1
+
+
+def test_least_connections_counts_the_flows_of_a_named_service(lb: SplicingBalancer) -> None:
+    lb.serve(blog={"options": ListenerOption.LEAST_CONNECTIONS})
+
+    def recount(*owners: int) -> list[int]:
+        lb.set_owners(owners * (plain.SLOTS // len(owners)), "blog")
+        tables = {lb.maps.directory.numbers["blog"]: lb.maps.slots.tables["blog"].owners}
+        list(ConnectionCounts(lb.program).recount(tables))
+        return sorted(count.open for _, count in lb.table("connection_counts").entries())
+
+    for number in range(3):
+        Connection(lb, sport=SPORT + number).open()
+    assert recount(1, 2) == [0, 3]
+    ends = Connection(lb, sport=SPORT + 3)
+    ends.open()
+    assert (ends.node, recount(1, 2)) == (NODE_B, [1, 3])
+
+
+def test_each_named_service_has_its_own_idle_timeout(lb: SplicingBalancer) -> None:
+    """A SYN goes to the node of an open flow, and gets a cookie once that flow has expired."""
+    lb.serve(blog={"idle_timeout_s": 86_400})
+    blog, shop = Connection(lb), Connection(lb, sport=SPORT + 1)
+    blog.open()
+    shop.open("shop.example")
+    lb.idle(10 * 3_600)
+    assert [ends.syn().verdict for ends in (blog, shop)] == ["forwarded", "cookie_sent"]
 
 
 def test_the_log_and_the_counters_have_the_bytes_that_were_kept(lb: Balancer) -> None:

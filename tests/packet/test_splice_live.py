@@ -135,7 +135,8 @@ def test_a_port_that_the_node_holds_in_time_wait_is_cleared(site: Site, service:
 )
 def test_a_connection_is_retried_on_another_member(site: Site, service: str, failure: str) -> None:
     """Node 2 has all slots but a few. Each service has its own port, so an ejection does not affect the next case."""
-    site.give_slots(service, 1, *[2] * 15)
+    site.give_slots(service, 1, *[2] * 31)
+    before = site.dataplane.verdicts()
     try:
         with firewall(site.net.node, f"ip daddr {SECOND} meta l4proto tcp counter {failure}"):
             for _ in range(4):
@@ -143,6 +144,7 @@ def test_a_connection_is_retried_on_another_member(site: Site, service: str, fai
                     assert send_both_directions(client, server, b"data") == (b"data", b"data")
     finally:
         site.give_slots(service, 1)
+    assert verdicts_since(site.dataplane, before)["opened"] > 4, "no connection has tried node 2"
 
 
 @pytest.mark.parametrize("service", ["binary", "cookies"])
@@ -227,13 +229,13 @@ MISSING = [
 def test_a_transfer_survives_loss_whichever_options_the_ends_have(site: Site, host: str, name: str, value: str) -> None:
     net, lose = site.net, "meta l4proto tcp numgen inc mod 23 == 3 drop"
     hosts = net.client, net.node
-    counters = "TcpRetransSegs", "TcpExtTCPSACKDiscard", "TcpExtPAWSEstab"
+    counters = "TcpRetransSegs", "TcpExtTCPSACKDiscard"
     before = [[statistic(end, counter) for counter in counters] for end in hosts]
     with sysctl(getattr(net, host), name, value), firewall(net.client, lose), firewall(net.node, lose):
         for service, address in zip(("text", "named"), ADDRESSES, strict=True):
             with site.connection(service, address, padding=4000) as (client, server):
                 assert send_both_directions(client, server, DATA * 3) == (DATA * 3,) * 2
-    for end, (resent, discarded, _) in zip(hosts, before, strict=True):
+    for end, (resent, discarded) in zip(hosts, before, strict=True):
         assert statistic(end, counters[0]) > resent
         assert statistic(end, counters[1]) == discarded, "a SACK block had wrong numbers"
 
