@@ -40,7 +40,7 @@ class Effort:
     many_flows: int
 
 
-FULL, QUICK = Effort(3, 3, 5, 20, 1 << 16), Effort(1, 1, 1, 2, 1 << 13)
+FULL, QUICK = Effort(3, 3, 4, 16, 1 << 16), Effort(1, 1, 1, 2, 1 << 13)
 
 
 def compared(pairs: list[tuple[float, float]], aim: float) -> Row:
