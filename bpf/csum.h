@@ -25,11 +25,12 @@ static __always_inline __u64 csum_change16(__be16 from, __be16 to) {
     return (__u64)(__u16)~from + to;
 }
 
-/* Fold a sum to 16 bits. Three folds are enough for a sum of up to 2^14 32-bit words. */
+/*
+ * Fold a sum below 2^48 to 16 bits. The multiplication adds the sum's three 16-bit words in the product's top word. It
+ * adds them in the word below too, and the carry from there is the end-around carry.
+ */
 static __always_inline __u16 csum_fold(__u64 sum) {
-    sum = (sum & 0xffff) + (sum >> 16);
-    sum = (sum & 0xffff) + (sum >> 16);
-    return (sum & 0xffff) + (sum >> 16);
+    return sum * 0x0001000100010001 >> 48;
 }
 
 /* Return the checksum after a change. */
