@@ -26,7 +26,7 @@ from gale.core.services.owners import Preview, effects
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
-from gale.core.versions import CONFIGURATION_SINCE
+from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.loaded_files import LoadedFiles
@@ -66,8 +66,10 @@ class FileSync:
         # A reload has accepted this file, and the controller may not know of it yet.
         self._admitted: FileVersion | None = None
         self._task: asyncio.Task[None] | None = None
-        # These are the digest of a refused file and the reason. It is retried only after a reload.
+        # These are the digest of a refused file and the reason. It is retried only after a reload, or after an upgrade
+        # of the older load balancer that `_older_when_refused` describes.
         self._refused: tuple[str, str] = ("", "")
+        self._older_when_refused = ""
         self._settled: tuple[object, ...] = ()  # In this situation, the file is known to need no proposal.
 
     def preview(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
@@ -96,6 +98,8 @@ class FileSync:
         me, status = self._controller.address, self._consensus.status()
         file = self._current_file()
         digest = file.shared.digest
+        if self._older_when_refused and self._older_when_refused != self._describe_older(state):
+            self._refused, self._older_when_refused = ("", ""), ""
         self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
         leads = status.leader == me
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
@@ -138,6 +142,10 @@ class FileSync:
             self._file = FileVersion(shared)
             self._refused = ("", "")
         return self._file
+
+    def _describe_older(self, state: ClusterState) -> str:
+        """Name the first load balancer whose version is older than this one's, or return an empty string."""
+        return state.why_unsupported(parse_version(self._controller.me.version))
 
     def _problem(self, state: ClusterState, file: SharedConfig) -> str:
         """Return why the file is not in force, or which check command it lacks. The text is empty if all is well."""
@@ -186,7 +194,7 @@ class FileSync:
             try:
                 edit, changes, pieces = await run_steps(self._plan_edit(state, file, state.enforced, leads))
             except (EditRefusedError, InvalidKeyError) as error:
-                self._refused = (digest, str(error))
+                self._refused, self._older_when_refused = (digest, str(error)), self._describe_older(state)
                 return
             command = Configure(0, edit.change or Change(FILE), file=digest, edited=edit.change is not None)
             with suppress(ConsensusError):
@@ -209,5 +217,5 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
 def _why_unsupported(state: ClusterState, file: SharedConfig) -> str:
     """Return why an older load balancer keeps this file from taking effect, or an empty string."""
     reason = state.why_unsupported(CONFIGURATION_SINCE, "this configuration")
-    waits = state.config_in_log or (reason and announced(file, state.members).abridged)
+    waits = state.config_in_log or (reason and (announced(file, state.members).abridged or file.has_ipv6_only_nodes))
     return reason if waits else ""

@@ -74,6 +74,7 @@ class Rig:
         self.answer: Callable[[str, Check], Result] = lambda *_: PASSING
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
+        self.members: tuple[str, ...] = (ME,)
 
     async def probe(
         self, check: Check, timeout_s: float, address: str, source: SourcePorts, proxy_version: int
@@ -96,7 +97,7 @@ class Rig:
         services = tuple(from_table(Service, table) for table in file["service"])
         shared = SharedConfig(from_table(HealthPolicy, health), services, nodes=nodes)
         if not self.tasks:
-            me = Announce(0, ME, "", gale.__version__, shared, False, False, (ME,))
+            me = Announce(0, ME, "", gale.__version__, shared, False, False, self.members)
             self.lb = Controller(me, self.consensus, self.dataplane, self.clock)
             checks = NodeChecks(self.lb, lambda: SOURCES, Prober(self.lb, lambda: SOURCES).probe)
             self.lb.features += [Configurator(self.lb, Reserved()), checks]
