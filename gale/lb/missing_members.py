@@ -39,6 +39,9 @@ class MissingMembers(Feature):
         more = [f"and {len(texts) - SHOWN_MAX} more services"] if len(texts) > SHOWN_MAX else []
         self._conditions.report(NO_MEMBER.because("; ".join([*texts[:SHOWN_MAX], *more])))
 
+    def idle_ms(self, now_ms: int) -> float:
+        return self._job.idle_ms
+
     def _examine(self) -> Steps[None]:
         state, found = self._state, {}
         for service in state.shared.services:

@@ -1,10 +1,14 @@
 """Tests that active health checks let the controller rest, and that their failures end the rest."""
 
+from itertools import count
+from types import SimpleNamespace
+
 import pytest
 
 from gale.core.state import ClusterState
 from gale.lb.feature import Feature
-from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig
+from gale.lb.missing_members import MissingMembers
+from tests.unit.check_rig import BOTH, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
@@ -40,3 +44,13 @@ def test_the_controller_keeps_its_full_pace_for_as_long_as_a_check_fails(rig: Ri
     rig.wait(10)
     assert rig.serving() == {A, B}
     assert steps_in(rig, 5) < 12
+
+
+def test_there_is_no_rest_until_all_services_are_examined_for_missing_members(rig: Rig) -> None:
+    rig.load(MAIL_TOO + BOTH, 5)
+    slow_clock = SimpleNamespace(monotonic_ms=count(step=10).__next__)  # Each service takes a whole slice.
+    feature, may_rest = MissingMembers(slow_clock), []
+    for _ in range(3):
+        feature.step(rig.lb.state)
+        may_rest.append(feature.idle_ms(0) > 0)
+    assert may_rest == [False, False, True]
