@@ -18,7 +18,7 @@ from gale.linux.netlink.interfaces import interface_addresses, local_addresses
 
 log = structlog.get_logger()
 
-ADDRESS_SETTLE_S = 1.0  # After a change of the interfaces, further changes are awaited for this long.
+ADDRESS_SETTLE_S = 1.0  # The address is read this long after the interfaces have changed, so that they can settle.
 
 
 def own_address(config: LbConfig, addresses: Sequence[str]) -> str:

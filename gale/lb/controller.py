@@ -60,7 +60,7 @@ class Controller:
         self._proposer = Proposer(consensus, self._decided)
         self._pacer = Pacer(STEP_S, clock.monotonic_ms)
         self._stepped = asyncio.Event()
-        self._rest_ms = 0  # by how much the pause after the last step was planned to exceed STEP_S
+        self._rest_ms = 0  # The pause after the last step was planned to be this much longer than STEP_S.
         self._event_log = EventLog()
         self._check_lines = LogRateLimiter("more checks of nodes changed than this")
         self._refusal_lines = LogRateLimiter("more checks were refused than this")
@@ -82,7 +82,7 @@ class Controller:
             await self.stepped()
 
     async def pause(self, pause_s: float) -> None:
-        """Pause a loop whose work only matters while something happens. During a rest, it waits for the next step."""
+        """Sleep for `pause_s`, or until the next step if the controller rests. Loops that poll thus rest with it."""
         await (self.stepped() if self._pacer.is_resting else asyncio.sleep(pause_s))
 
     async def leave(self) -> None:
@@ -156,7 +156,7 @@ class Controller:
             self.hurry()
 
     async def run(self) -> None:
-        """Take a step after each commit, and every 50 ms unless all parts can wait longer, until cancelled.
+        """Take steps until cancelled: one after each commit, and one every 50 ms unless all parts can wait longer.
 
         A failure is logged once, and the next step tries again.
         """
@@ -169,12 +169,12 @@ class Controller:
                 self._stepped.set()
                 self._stepped = asyncio.Event()
                 await asyncio.sleep(0)  # A task that wakes the loop at every step must not starve the other tasks.
-                await self._pacer.pause(self._until_silence_s(pause_s))
+                await self._pacer.pause(self._limited_by_timeouts(pause_s))
         finally:
             for feature in self.features:
                 feature.close()
 
-    def _until_silence_s(self, pause_s: float) -> float:
+    def _limited_by_timeouts(self, pause_s: float) -> float:
         """Shorten a pause if a node's timeout ends earlier."""
         until_ms = self.health.detector.until_silence_ms(self.clock.monotonic_ms())
         return pause_s if until_ms is None else min(pause_s, until_ms / 1_000)
