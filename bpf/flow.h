@@ -218,17 +218,18 @@ static __always_inline bool is_for_client(const struct return_path *path, const 
 /*
  * Add flags to a state word, update its timestamp, and return the resulting word. Most packets add no flag and come
  * within the refresh interval, so they write nothing. The number of attempts is bounded, and the next packet makes up
- * for a lost update. The second FIN ends the flow. That has to be decided here, because two CPUs may each be handling
- * one of the FINs at the same moment.
+ * for a lost update. In a word that `records_fins`, the second FIN ends the flow. That has to be decided here, because
+ * two CPUs may each be handling one of the FINs at the same moment.
  */
-static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
+static __always_inline __u64 add_to_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval,
+                                         const bool records_fins) {
     if ((seen & flags) == flags && word_age(seen, now) < refresh_interval)
         return seen;
     flags = unknown_to_verifier(flags);
     for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
         __u64 updated = (seen & ~WORD_TIMESTAMP) | flags | now;
 
-        if ((updated & BOTH_FINS) == BOTH_FINS)
+        if (records_fins && (updated & BOTH_FINS) == BOTH_FINS)
             updated |= ENDED;
 
         __u64 current = __sync_val_compare_and_swap(word, seen, updated);
@@ -240,4 +241,14 @@ static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, _
         seen = current;
     }
     return seen;
+}
+
+/* Call add_to_word() for an entry of `returns`. */
+static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
+    return add_to_word(word, seen, flags, now, refresh_interval, true);
+}
+
+/* Call add_to_word() for an entry of `flows`, where the bits of the two FINs have other meanings. */
+static __always_inline void update_flow_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
+    add_to_word(word, seen, flags, now, refresh_interval, false);
 }

@@ -250,7 +250,7 @@ static __always_inline bool refresh_if_known(struct return_path *path, const str
         path->tags = remote->tags;
     }
     update_word(&path->word, word, 0, now, JIFFIES_PER_S);
-    update_word(&match.entry->word, match.word, WITH_ROUTED ? EXPORTED_ESTABLISHED : 0, now, JIFFIES_PER_S);
+    update_flow_word(&match.entry->word, match.word, WITH_ROUTED ? EXPORTED_ESTABLISHED : 0, now, JIFFIES_PER_S);
     return true;
 }
 
@@ -376,6 +376,34 @@ static __always_inline void end_imported(const struct return_path *remote, bool 
     update_flow(remote, ENDED | EXPORTED_ENDED, 0, false);
 }
 
+/*
+ * Delete the flow that an imported flow's client has at another service of a shared port. It is left from an earlier
+ * connection, whose end may never have been reported, and the client's packets could find it first.
+ */
+long drop_flow_of_other_name(struct return_path *remote) {
+    if (!remote)
+        return 0;
+
+    const struct listener *listener = listener_at(remote->listener);
+    struct packet_meta meta = {.source = remote->client, .source_port = remote->client_port};
+
+    meta.destination = listener->address;
+    meta.destination_port = listener->port;
+    meta.flow_protocol = IPPROTO_TCP;
+
+    __u16 front = CALL(find_listener, &meta);
+
+    if (!(listener_at(front)->splicing & READS_NAMES))
+        return 0;
+
+    __u16 other = named_listener_of(&meta, front, false) ?: front;
+    struct flow_match match;
+
+    if (other != remote->listener && find_flow(&remote->client, remote->client_port, other, &match))
+        __sync_val_compare_and_swap(&match.entry->word, match.word, freed_word(match.word));
+    return 0;
+}
+
 /* Copy an imported flow's return route. The local routing table may still override it at the first reply. */
 static __always_inline void import_return_route(struct return_path *path, const struct shared_flow *flow) {
     if (!UPLINK->mac || !mac_number(flow->mac) || (flow->tags & TAG_COUNT_MASK) > TAGS_MAX)
@@ -425,6 +453,8 @@ static __always_inline bool import_flow(const struct shared_flow *flow, __u32 no
     }
     if (flow->splice.state != SPLICE_OPEN && (flow->splice.state != NOT_SPLICED || listener->splicing & NAMED))
         return false;
+    if (SPLICING && flow->splice.state == SPLICE_OPEN)
+        CALL(drop_flow_of_other_name, &remote);
     import_return_route(&remote, flow);
     return insert_imported(&remote, &flow->splice, node->birth, now);
 }

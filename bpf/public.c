@@ -125,7 +125,7 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
     if (verdict != UNDECIDED)
         return verdict;
 
-    bool may_splice = SPLICING && meta->flow_protocol == IPPROTO_TCP && listener->mode == L4;
+    bool opens_in_l4 = listener->mode == L4;
 
     if (listener->earlier) {
         meta->listener = CALL_ON(choose_listener, ctx, meta);
@@ -139,7 +139,8 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
         CALL(remember_fragment, meta);
     if (!meta->ttl)
         return TTL_EXPIRED;
-    if (may_splice) {
+    /* After a change of mode, either listener may be the one that splices. */
+    if (SPLICING && meta->flow_protocol == IPPROTO_TCP && (opens_in_l4 || listener->mode == L4)) {
         verdict = CALL_ON(splice_from_client, ctx, meta);
         listener = listener_at(meta->listener);
         if (DRY_RUN)

@@ -345,6 +345,24 @@ def test_the_next_connection_from_a_port_can_have_another_name(lb: Balancer) -> 
         assert lb.public(ends.from_client("R", sent)).verdict == "forwarded"
 
 
+def test_a_named_connection_with_a_proxy_header_outlives_its_nodes_cookie(lb: SplicingBalancer) -> None:
+    """The flags for a name and for expired cookies have the bits that mean two FINs in a return path."""
+    lb.serve(blog={"options": ListenerOption.PROXY_PROTOCOL})
+    ends, hello = Connection(lb), client_hello("blog.example")
+    ends.syn()
+    header_size = FIRST - 1 - tcp_of(ends.call(hello)).seq
+    assert lb.private(ends.from_node("SA", -1, -header_size)).verdict == "hello_sent"
+    assert lb.private(ends.from_node("A", 0, len(hello))).verdict == "returned"
+    with lb.table("cookie_filter").mmap() as cookies:
+        cookies[:] = bytes(len(cookies))
+    for _ in range(3):
+        lb.idle(2)
+        assert lb.public(ends.from_client("A", len(hello))).verdict == "forwarded"
+    (flow,) = lb.flows.entries()
+    assert "established" in flow.flags
+    assert "ended" not in flow.flags
+
+
 def test_neither_a_syn_nor_a_late_copy_of_the_hello_starts_a_connection_again(lb: Balancer) -> None:
     ends, hello = Connection(lb), client_hello("blog.example")
     ends.open()

@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import socket
+import struct
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -23,6 +24,7 @@ from tests.packet import needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded, receive, send_both_directions, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.restarts import restarted
+from tests.packet.spliced import client_hello as hello_for
 from tests.packet.test_ending_flows import assert_reset
 from tests.packet.test_floating_live import moves
 from tests.packet.two_balancers import (
@@ -40,17 +42,21 @@ from tests.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
 
-NAMED_PORT = 443
+NAMED_PORT, OTHER_ON_NODES = 443, 8443
 DATA = bytes(range(256)) * 200
 Ends = tuple[socket.socket, socket.socket]
 
 
 def spliced(settings: DataplaneSettings) -> DataplaneSettings:
-    """Return settings in which "web" always uses cookies, and two services with names share another port."""
+    """Return settings in which "web" always uses cookies, and three services with names share another port."""
     web = [listener for listener in settings.listeners if listener.service == "web"]
     named = (
-        replace(listener, service=service, port=NAMED_PORT, server_names=(name,))
-        for service, name in (("other", "other.example"), ("shop", SERVER_NAME), ("third", "third.example"))
+        replace(listener, service=service, port=NAMED_PORT, target_port=target, server_names=(name,))
+        for service, name, target in (
+            ("other", "other.example", OTHER_ON_NODES),
+            ("shop", SERVER_NAME, WEB_ON_NODES),
+            ("third", "third.example", WEB_ON_NODES),
+        )
         for listener in web
     )
     return replace(settings, listeners=(*(replace(one, cookies=Splicing.COOKIES_ALWAYS) for one in web), *named))
@@ -59,7 +65,8 @@ def spliced(settings: DataplaneSettings) -> DataplaneSettings:
 def start(net: Network, settings: DataplaneSettings) -> BpfDataplane:
     dataplane = loaded(net, settings)
     with namespace(net.balancer):
-        dataplane.perform(SetSlots("shop", b"\1\0" * SLOTS))
+        for service in ("shop", "other"):
+            dataplane.perform(SetSlots(service, b"\1\0" * SLOTS))
         dataplane.attach()
     return dataplane
 
@@ -123,8 +130,9 @@ def test_the_programs_splice_until_the_last_spliced_connection_has_ended(net: Ne
     always = tuple(listener for listener in spliced(SETTINGS).listeners if listener.cookies)
     dataplane = started(net, replace(SETTINGS, listeners=always))
     ((client, node),) = connections = connect(net, stack, (PUBLIC,), (WEB,))
-    for _ in range(2):
-        dataplane = restarted(net, dataplane, SETTINGS)
+    direct = tuple(replace(one, mode="l2", target_port=one.port, cookies=Splicing.NONE) for one in always)
+    for settings in (SETTINGS, replace(SETTINGS, listeners=direct)):
+        dataplane = restarted(net, dataplane, settings)
         assert_transfers(connections)
     client.close()
     assert node.recv(1) == b""
@@ -148,6 +156,24 @@ async def test_a_client_that_waits_for_a_greeting_survives_a_lost_syn(net: Netwo
         client = stack.enter_context(net.connect(WEB))
         eventually(lambda: "packets 1" in run("ip", "netns", "exec", net.node, "nft", "list", "ruleset"))
         nft("delete table ip lose")
+        accepting = asyncio.create_task(asyncio.to_thread(listening.accept))
+        await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), accepting.done())[1])
+        stack.enter_context(accepting.result()[0]).sendall(b"220")
+        assert client.recv(3) == b"220"
+
+
+@pytest.mark.parametrize("address", [PUBLIC, PUBLIC6])
+async def test_a_client_that_waits_for_a_greeting_is_served_once_there_is_a_member(
+    net: Network, stack: ExitStack, address: str
+) -> None:
+    with namespace(net.balancer):
+        dataplane = start(net, spliced(SETTINGS))
+        stack.callback(dataplane.close)
+        listening = stack.enter_context(net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
+        dataplane.perform(SetSlots("web", bytes(2 * SLOTS)))
+        client = stack.enter_context(net.connect(WEB, address=address))
+        eventually(lambda: dataplane.verdicts()["no_node"])
+        dataplane.perform(SetSlots("web", b"\1\0" * SLOTS))
         accepting = asyncio.create_task(asyncio.to_thread(listening.accept))
         await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), accepting.done())[1])
         stack.enter_context(accepting.result()[0]).sendall(b"220")
@@ -207,6 +233,31 @@ def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(
     assert not second.verdicts()["derived"]
     flows, _ = asyncio.run(second.flows.some(FlowChoice(), 10))
     assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
+
+
+def test_a_port_that_was_reused_for_another_name_survives_a_failover(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    """The first connection's entry is replaced before its end has been replicated."""
+    pair, first, second = held
+    assert second.sharing
+    port = 0
+    for hello, target in ((hello_for("other.example"), OTHER_ON_NODES), (client_hello(), WEB_ON_NODES)):
+        stack.close()
+        with namespace(pair.first.client):
+            client = socket.create_connection((FLOATING, NAMED_PORT), WAIT_S, ("", port))
+        stack.enter_context(client).setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        port = client.getsockname()[1]
+        with pair.first.listen(target, address="0.0.0.0") as listening:
+            client.sendall(hello)
+            node = stack.enter_context(listening.accept()[0])
+        node.settimeout(WAIT_S)
+        node.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        assert receive(node, len(hello)) == hello
+        assert_transfers([(client, node)])
+        assert not any(second.sharing.adopt(part) for part in sent_by(first))
+    moves(pair, first, second)
+    assert_transfers([(client, node)])
 
 
 def test_no_spliced_flow_is_taken_without_its_splice(

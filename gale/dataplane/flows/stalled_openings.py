@@ -18,6 +18,7 @@ from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.splices import has_splices
 from gale.dataplane.flows.table import idle_seconds
 from gale.linux.bpf import jiffies
+from gale.linux.bpf.bpf_map import BpfMap
 
 OVERDUE_S = 0.5
 GIVE_UP_S = 20.0  # After CALL_TIMEOUT, which is ten seconds, the packet path answers a client's ACK with a reset.
@@ -43,11 +44,9 @@ class StalledOpenings:
         returns, listeners = self._tables.program.maps["returns"], self._tables.maps.directory.entries
         for hello in random.sample(overdue, min(AT_ONCE, len(overdue))):
             opening, listener = hello.opening, listeners.get(hello.listener)
-            if listener is None or opening.place >= returns.max_entries:
+            if listener is None:
                 continue
-            path = returns[opening.place]  # Even if the flow has been given up, its entry still has the client's route.
-            if (bytes(path.client), path.client_port) != (bytes(hello.client), hello.client_port):
-                continue
+            path = _path_to_client(hello, returns)
             path.isn = socket.htonl(opening.cookie)
             to, acknowledged = Destination(packed(listener.address), listener.port), hello.first + opening.acked
             with suppress(OSError):  # The interface is busy or down. The next round tries again.
@@ -68,3 +67,16 @@ class StalledOpenings:
                 hello = hellos.leaf.from_buffer(hellos.raw(index))
                 if hello.opening.called and idle_seconds(hello.opening.called, now) >= OVERDUE_S:
                     yield hello
+
+
+def _path_to_client(hello: Any, returns: BpfMap) -> Any:
+    """Return a copy of the return path of a waiting connection. It still has the route if the flow has been given up.
+
+    A connection may never have got a flow, for example because its service has no member. Its path then has no MAC
+    addresses, which leaves the route to the kernel.
+    """
+    path = returns[hello.opening.place % returns.max_entries]
+    if (bytes(path.client), path.client_port) != (bytes(hello.client), hello.client_port):
+        path = type(path)(client_port=hello.client_port)
+        path.client = type(path.client).from_buffer_copy(hello.client)
+    return path
