@@ -237,7 +237,7 @@ static __always_inline bool needs_full_path(const struct packet *packet, const s
     if ((!(reply->word & ESTABLISHED) || packet->tcp_flags & TCP_SYN) && uses_proxy_protocol(listener))
         return true; /* proxy_protocol_return.c has to see the segment first. */
 
-    /* So has derived_flows.c. */
+    /* derived_flows.c has to check the node's first segment of a derived flow. */
     return is_unconfirmed_derived(reply->path, reply->word);
 }
 

@@ -20,7 +20,7 @@
  * One more rule holds in every state, because the node may have closed the connection a moment ago:
  *
  * 4. No segment may open a second connection by replaying a SYN cookie (syn_cookies.c), unless its own data already
- * starts that connection with something other than a header.
+ *    starts that connection with something other than a header.
  */
 
 #define CLIENT_FLIGHT (1 << 20) /* A client sends less than this before its first byte is acknowledged. */

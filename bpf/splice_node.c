@@ -115,7 +115,7 @@ long find_node_opening(struct packet_meta *meta) {
 /* Leave the connection to its two ends. The state changes first, so that nobody misses the entry of `hellos`. */
 static __always_inline void finish_opening(const struct splice_work *work, struct splice *splice, struct hello *hello) {
     *(volatile __u8 *)&splice->state = SPLICE_OPEN;
-    hello->opening.called = 0;
+    hello->opening.called = 0; /* If the entry is locked and stays, gale-lb must not take its node for overdue. */
     release_hello(work->ticket);
 }
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file remembers the SYN cookies that nodes have sent to clients, so that proxy_protocol.c can stop a client from
- * replaying one. gale issues no cookies itself.
+ * replaying one. splice_cookies.c has gale's own cookies.
  *
  * A node that uses SYN cookies keeps no state during a handshake. It opens a connection for any segment that belongs to
  * no other one and whose `ack - seq` has the right value, give or take 3. That value, which we call the offset, depends
