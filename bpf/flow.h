@@ -4,8 +4,8 @@
  * the kernel's hash maps offer neither a choice of which entry to evict (flow_timeout.h) nor insertion without a shared
  * lock.
  *
- * - `flows` is looked up by the client's packets. It is set-associative: a hash of the key selects a set of FLOW_WAYS
- *   entries, and the flow is in one of them, usually the first.
+ * - `flows` is looked up by the client's packets. It is set-associative: a hash of the key selects FLOW_WAYS entries
+ *   of one set, and the flow is in one of them, usually the first.
  * - `returns` is looked up by the node's packets. It is direct-mapped: each SNAT port towards a node has exactly one
  *   entry. The flow that holds the entry owns the port, so no two flows look the same to a node.
  *
@@ -23,7 +23,11 @@
 #include "load_constants.h"
 #include "verifier.h"
 
-#define FLOW_WAYS 8 /* This is the number of entries in a set. */
+/*
+ * A flow may use this many of the 16 entries in its set. At the configured capacity a set holds four flows on average,
+ * and fewer than one flow in a million finds no entry. Each new flow reads them all, so more would cost time.
+ */
+#define FLOW_WAYS 14
 
 /*
  * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags, a
@@ -154,7 +158,7 @@ static __always_inline __u32 flow_index(const union address *client, __be16 clie
 
 /*
  * Return the index of the nth entry of a set, counted from the one that is tried first. The first two share a cache
- * line. Older releases use only the first four.
+ * line. Older releases use only the first four or eight.
  */
 static __always_inline __u32 way_index(__u32 index, __u32 way) {
     return index ^ way;

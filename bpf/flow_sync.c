@@ -269,8 +269,11 @@ static __always_inline bool is_stale(__u16 listener, __u32 source, const struct 
  * Free an entry for an imported flow if its set is full. The holder's flows all fit into the set, so the stale flow
  * that was imported longest ago is evicted.
  */
-static __always_inline void evict_stale_flow(const struct return_path *remote, __u32 now) {
-    __u32 first = first_index(&remote->client, remote->client_port, remote->listener);
+long evict_stale_flow(struct return_path *remote) {
+    if (!remote)
+        return 0;
+
+    __u32 first = first_index(&remote->client, remote->client_port, remote->listener), now = bpf_jiffies64();
     struct flow *oldest = NULL;
     __u64 oldest_word = 0;
 
@@ -279,12 +282,12 @@ static __always_inline void evict_stale_flow(const struct return_path *remote, _
         struct flow *flow = flows.lookup(&index);
 
         if (!flow)
-            return;
+            return 0;
 
         __u64 word = read_word(&flow->word);
 
         if (rank_of_flow(flow, remote, word, now))
-            return;
+            return 0;
         if (is_stale(flow->listener, FLOW_SOURCE(flow), remote) &&
             (!oldest || word_age(word, now) > word_age(oldest_word, now))) {
             oldest = flow;
@@ -293,6 +296,7 @@ static __always_inline void evict_stale_flow(const struct return_path *remote, _
     }
     if (oldest)
         __sync_val_compare_and_swap(&oldest->word, oldest_word, freed_word(oldest_word));
+    return 0;
 }
 
 /*
@@ -339,7 +343,7 @@ static __always_inline bool insert_imported(const struct return_path *remote, co
     if (splice)
         *splice = *remote_splice;
     forget_sequences(remote);
-    evict_stale_flow(remote, now);
+    CALL(evict_stale_flow, path);
 
     bool entered = insert_flow(remote, generation, now, false);
 

@@ -56,7 +56,7 @@
 #define SPLICE_KEY_1 LOAD_CONST(47)
 #define CLOCK_OFFSET LOAD_CONST(43) /* Adding this to bpf_ktime_get_boot_ns() gives the time of day. */
 
-/* These are the sizes of the maps that maps.h declares as SIZED_AT_LOAD. They are powers of two. */
+/* These are the sizes of the maps that maps.h declares as SIZED_AT_LOAD. Most are powers of two. */
 #define FLOW_ENTRIES LOAD_CONST32(13)
 #define RETURN_ENTRIES LOAD_CONST32(14)
 #define SPLICES LOAD_CONST32(44)
@@ -65,6 +65,13 @@
 #define FINISHED_RECORDS LOAD_CONST32(25)
 #define HELLOS LOAD_CONST32(40)
 #define HELLO_DEBTS LOAD_CONST32(41)
+#define ARRAY_PAGES LOAD_CONST32(60)
+#define HASHED_PAGES LOAD_CONST32(61)
+#define MOVED_PAGES LOAD_CONST32(62)
+#define HANDSHAKES LOAD_CONST32(63)
+#define PENDING_HEADERS LOAD_CONST32(64)
+#define COOKIE_WORDS LOAD_CONST32(65)
+#define HANDSHAKE_COUNTERS LOAD_CONST32(66)
 
 #define TICK_NS LOAD_CONST32(16) /* This is the length of a jiffy on the running kernel, in nanoseconds. */
 

@@ -83,9 +83,9 @@ long nat_admit(struct call call) {
 
 /* Return this CPU's scratch space for the flow that is being opened. */
 static __always_inline struct new_flow *current_new_flow(void) {
-    __u32 index = DRY_RUN; /* A dry run uses entry 1, so that it cannot disturb a real packet in entry 0. */
+    struct scratch *scratch = this_scratch();
 
-    return new_flows.lookup(&index);
+    return scratch ? &scratch->new_flow : NULL;
 }
 
 /* Return this CPU's state. */

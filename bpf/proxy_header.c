@@ -12,9 +12,9 @@
 
 /* Return this CPU's scratch space, which holds the header that prepare_header() has built for the current packet. */
 static __always_inline struct proxy_header *current_header(void) {
-    __u32 index = DRY_RUN; /* A dry run uses entry 1, so that it cannot disturb a real packet in entry 0. */
+    struct scratch *scratch = this_scratch();
 
-    return proxy_headers.lookup(&index);
+    return scratch ? &scratch->proxy_header : NULL;
 }
 
 /* Return the size of a header in bytes, with bounds that the verifier can follow. */

@@ -8,7 +8,6 @@
 #include "abi.h"
 #include "packet.h"
 
-#define HANDSHAKES 65536
 #define TCP_PSH 0x08
 #define TCP_URG 0x20
 
@@ -39,7 +38,6 @@ struct handshake {
     __u8 zero;
 };
 
-#define PENDING_HEADERS 16384
 #define HEADER_MAX 104 /* This is the size of the longest header in bytes, which is a text header for IPv6. */
 #define HEADER_INDEX_MASK 127
 

@@ -22,6 +22,18 @@ static __always_inline __u32 nat_table(const struct listener *listener, const in
 }
 
 /*
+ * Return the owners of the slots in a page, or NULL. Only programs without l2 and l3 have pages in the hash map, so a
+ * lookup there is paid at most once for each flow.
+ */
+static __always_inline const __u16 *owners_of(__u32 *page) {
+    const struct page_owners *owners = slot_owners.lookup(page);
+
+    if (unlikely(!owners))
+        owners = more_owners.lookup(page);
+    return (const __u16 *)owners;
+}
+
+/*
  * Look up a flow's slot in the table at `index` of `active`, and return false if there is none. `client` and
  * `client_port` are those of the flow, even if the packet comes from another machine.
  */
@@ -41,7 +53,7 @@ static __always_inline bool find_slot_in(const struct listener *listener, __u32 
 
     __u32 table = *(volatile __u32 *)active_table, slot_number = hash & table & 0xffff,
           page = (table >> 16) + slot_number / PAGE_SLOTS;
-    const __u16 *owners = (const __u16 *)slot_owners.lookup(&page);
+    const __u16 *owners = owners_of(&page);
 
     if (!owners)
         return false;
@@ -61,7 +73,7 @@ static __always_inline bool find_slot(const struct listener *listener, const uni
 /* Return the owner of the slot that a hash selects. `table` is a value of the map `active`. */
 static __always_inline __u16 owner_in(__u32 table, __u32 hash) {
     __u32 slot_number = hash & table & 0xffff, page = (table >> 16) + slot_number / PAGE_SLOTS;
-    const __u16 *owners = (const __u16 *)slot_owners.lookup(&page);
+    const __u16 *owners = owners_of(&page);
 
     return owners ? owners[slot_number % PAGE_SLOTS] & ~MOVED : NO_OWNER;
 }

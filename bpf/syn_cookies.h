@@ -6,7 +6,6 @@
 #pragma once
 #include <linux/types.h>
 
-#define COOKIE_WORDS (1 << 20)   /* This is the size of the Bloom filter, in 64-bit words. */
 #define RECENT_COOKIES (1 << 16) /* This is the size of the ring that is replicated to other load balancers. */
 
 /* A cookie describes one SYN/ACK that a node has sent to a client of a service with the PROXY protocol. */

@@ -19,9 +19,9 @@ enum tcp_option {
 
 /* Return this CPU's scratch space. */
 static __always_inline struct splice_work *current_work(void) {
-    __u32 index = DRY_RUN; /* A dry run uses entry 1, so that it cannot disturb a real packet in entry 0. */
+    struct scratch *scratch = this_scratch();
 
-    return splice_works.lookup(&index);
+    return scratch ? &scratch->splice_work : NULL;
 }
 
 /* Add to a number in a packet, and return the change to the checksum. */

@@ -235,6 +235,8 @@ class BpfDataplane:
             directory = with_changed_services(old, settings, changed, jiffies.now(), self._maps.slots.learning)
             if directory.reclaimed or directory.awaits_nodes(old):
                 return False
+            if len(directory.services) > self._handshakes.capacity:
+                return False
             if self._maps.names.count_writes(directory) > IN_PLACE_MAX:
                 return False
             self._started.serve(settings, directory)

@@ -21,7 +21,16 @@ from types import MappingProxyType
 
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
-from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
+from gale.dataplane.settings import (
+    FEW_SERVICES,
+    MANY_SERVICES,
+    PROXY,
+    SPLICE,
+    DataplaneSettings,
+    Listener,
+    ListenerOption,
+    Splicing,
+)
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -216,8 +225,11 @@ class Directory:
 
     @cached_property
     def features(self) -> frozenset[str]:
-        """Return what the programs must be loaded with for the flows of all entries: their modes, and splicing."""
-        return self.modes | {SPLICE for entry in self.entries.values() if entry.splicing}
+        """Return what the programs must be loaded with for the flows of all entries: their modes and other features."""
+        options = {entry.options for entry in self.entries.values()}
+        features = self.modes | {SPLICE for entry in self.entries.values() if entry.splicing}
+        features |= {PROXY for option in options if option & ListenerOption.PROXY_PROTOCOL}
+        return features | {MANY_SERVICES} if len(self.services) > FEW_SERVICES else features
 
     @cached_property
     def access_digests(self) -> Mapping[int, int]:

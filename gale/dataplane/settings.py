@@ -19,7 +19,7 @@ from gale.dataplane.address import canonical, version
 from gale.errors import DataplaneError
 
 FLOWS_MAX = 1 << 24
-"""The flow tables take eight gigabytes at this size."""
+"""The flow tables take nearly seven gigabytes at this size."""
 
 ROUTED = 255
 """An address that routers lead to every load balancer has this instead of the number of a floating address (bpf/abi.h).
@@ -32,6 +32,11 @@ LOG = "log"
 """Programs have room for the connection log only if they are loaded with this feature."""
 SPLICE = "splice"
 """Programs can answer handshakes themselves (bpf/splice.h) only if they are loaded with this feature."""
+PROXY = "proxy"
+"""Programs have room for the handshakes of the PROXY protocol only if they are loaded with this feature."""
+MANY_SERVICES = "many services"
+FEW_SERVICES = 1_024
+"""Without the feature MANY_SERVICES, programs have handshake counters only for this many service numbers."""
 
 
 class ListenerOption(IntFlag):
@@ -92,10 +97,12 @@ class Listener:
 
 
 def required_features(listeners: Collection[Listener]) -> set[str]:
-    """Return what the programs must be loaded with for these listeners: their modes, "IPv6", LOG and SPLICE."""
+    """Return what the programs must be loaded with for these listeners: their modes, "IPv6", and other features."""
     features = {listener.mode for listener in listeners} | {"IPv6" for listener in listeners if ":" in listener.address}
     features |= {SPLICE for listener in listeners if listener.server_names or listener.cookies}
-    return features | {LOG for listener in listeners if listener.options and ListenerOption.LOGGED in listener.options}
+    options = {listener.options for listener in listeners}
+    features |= {PROXY for option in options if ListenerOption.PROXY_PROTOCOL in option}
+    return features | {LOG for option in options if ListenerOption.LOGGED in option}
 
 
 class Destinations:

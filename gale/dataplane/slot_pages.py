@@ -1,13 +1,15 @@
 """Allocates space for slot tables of any size in maps of fixed size (bpf/slots.c).
 
-A table is a run of pages in `slot_owners`. A page with moved slots also has their records in `slot_moves`. A changed
-table is written to free pages, and one word in `active` then switches to it, so a packet never sees half a table. The
-round of a service with round robin is in `rounds` under the same page numbers, so it changes together with the table.
+A table is a run of pages in the array `slot_owners`. The page numbers continue in the hash map `more_owners`, where
+only pages in use take memory. A page with moved slots also has their records in `slot_moves`.
+
+A changed table is written to free pages, and one word in `active` then switches to it, so a packet never sees half a
+table. The round of a service with round robin is in `rounds` under the same page numbers, so it changes with the table.
 """
 
 import sys
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.errors import DataplaneError
@@ -19,7 +21,7 @@ IPV6_TABLES = 8_192
 QUARANTINED = 32
 """The pages of this many freed tables are not reused yet, because packets may still be reading them."""
 _OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # These are the bytes of a page in each of the two maps.
-_NO_MOVES = bytes(_MOVES)
+_NO_OWNERS, _NO_MOVES = bytes(_OWNERS), bytes(_MOVES)
 
 
 class SlotPages:
@@ -31,8 +33,11 @@ class SlotPages:
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._owners, self._moves = maps["slot_owners"], maps["slot_moves"]
-        self._maps = maps  # Those of an older version have no `rounds`.
-        self._taken = bytearray(self._owners.max_entries)
+        self._maps = maps  # Those of an older version have neither `rounds` nor `more_owners`.
+        self._array_pages = self._owners.max_entries
+        hashed_pages = maps["more_owners"].max_entries if "more_owners" in maps else 0
+        self._has_hashed_pages = hashed_pages > 1  # A map that is not needed has one entry.
+        self._taken = bytearray(self._array_pages + (hashed_pages if self._has_hashed_pages else 0))
         self._taken[0] = 1  # The first page never has owners. Services without a table point to it.
         self._quarantined = deque[int]()
         self._pages_with_moves = set[int]()  # pages in `slot_moves`
@@ -63,6 +68,8 @@ class SlotPages:
             return
         for page in _pages(self._quarantined.popleft()):
             self._taken[page] = 0
+            if page >= self._array_pages:
+                self._maps["more_owners"].delete(page)
             if page in self._pages_with_moves:
                 self._pages_with_moves.remove(page)
                 self._moves.delete(page)
@@ -77,7 +84,10 @@ class SlotPages:
             }
             self._pages_with_moves.update(moves)
             self._moves.update_many(moves)
-        self._owners.update_many(_cut(location, table.owners, _OWNERS))
+        owners = _cut(location, table.owners, _OWNERS)
+        if hashed := {page: owners.pop(page) for page in _pages(location) if page >= self._array_pages}:
+            self._maps["more_owners"].update_many(hashed)
+        self._owners.update_many(owners)
 
     def write_round(self, location: int, turns: bytes) -> None:
         """Write the round of the table at a location. It must not be longer than the table."""
@@ -90,8 +100,20 @@ class SlotPages:
         return all(self._maps["rounds"].lookup(page) == value for page, value in _round_pages(location, turns).items())
 
     def read(self, location: int) -> FlaggedSlotTable:
+        return next(self.read_many([location]))
+
+    def read_many(self, locations: Iterable[int]) -> Iterator[FlaggedSlotTable]:
+        """Yield the tables at these locations. The hash map is read once, because a lookup for each page is slow."""
+        entries = self._maps["more_owners"].items() if self._has_hashed_pages else ()
+        hashed = {int.from_bytes(key, sys.byteorder): owners for key, owners in entries}
+        return (self._read(location, hashed) for location in locations)
+
+    def _read(self, location: int, hashed: Mapping[int, bytes]) -> FlaggedSlotTable:
         pages, slots = _pages(location), (location & 0xFFFF) + 1
-        table = FlaggedSlotTable.of(self._owners.read(pages.start, len(pages))[: 2 * slots])
+        in_array = range(pages.start, min(pages.stop, self._array_pages))
+        owners = self._owners.read(in_array.start, len(in_array)) if in_array else b""
+        owners += b"".join(hashed.get(page, _NO_OWNERS) for page in pages[len(in_array) :])
+        table = FlaggedSlotTable.of(owners[: 2 * slots])
         if not table.has_moved:
             return table
         moves = b"".join(self._moves.lookup(page) or _NO_MOVES for page in pages)

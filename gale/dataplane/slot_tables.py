@@ -121,9 +121,10 @@ class SlotTables:
     def repair(self) -> list[str]:
         """Compare the kernel's tables with what was written, restore them, and return a line for each difference."""
         lines = []
-        for service, expected in self.tables.items():
+        in_kernel = self._pages.read_many(self._locations[service] for service in self.tables)
+        for (service, expected), actual in zip(self.tables.items(), in_kernel, strict=True):
             location = self._locations[service]
-            if differences := _differences(self._pages.read(location), expected):
+            if differences := _differences(actual, expected):
                 self._pages.write(location, expected)
                 lines += [f"service {service}: {difference}" for difference in differences]
             if self._rounds[service] and not self._pages.has_round(location, self._rounds[service]):
@@ -155,8 +156,8 @@ class SlotTables:
 def read_slot_tables(maps: Mapping[str, BpfMap], numbers: Mapping[str, int]) -> dict[str, FlaggedSlotTable]:
     """Read the slot tables from the maps of the previous programs. `numbers` has the services' numbers there."""
     if "slot_owners" in maps:
-        pages = SlotPages(maps)
-        return {service: pages.read(maps["active"][number].value) for service, number in numbers.items()}
+        locations = [maps["active"][number].value for number in numbers.values()]
+        return dict(zip(numbers, SlotPages(maps).read_many(locations), strict=True))
     # Versions up to 0.3 keep each table as one value of the map `slot_tables`.
     if not {"active", "slot_tables"} <= maps.keys():
         return {}

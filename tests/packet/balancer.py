@@ -20,7 +20,7 @@ from gale.dataplane.flows.migration import index_program
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Secrets, load
-from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.settings import MANY_SERVICES, PROXY, DataplaneSettings, Listener
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.compiler import source
@@ -184,7 +184,7 @@ class Balancer:
     ) -> None:
         """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
         text, extra = source() + VERIFIED, {"verified_private": "tc"}
-        modes = ("l2", "l3") if with_dsr else ()
+        modes = (PROXY, MANY_SERVICES, *(("l2", "l3") if with_dsr else ()))
         self.program = load(settings, text, extra, secrets=secrets, modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings

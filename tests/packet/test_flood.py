@@ -13,7 +13,7 @@ from tests.packet.packets import BUILDERS, CLIENT, NEIGHBOUR, NODE_A, FrameBuild
 pytestmark = pytest.mark.thorough("large tables")
 
 
-FLOW_ENTRIES, RETURN_ENTRIES = 8 * FLOWS, 4 * FLOWS
+FLOW_ENTRIES = 4 * FLOWS
 TENFOLD = range(1 << 24, (1 << 24) + 10 * FLOW_ENTRIES)
 ESTABLISHED_CLIENTS = range(1000)
 """Each of these clients has one flow, whose handshake is complete."""
@@ -132,7 +132,7 @@ def test_a_flood_on_one_node_takes_its_ports_for_a_moment(
 def test_the_table_holds_as_many_flows_as_configured(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:
-    """The clients are random, so a few flows are lost: if nine hash to the same set of eight entries, one is
+    """The clients are random, so a few flows are lost: if too many hash to the same set, one is
     evicted."""
     everybody = range(1 << 20, (1 << 20) + FLOWS)
     for first in everybody[:: FLOWS // PORTIONS]:

@@ -10,6 +10,7 @@ from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
 from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.programs.program import FLOW_WAYS
 from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
@@ -257,12 +258,12 @@ def test_a_received_flow_evicts_one_from_a_full_set_of_stale_flows(
     table, size = second.flows.map, second.flows.map.stride
     previous = table.Leaf.from_buffer_copy(second.flows.memory, index * size)
     second.forget_flows()
-    for way in range(8):
+    for way in range(FLOW_WAYS):
         previous.client_port = 90 + way
         second.flows.memory[(index ^ way) * size : ((index ^ way) + 1) * size] = bytes(previous)
     assert adopt(second, first.exported(everything=True)) == [0]
     assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
-    assert len(second.flows.entries()) == 8
+    assert len(second.flows.entries()) == FLOW_WAYS
 
 
 def test_a_flow_that_the_holder_no_longer_sends_has_ended(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:

@@ -18,7 +18,7 @@ SECRETS = Secrets(1, 2)
 SMALL = replace(SETTINGS, flows=1 << 10)
 LARGE = replace(SETTINGS, flows=1 << 12)
 FRAME_HEAD = bytes(14)
-WAYS, AT_ONCE = 8, 32
+SET, WAYS, AT_ONCE = 16, 14, 32
 
 pytestmark = [pytest.mark.thorough("large tables"), pytest.mark.usefixtures("bpf")]
 
@@ -90,7 +90,7 @@ class Tables:
     def sets(self, clients: Sequence[int]) -> list[int]:
         """Return the number of the set in the flow table to which each client hashes."""
         return [
-            index // WAYS for index in self._firsts(self.flows, [self.entry(self.flows, c, "used", 0) for c in clients])
+            index // SET for index in self._firsts(self.flows, [self.entry(self.flows, c, "used", 0) for c in clients])
         ]
 
     def _firsts(self, table: BpfMap, entries: Sequence[bytes]) -> list[int]:
@@ -220,7 +220,7 @@ def test_entries_that_are_being_written_wait_for_the_second_pass(small: Tables, 
 
 @pytest.mark.parametrize("others", ["used", "established ended"])
 def test_established_flows_are_migrated_first(small: Tables, large: Tables, others: str) -> None:
-    """The flows of two full sets of the large table compete for one set of the small table."""
+    """The flows of two nearly full sets of the large table compete for one set of the small table."""
 
     by_set: dict[int, dict[int, list[int]]] = {}
     clients = range(1 << 14)
@@ -229,12 +229,19 @@ def test_established_flows_are_migrated_first(small: Tables, large: Tables, othe
     crowds = (
         [members[:WAYS] for members in large_sets.values() if len(members) >= WAYS] for large_sets in by_set.values()
     )
-    opening, established = next(crowd for crowd in crowds if len(crowd) >= 2)[:2]
+    # The clients' ports must not compete for the entries of the small return table as well.
+    opening, established = next(
+        crowd[:2]
+        for crowd in crowds
+        if len({client % small.returns.max_entries for members in crowd[:2] for client in members}) == 2 * WAYS
+    )
     for client in opening:
         large.put(client, others)
     for client in established:
         large.put(client, "established")
     migrations = Migrations(large, small)
     migrations.run()
-    assert set(small.clients(small.flows)) == set(established)
-    assert len(migrations.lost) == len(opening)
+    kept = set(small.clients(small.flows))
+    assert kept >= set(established)
+    assert len(kept) == SET
+    assert len(migrations.lost) == len(opening) + len(established) - SET

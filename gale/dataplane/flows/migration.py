@@ -14,7 +14,7 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of,
 from gale.dataplane.flows.splices import SpliceCopier
 from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
-from gale.dataplane.programs.program import Program, Secrets, load_source
+from gale.dataplane.programs.program import FLOW_WAYS, Program, Secrets, load_source
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import fields
@@ -27,9 +27,8 @@ _BLOCK_ENTRIES = 1 << 7
 _MANY = 1 << 12
 """If more entries of a slice than this have changed, it is quicker to convert the whole slice."""
 _FRAME_HEAD = bytes(14)
-_SET_OFFSETS = {"flows": tuple(range(8)), "returns": (0,)}
-"""An entry is at its first index XOR one of these offsets. `flows` is 8-way set-associative (FLOW_WAYS of bpf/flow.h).
-"""
+_SET_OFFSETS = {"flows": tuple(range(FLOW_WAYS)), "returns": (0,)}
+"""An entry is at its first index XOR one of these offsets. `flows` is set-associative, and `returns` is not."""
 
 _INDEX_PROGRAMS = {"flows": "gale_flow_indexes", "returns": "gale_return_indexes"}
 _FINGERPRINTS_PROGRAM = "gale_fingerprints"

@@ -70,6 +70,7 @@ _DESCRIBED = (
     "nodes",
     "active",
     "slot_owners",
+    "more_owners",
     "slot_moves",
     "uplink",
     "sources",

@@ -17,7 +17,16 @@ from types import MappingProxyType
 
 from gale.dataplane.address import packed
 from gale.dataplane.programs.builds import packet_path_flags
-from gale.dataplane.settings import LOG, MODES, SPLICE, DataplaneSettings, required_features
+from gale.dataplane.settings import (
+    FEW_SERVICES,
+    LOG,
+    MANY_SERVICES,
+    MODES,
+    PROXY,
+    SPLICE,
+    DataplaneSettings,
+    required_features,
+)
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies, program_cache
 from gale.linux.bpf.bpf_map import BpfMap
@@ -43,10 +52,26 @@ COUNT_FLOWS_PROGRAM = "gale_count_flows"
 KILL_PROGRAM = "gale_kill"
 LOG_PROGRAM = "gale_log"
 
-FLOW_ENTRIES_PER_FLOW = 8
+FLOW_ENTRIES_PER_FLOW = 4
 RETURN_ENTRIES_PER_FLOW = 4
 """The tables have this many entries for each flow that the settings allow. They need spare entries, because each flow
 can only go into a few of them. bench/capacity.py counts the flows that find no free entry."""
+FLOW_SET, FLOW_WAYS = 16, 14
+"""A set of `flows` has this many entries, and each flow may use this many of them (bpf/flow.h)."""
+
+FIRST_PAGES = 4_096
+"""Modes l2 and l3 read a slot table for every packet, so they keep all pages in an array. Other programs keep only this
+many there, and further pages in a hash map. All programs have room for SLOT_PAGES (bpf/abi.h).
+"""
+
+HANDSHAKES = 1 << 16
+PENDING_HEADERS = 1 << 14
+COOKIE_WORDS = 1 << 20
+"""These are the sizes of the PROXY protocol's maps (bpf/proxy_protocol.h, bpf/syn_cookies.c)."""
+
+SERVICES = 8_192
+HANDSHAKE_KINDS = 4
+"""These are as in bpf/abi.h and bpf/handshake_counters.h. Each processor has its own copy of those counters."""
 
 PINNED_CONNECTIONS = 1 << 17
 """At most this many connections in modes l2 and l3 can be pinned to their node when their slot moves. A start with
@@ -79,6 +104,13 @@ _SIZES = {
     "finished": "FINISHED_RECORDS",
     "hellos": "HELLOS",
     "hello_debts": "HELLO_DEBTS",
+    "slot_owners": "ARRAY_PAGES",
+    "more_owners": "HASHED_PAGES",
+    "slot_moves": "MOVED_PAGES",
+    "handshakes": "HANDSHAKES",
+    "pending_headers": "PENDING_HEADERS",
+    "cookie_filter": "COOKIE_WORDS",
+    "handshake_counters": "HANDSHAKE_COUNTERS",
 }
 """These maps are SIZED_AT_LOAD (bpf/maps.h), each by the load-time constant that is named here."""
 
@@ -178,6 +210,8 @@ def load(
     require_bpf()
     all_modes = frozenset(modes) | required_features(settings.listeners)
     load_constants = load_time_constants(settings, secrets or Secrets.of(settings), all_modes)
+    if _keeps_flow_table(adopt, load_constants):
+        load_constants["FLOW_ENTRIES"] = adopt["flows"].max_entries
     programs = programs_of(settings)
     unused = set() if "l4" in all_modes else programs.keys() - {PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, HANDOVER_PROGRAM}
     if settings.hook == "xdp":
@@ -187,6 +221,16 @@ def load(
     return load_source(
         text or source(), compile_time_constants(settings), {**programs, **extra}, adopt, load_constants, unused
     )
+
+
+def _keeps_flow_table(adopt: Mapping[str, BpfMap], load_constants: Mapping[str, int]) -> bool:
+    """Tell whether the previous programs had the same capacity, but a larger table `flows`, as version 0.4 has.
+
+    That table stays in use, because converting it could lose packets during an upgrade.
+    """
+    if not {"flows", "returns"} <= adopt.keys() or adopt["returns"].max_entries != load_constants["RETURN_ENTRIES"]:
+        return False
+    return adopt["flows"].max_entries > load_constants["FLOW_ENTRIES"]
 
 
 def compile_ahead(settings: DataplaneSettings) -> None:
@@ -283,6 +327,9 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
     served += [address for floating in settings.floating for address in (*floating.public, *floating.source)]
     own6 = packed(settings.source_address6) if settings.source_address6 else bytes(16)
     hellos = HELLOS if SPLICE in modes else HELLO_WAYS
+    has_dsr = "l2" in modes or "l3" in modes
+    further_pages = 2 * settings.slots
+    has_many_services = MANY_SERVICES in modes or len(settings.by_service) > FEW_SERVICES
     return {
         "SECRET_0": secrets.first,
         "SECRET_1": secrets.second,
@@ -298,18 +345,26 @@ def load_time_constants(settings: DataplaneSettings, secrets: Secrets, modes: Co
         "SERVES_IPV6": int(any(":" in address for address in served)),
         "HAS_SOURCE6": int(settings.source_address6 is not None),
         "PRIVATE_ETHERNET": int(has_ethernet(settings.private_interface)),
-        "FLOW_ENTRIES": FLOW_ENTRIES_PER_FLOW * flows,
+        "FLOW_ENTRIES": max(FLOW_ENTRIES_PER_FLOW * flows, FLOW_SET),
         "RETURN_ENTRIES": RETURN_ENTRIES_PER_FLOW * flows,
         "SPLICING": int(SPLICE in modes),
         "SPLICES": RETURN_ENTRIES_PER_FLOW * flows if SPLICE in modes else 1,
         "SPLICE_KEY_0": int.from_bytes(_digest(secrets, b"cookies 0")),
         "SPLICE_KEY_1": int.from_bytes(_digest(secrets, b"cookies 1")),
         "CLOCK_OFFSET": (time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)) % (1 << 64),
-        "PINNED_CONNECTIONS": PINNED_CONNECTIONS if "l2" in modes or "l3" in modes else 1,
+        "PINNED_CONNECTIONS": PINNED_CONNECTIONS if has_dsr else 1,
         "LOGGED_FLOWS": min(RETURN_ENTRIES_PER_FLOW * settings.flows, LOGGED_FLOWS_MAX) if LOG in modes else 1,
         "FINISHED_RECORDS": FINISHED_RECORDS if LOG in modes else 1,
         "HELLOS": hellos,
         "HELLO_DEBTS": DEBTS_PER_HELLO * hellos,
+        "ARRAY_PAGES": FIRST_PAGES + further_pages if has_dsr else FIRST_PAGES,
+        "HASHED_PAGES": 1 if has_dsr else further_pages,
+        "MOVED_PAGES": FIRST_PAGES + further_pages if has_dsr else 1,
+        "HANDSHAKES": HANDSHAKES if PROXY in modes else 1,
+        "PENDING_HEADERS": PENDING_HEADERS if PROXY in modes else 1,
+        # Another load balancer may send cookies before this one has loaded the feature, and does not repeat them.
+        "COOKIE_WORDS": COOKIE_WORDS if PROXY in modes or settings.floating else 1,
+        "HANDSHAKE_COUNTERS": HANDSHAKE_KINDS * (SERVICES if has_many_services else FEW_SERVICES),
     }
 
 
