@@ -52,6 +52,13 @@ def connect(lab: Lab, client: str, endpoint: Endpoint, kind: int = socket.SOCK_S
     return opened
 
 
+def loading(lab: Lab, server: str) -> str | None:
+    """Say so if a load balancer is still loading programs for a change."""
+    words = [sys.executable, "-m", "gale.cli.ctl", "cluster", "status", "-o", "json", "--server", server]
+    status = lab.run("lb-0", words).stdout
+    return f"the new programs of {server}" if not status or "loading new programs" in status else None
+
+
 def ask(connection: socket.socket, path: str = "/", body: bytes | None = None) -> bytes:
     with closing(HTTPConnection("gale")) as http:
         http.sock = connection.dup()
@@ -159,6 +166,8 @@ def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab)
         show = [sys.executable, "-m", "gale.cli.ctl", "service", "show", "named", "--server", lab.servers[0]]
         until(lambda: None if lab.run("lb-0", show).stdout.count("routing") >= 3 else "three members", within_s=20)
         lab.wait_routing(STARTS_WITHIN_S)
+        for address in lab.servers:  # The first service with the PROXY protocol needs new programs.
+            until(partial(loading, lab, address), STARTS_WITHIN_S)
         for refusing in ("", holder, helpers.others(lab, holder)[0]):
             if refusing:
                 selector.unregister(servers[refusing])
