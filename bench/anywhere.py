@@ -5,8 +5,11 @@ All programs share all cores. gale chooses its own hook, which is TC, because th
 
 import argparse
 import json
+import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -61,6 +64,31 @@ def prepare(lab: Lab) -> str:
     return proxy
 
 
+def transfer(lab: Lab, client: str, port: int, *options: str) -> float:
+    """Return the rate of one stream of iperf3 in Mbit/s. `port` is that of the case's web service."""
+    address = str(lab.topology.lbs[0].public)
+    output = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "256M", *options)
+    return float(json.loads(output)["end"]["sum_received"]["bits_per_second"]) / 1e6
+
+
+@contextmanager
+def client_offloads(lab: Lab) -> Iterator[None]:
+    """Let the client's segments arrive merged, as from a container or a card with GRO. A lab's come one by one."""
+
+    def switch(state: str) -> None:
+        run(lab, "client", "ethtool", "-K", "public", "tx", state)
+        command = processes.namespace_command(
+            lab.topology.switch_namespace, ["ethtool", "-K", f"{LB}-pub", "tx", state]
+        )
+        subprocess.run(command, check=True, capture_output=True)
+
+    switch("on")
+    try:
+        yield
+    finally:
+        switch("off")
+
+
 def measure(lab: Lab, rounds: int) -> dict[str, int]:
     """Run wrk and iperf3 for both cases, and return the median of each figure."""
     samples = defaultdict[str, list[float]](list)
@@ -74,10 +102,10 @@ def measure(lab: Lab, rounds: int) -> dict[str, int]:
                 raise HostError(f"{case}: {result}")
             samples[f"{case}: requests a second; connections: {kind}"].append(result.rate)
         for direction, options in (("download", ["-R"]), ("upload", [])):
-            output = run(lab, client, "iperf3", "-Jc", address, "-p", str(port + IPERF_ABOVE), "-n", "64M", *options)
-            samples[f"{case}: {direction}, Mbit/s"].append(
-                json.loads(output)["end"]["sum_received"]["bits_per_second"] / 1e6
-            )
+            samples[f"{case}: {direction}, Mbit/s"].append(transfer(lab, client, port, *options))
+        if client != LB:
+            with client_offloads(lab):
+                samples[f"{case}: upload in merged segments, Mbit/s"].append(transfer(lab, client, port))
     return {row: round(median(values)) for row, values in samples.items()}
 
 
@@ -110,7 +138,7 @@ def main() -> None:
     finally:
         lab.down()
     results = {row: compared(row, with_gale[row], with_haproxy[row]) for row in with_gale}
-    text = json.dumps({"results": results, "rounds": rounds}, indent=1)
+    text = json.dumps({"results": results, "rounds": rounds}, indent=1, ensure_ascii=False)
     print(text)
     if options.json:
         options.json.write_text(text + "\n")

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.forwarder_lab import FORWARDER, MODES, ForwarderLab, nginx_head, wait_listening
+from bench.forwarder_lab import FORWARDER, ForwarderLab, nginx_head, wait_listening
 from gale.errors import HostError
 from gale.lab import processes
 from gale.lab.options import iperf_ports
@@ -49,7 +49,7 @@ def gale(testbed: ForwarderLab) -> Iterator[list[Target]]:
             Target(
                 f"gale {mode}", (f"{testbed.address}:{testbed.port(mode)}",), (testbed.address, testbed.bulk_port(mode))
             )
-            for mode in sorted(MODES)
+            for mode in sorted(testbed.options.modes)
         ]
     finally:
         detach_gale(testbed)

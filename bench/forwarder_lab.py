@@ -73,7 +73,7 @@ class ForwarderLab:
 
 
 @contextmanager
-def forwarder_lab(prefix: str = "gale-traffic") -> Iterator[ForwarderLab]:
+def forwarder_lab(prefix: str = "gale-traffic", modes: tuple[str, ...] = MODES) -> Iterator[ForwarderLab]:
     """Run the lab, with nginx on its nodes. Raises HostError unless cores 0 and 1 are available.
 
       client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
@@ -94,7 +94,7 @@ def forwarder_lab(prefix: str = "gale-traffic") -> Iterator[ForwarderLab]:
     lab.down()
     os.sched_setaffinity(0, {LOAD_CORE})  # Every process that is started from here inherits this.
     try:
-        lab.up(LabOptions(load_balancers=1, modes=MODES, iperf=True))
+        lab.up(LabOptions(load_balancers=1, modes=modes, iperf=True))
         lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
         testbed = ForwarderLab(lab)
         for node in testbed.nodes:

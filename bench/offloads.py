@@ -46,7 +46,7 @@ def gale_l4(testbed: OffloadedLab, name: str, hook: str) -> Iterator[list[Target
     testbed.in_xdp = hook == "xdp"
     try:
         with gale(testbed) as targets:
-            yield [Target(name, target.web, target.bulk) for target in targets if target.contestant == GALE]
+            yield [Target(name, target.web, target.bulk) for target in targets]
     finally:
         testbed.in_xdp = False
         file.write_text(text)
@@ -87,7 +87,8 @@ def measure(
     chosen = {case: measurement for case, measurement in CASES.items() if case.startswith(wanted)}
     if not chosen:
         return
-    with forwarder_lab("gale-offloads") as plain:
+    # With mode l3 the nodes would run XDP, which has every contestant's segments cut up at the last link.
+    with forwarder_lab("gale-offloads", modes=("l4",)) as plain:
         testbed = OffloadedLab(plain.lab)
         detach_gale(testbed)
         for number in range(rounds):
