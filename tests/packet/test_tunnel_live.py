@@ -42,8 +42,10 @@ def tun(net: Network) -> Iterator[Tunnel]:
         yield tun
 
 
-def test_requests_and_datagrams(net: Network, tun: Tunnel) -> None:
-    dataplane = started(net, TUNNELLED)
+@pytest.mark.parametrize("hook", ["xdp", "tc"])
+def test_requests_and_datagrams(net: Network, tun: Tunnel, hook: str) -> None:
+    net.offload(net.client, "tx", "on" if hook == "tc" else "off")
+    dataplane = started(net, replace(TUNNELLED, hook=hook))
     data = os.urandom(SIZE)
     for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
         assert exchange(net, data, service) == (data, data, seen)
