@@ -70,7 +70,7 @@ class PublicInterface(Table, frozen=True):
     virtual_addresses: Any = ()
     announce: str = "arp"
     arp_per_second: int | None = None
-    hook: str = "xdp"
+    hook: str = "auto"
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -215,7 +215,7 @@ class LbConfig:
     # None selects the default budget, which first announcements may exceed.
     arp_per_second: int | None = None
     # This is one of HOOKS.
-    hook: str = "xdp"
+    hook: str = "auto"
     api_socket: Path | None = None
     # This says whether every local user may give commands without TLS. If it is None, they may only in an installation
     # that was upgraded from before 0.5.0.

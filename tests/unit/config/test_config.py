@@ -78,7 +78,7 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
         "load_balancer_quorum.managed": "false",
         "load_balancer_quorum.without_quorum": "take",
         "public_interface.arp_per_second": "10",
-        "public_interface.hook": "xdp",
+        "public_interface.hook": "auto",
         "private_interface.api_port": "5555",
         "private_interface.load_balancer_port": "9090",
         "private_interface.net_interface_private": "eth0",
