@@ -51,7 +51,7 @@ static __always_inline enum verdict send_spliced(struct xdp_md *ctx, struct pack
 
     if (unlikely((word & (USED | ESTABLISHED | ENDED)) != (USED | ESTABLISHED) ||
                  word_age(word, bpf_jiffies64()) >= JIFFIES_PER_S ||
-                 read_word(&cached->tag) != cache_tag(flow, word, packet->listener) ||
+                 read_word(&cached->tag) != cache_tag(flow, args->index, word, packet->listener) ||
                  flow->client_port != packet->source_port || !address_equal(&flow->client, &packet->source)))
         return UNDECIDED;
 

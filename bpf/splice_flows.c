@@ -133,9 +133,15 @@ static __always_inline struct cached_splice *cached_splice_at(__u32 index) {
     return cached_splices.lookup(&index);
 }
 
-/* Return the tag of a flow whose client's packets arrive at the listener `front`. `word` is the flow's state word. */
-static __always_inline __u64 cache_tag(const struct flow *flow, __u64 word, __u16 front) {
-    return (word & (SPLICED | VERSION_MASK)) | (__u64)front << 32 | *(const __u32 *)&flow->node;
+/*
+ * Return the tag of the flow at an index, whose client's packets arrive at the listener `front`. `word` is its state
+ * word. Two entries of `flows` share each copy, and count their versions separately, so the tag tells them apart.
+ */
+static __always_inline __u64 cache_tag(const struct flow *flow, __u32 index, __u64 word, __u16 front) {
+    __u64 is_upper_half = ((__u64)(index & SPLICES) + 0xffffffff) >> 32;
+
+    _Static_assert(LISTENERS <= 1 << 15, "a listener's number must leave a bit free");
+    return (word & (SPLICED | VERSION_MASK)) | is_upper_half << 47 | (__u64)front << 32 | *(const __u32 *)&flow->node;
 }
 
 /* Let the fast path handle the flow that the scratch space describes, unless its windows need translation. */
@@ -143,7 +149,7 @@ static __always_inline void cache_splice(const struct splice_work *work, const s
     __u32 splice_index = work->index;
     const struct splice *splice = splices.lookup(&splice_index);
     struct cached_splice *cached = cached_splice_at(index);
-    __u64 tag = cache_tag(match->entry, match->word, work->front);
+    __u64 tag = cache_tag(match->entry, index, match->word, work->front);
 
     if (!splice || !cached || splice->client_scale || !(match->word & SPLICED))
         return;

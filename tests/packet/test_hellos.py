@@ -16,7 +16,7 @@ from tests.packet.fuzz import hellos
 from tests.packet.fuzz.exchange import HANDSHAKE_ACK, Exchange, Piece, pieces_of
 from tests.packet.fuzz.harness import Harness, address_text, kernel_hop
 from tests.packet.fuzz.hellos import LONGEST_NAME, SAMPLE_NAME, hello, samples
-from tests.packet.fuzz.scenarios import SCENARIOS, SLOTS, START_NS, nodes
+from tests.packet.fuzz.scenarios import FLOWS, SCENARIOS, SLOTS, START_NS, nodes
 from tests.packet.oracle import packed
 from tests.packet.oracle.client_hello import LIMIT, server_name
 from tests.packet.oracle.cookies import siphash
@@ -56,9 +56,9 @@ SPLIT_MARKS = {"openssl-3.0": [], "chromium-156-name-early": [thorough, pytest.m
 class Site:
     """A Site is a load balancer whose clocks stand still, with one node for all services."""
 
-    def __init__(self) -> None:
+    def __init__(self, flows: int = FLOWS) -> None:
         listeners = tuple(replace(entry, address=address) for entry in LISTENERS for address in ADDRESSES.values())
-        settings = replace(SCENARIOS["splicing"].settings, listeners=listeners)
+        settings = replace(SCENARIOS["splicing"].settings, listeners=listeners, flows=flows)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(program, "HELLOS", ENTRIES)
             self.harness = Harness(settings, source(), explain=False)
@@ -345,6 +345,26 @@ def test_an_entry_that_another_processor_has_locked_is_neither_written_nor_evict
     site.flood(["203.0.113.9"])
     site.harness.hello_words[index] &= ~locked
     assert site.finish(exchange, [(1400, len(CHROMIUM))]) == SHOP
+
+
+@thorough
+def test_connections_never_get_each_others_translation() -> None:
+    """The two flows have the same node and port. In a table this small, some pairs also share a cached translation."""
+    site = Site(flows=8)
+    with on_one_cpu():
+        for number in range(250):
+            site.reset()
+            names = {f"198.51.100.{number}": SAMPLE_NAME, f"203.0.113.{number}": f"www.{SAMPLE_NAME}"}
+            pair = [
+                Exchange(site.harness, (packed(client), 40000), _service(packed(client), PLAIN), hello(name))
+                for client, name in names.items()
+            ]
+            for exchange in pair:
+                exchange.deliver(pieces_of(len(exchange.stream)))
+            for exchange in pair * 2:
+                exchange.send_piece((len(exchange.stream), len(exchange.stream)))
+                assert exchange.node.open
+                assert exchange.sent_to_node[-1].ack == exchange.node.open.own
 
 
 @pytest.mark.parametrize("conversations", [150, pytest.param(1500, marks=thorough)])

@@ -322,7 +322,8 @@ class Harness:
             self.program.maps[name].clear()
         if self.program.load_constants["SPLICING"]:
             self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
-            self.program.maps["unproved_segments"].clear()
+            for name in ("unproved_segments", "cached_splices"):
+                self.program.maps[name].clear()
         forget_moves(self.maps)
 
 
