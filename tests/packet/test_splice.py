@@ -345,6 +345,49 @@ def test_the_next_connection_from_a_port_can_have_another_name(lb: Balancer) -> 
         assert lb.public(ends.from_client("R", sent)).verdict == "forwarded"
 
 
+@every_version
+def test_each_port_of_a_range_routes_by_name(lb: SplicingBalancer, version: int) -> None:
+    """The ranges overlap in part. One client port has a connection to each of their ports at the same time."""
+    ranges = {"shop": range(7000, 7002), "blog": range(7001, 7003)}
+    listeners = tuple(
+        Listener(name, address, port, "tcp", port, options=ListenerOption.IN_RANGE, server_names=(f"{name}.example",))
+        for name, ports in ranges.items()
+        for address in (VIP, SIX[VIP])
+        for port in ports
+    )
+    lb.table("server_names").clear()
+    lb.begin(replace(settings_with(), listeners=listeners))
+    lb.set_slots(NODE_B, "blog")
+    nodes, opened = {"shop": NODE_A, "blog": NODE_B}, []
+    for sport, (name, ports) in enumerate(ranges.items(), SPORT):
+        for port in ports:
+            ends = Connection(lb, version, port=port, sport=sport)
+            opened.append((ends, ends.open(f"{name}.example")))
+            assert (ends.node, ends.target) == (nodes[name], port)
+    for ends, sent in opened * 2:  # The second round finds the translations in the fast path's cache.
+        expected = ends.to_node("A", sent, 0, options=stamps(CLIENT_STAMP, NODE_STAMP))
+        lb.public(ends.from_client("A", sent)).must_be("forwarded", expected)
+        expected = ends.to_client("A", 0, sent, window=400, options=stamps(ends.cookie, CLIENT_STAMP))
+        lb.private(ends.from_node("A", 0, sent)).must_be("returned", expected)
+    outside = Connection(lb, version, port=7002, sport=SPORT + 2)
+    outside.syn()
+    assert outside.call(client_hello("shop.example")).verdict == "unknown_name"
+
+
+def test_a_client_waits_ten_seconds_for_a_service_to_get_a_member(lb: Balancer) -> None:
+    served, late, hello = Connection(lb), Connection(lb, sport=SPORT + 1), client_hello("blog.example")
+    lb.set_slots(None, "blog")
+    for ends in (served, late):
+        ends.syn()
+        assert ends.call(hello).verdict == "no_node"
+    (opening,) = (entry.opening for entry in lb.hellos if entry.word and entry.opening.cookie == late.cookie % NUMBERS)
+    opening.first_call = lb.jiffies(-11)
+    late.call(hello).must_be("splice_failed", built_by_gale(late.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
+    lb.set_slots(NODE_A, "blog")
+    assert served.call(hello).verdict == "opened"
+    assert bytes(tcp_of(served.accept()).payload) == hello
+
+
 def test_a_named_connection_with_a_proxy_header_outlives_its_nodes_cookie(lb: SplicingBalancer) -> None:
     """The flags for a name and for expired cookies have the bits that mean two FINs in a return path."""
     lb.serve(blog={"options": ListenerOption.PROXY_PROTOCOL})
