@@ -11,7 +11,7 @@
  */
 #ifndef WITH_EXPLAIN
 
-/* Return true if TC may forward this packet to the listener in its metadata, as far as neither has any state. */
+/* Return true if a packet's headers, the bans and its listener's access list allow TC to forward it. */
 static __always_inline bool is_ordinary_client_packet(struct packet_meta *meta) {
     if (meta->tags || meta->fragment != UNFRAGMENTED || is_error_packet(meta) || !meta->ttl ||
         (meta->version == 6 && is_mapped(&meta->source)))
@@ -159,6 +159,39 @@ long match_in_tc(struct call call) {
     return needs_no_update(&packet, match.word, bpf_jiffies64()) ? match.word : match.word | NEEDS_UPDATE;
 }
 
+#define MERGED_MAX 64 /* may_hide_header() looks at this many segments. 64 KiB make 46 at the usual MTU. */
+
+/*
+ * Return true if any segment of a merged packet could begin a PROXY header. Each segment reaches the node with its own
+ * sequence number, so each could replay a SYN cookie, and XDP has to check them one by one (proxy_protocol.c, rule 4).
+ */
+long may_hide_header(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    const struct packet_meta *meta = call.values;
+
+    if (!meta)
+        return true;
+
+    const struct tcphdr *tcp = FRAME(skb) + segment_offset(meta);
+    __u32 size = skb->gso_size, end = skb->len;
+    __be32 start;
+
+    if ((void *)(tcp + 1) > FRAME_END(skb) || tcp->urg || size < sizeof(start))
+        return true;
+
+    __u32 at = segment_offset(meta) + 4 * tcp->doff;
+
+#pragma unroll
+    for (int segment = 0; segment < MERGED_MAX; segment++, at += size) {
+        if (at >= end)
+            return false;
+        if (bpf_skb_load_bytes(skb, at, &start, sizeof(start)) || start == bpf_htonl(SIGNATURE_1) ||
+            start == bpf_htonl(SIGNATURE_2))
+            return true;
+    }
+    return true;
+}
+
 /*
  * Check a segment for a replayed SYN cookie, and translate its numbers if its flow is spliced. Return false and leave
  * it unchanged if the full path has to do that.
@@ -237,8 +270,12 @@ static __always_inline enum verdict nat_in_tc(struct __sk_buff *skb, struct pack
     if (word & NEEDS_UPDATE &&
         ((uses_proxy_protocol(listener) && !CALL(confirm_proxy_flow, meta)) || !CALL_ON(track_in_tc, skb, meta)))
         return UNDECIDED;
-    if (((SPLICING && word & SPLICED) || (uses_proxy_protocol(listener) && !(word & COOKIES_EXPIRED))) &&
-        !CALL_ON(guard_in_tc, skb, meta))
+
+    bool has_cookies = uses_proxy_protocol(listener) && !(word & COOKIES_EXPIRED);
+
+    if (has_cookies && skb->gso_size && CALL_ON(may_hide_header, skb, meta))
+        return UNDECIDED;
+    if ((has_cookies || (SPLICING && word & SPLICED)) && !CALL_ON(guard_in_tc, skb, meta))
         return UNDECIDED;
     if (listener->options & LOGGED)
         CALL_ON(log_in_tc, skb, meta);

@@ -153,6 +153,20 @@ def test_spliced_uploads_stay_whole(site: Site, service: str, address: str) -> N
         assert_stays_whole(site.net, client, server, DetourPair("public"))
 
 
+@pytest.mark.parametrize("signature", [b"PROX", b"\r\n\r\n"])
+def test_xdp_checks_merged_segments_that_could_begin_a_proxy_header(site: Site, signature: bytes) -> None:
+    """The packet begins harmlessly, but each later segment in it could replay a SYN cookie with a forged header."""
+    net, pair, data = site.net, DetourPair("public"), b"data" + signature * 1000
+    site.give_slots("proxied", 1)
+    with connection(net.client, net.node, PUBLIC, ORDINARY["proxied"].port) as (client, server):
+        expect_header(client, server)
+        assert send_both_directions(client, server, b"first") == (b"first", b"first")
+        before = packets_through(net, pair)
+        client.sendall(data)
+        assert receive(server, len(data)) == data
+        assert packets_through(net, pair) > before
+
+
 def test_the_connection_log_counts_merged_segments(site: Site) -> None:
     start = start_of(site.dataplane)
     records = KernelRecords(start.program, lambda: FlowClassifier(FlowTables(start.program, start.maps, SETTINGS)))
