@@ -13,7 +13,7 @@ HOOKS = ("auto", "xdp", "tc")
 """These are the values of `public_interface.hook`."""
 
 PAIR_MTU = 3000
-"""XDP on a veth needs each packet to fit into one page. In TC, the first packets of a flow pass such a pair."""
+"""This is the MTU of the veth pairs that lead from TC to the XDP program, which needs each packet to fit one page."""
 
 _WITHOUT_DRIVER = (*STACKED, "bridge")
 

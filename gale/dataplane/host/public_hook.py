@@ -101,7 +101,7 @@ class PublicHook:
         return mode
 
     def _attach_in_tc(self, attach_filters: Callable[[], None]) -> None:
-        """Complete the detour from its end, so that no frame is sent to a part that is missing."""
+        """Build the detour first and attach the public filter last, so that no frame is sent to a missing part."""
         self._pair.create()
         attach_filters()
         self._pair.run(self._program.public_fd)

@@ -71,7 +71,7 @@ COOKIE_WORDS = 1 << 20
 
 SERVICES = 8_192
 HANDSHAKE_KINDS = 4
-"""These are as in bpf/abi.h and bpf/handshake_counters.h. Each processor has its own copy of those counters."""
+"""These repeat bpf/abi.h and bpf/handshake_counters.h, and give the size of the map `handshake_counters`."""
 
 PINNED_CONNECTIONS = 1 << 17
 """At most this many connections in modes l2 and l3 can be pinned to their node when their slot moves. A start with
