@@ -16,7 +16,7 @@ struct hairpin {
     __u32 shares_port; /* This is 1 if a local server has the same address and port as a listener. */
 };
 
-/* This describes the veth pair of public_tc.c, which is a different one. */
+/* This describes a second veth pair, through which public_tc.c passes frames to the XDP program. */
 struct detour {
     __u32 near; /* This is the ifindex of the end that frames are sent into. */
     __u32 mtu;

@@ -74,7 +74,7 @@ long redirect_to_hop(struct call call) {
  * Return true if the full path does more for a flow's first and last packets than track_flow() does. TC then takes only
  * those in between.
  */
-static __always_inline bool has_guarded_ends(const struct listener *listener, __u64 word) {
+static __always_inline bool needs_full_path_at_ends(const struct listener *listener, __u64 word) {
     return listener->options & (PROXY_PROTOCOL | LOGGED) || (SPLICING && (listener->splicing || word & SPLICED));
 }
 
@@ -146,7 +146,7 @@ long match_in_tc(struct call call) {
     const struct listener *listener = listener_at(meta->listener);
     const struct node *node = node_of(&match);
 
-    if (has_guarded_ends(listener, match.word) &&
+    if (needs_full_path_at_ends(listener, match.word) &&
         (!(match.word & ESTABLISHED) ||
          (meta->protocol == IPPROTO_TCP && (meta->tcp_flags & (TCP_FIN | TCP_RST | TCP_ACK)) != TCP_ACK)))
         return 0;
