@@ -81,7 +81,8 @@ def warnings(public: LayeredInterface, known: Interfaces, in_tc: bool = False) -
         remedy = " && ".join(f"ethtool -K {name} rxvlan off" for name in stripping)
         lines.append(
             f"{' and '.join(stripping)} strips VLAN tags from frames before gale sees them, and"
-            f" {' and '.join(public.vlans)} is on top of {public.name}: clients there get no replies: {remedy}"
+            f" {' and '.join(public.vlans)} is on top of {public.name}: clients there get no replies if gale"
+            f" forwards in XDP: {remedy}"
         )
     return tuple(lines)
 

@@ -5,14 +5,16 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.hooks import choose_hook
+from gale.core.interface_checks import REDIRECTED
 from gale.dataplane.hairpin.pair import DetourPair
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing import attachment_monitor
 from gale.linux.netlink import attach, ethtool
 from tests.packet import needs
-from tests.packet.live import SETTINGS4, exchange, loaded, started
-from tests.packet.network import PUBLIC, Network, namespace, run
+from tests.packet.live import SETTINGS4, exchange, loaded, reachable, started
+from tests.packet.network import PUBLIC, Network, eventually, namespace, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of
 from tests.packet.test_released_takeover import continuous_traffic
 from tests.packet.test_takeover import ids, killed_at
@@ -84,6 +86,7 @@ def test_tc_replaces_generic_xdp_and_gives_the_offloads_back(net: Network) -> No
     dataplane = started(net, replace(XDP, public_interface="bridge0"))
     with namespace(net.balancer):
         assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("generic", False)
+        assert dataplane.hook_reason == "public_interface.hook is xdp; the driver of bridge0 refused native XDP"
         dataplane = restarted(net, dataplane, replace(AUTO, public_interface="bridge0"))
         assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("tc", True)
     net.offload(net.client, "tx", "on")
@@ -96,9 +99,23 @@ def test_tc_is_used_if_a_driver_refuses_xdp(net: Network, monkeypatch: pytest.Mo
     """The bridge stands in for a NIC without XDP, of which gale knows nothing until it tries."""
     monkeypatch.setattr("gale.core.hooks._WITHOUT_DRIVER", ())
     net.bridge("bridge0", "public", (PUBLIC,))
-    with closing(started(net, replace(AUTO, public_interface="bridge0"))) as dataplane:
+    with closing(loaded(net, replace(AUTO, public_interface="bridge0"))) as dataplane, namespace(net.balancer):
+        assert dataplane.nodes.node_interfaces["private"] != REDIRECTED, "the first packets could not leave TC"
+        dataplane.attach()
         assert dataplane.attachments["bridge0"] == "tc"
         assert dataplane.hook_reason.startswith("bridge0: XDP program refused, native: ")
+        assert_new_connections_work(net)
+
+
+def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The veth stands in for a NIC with XDP."""
+    for_nic = choose_hook("auto", "public", "", 1500)
+    monkeypatch.setattr("gale.dataplane.host.public_hook.choose_hook", lambda *_: for_nic)
+    with closing(loaded(net, AUTO)) as dataplane, namespace(net.balancer):
+        dataplane.attach()
+        assert (dataplane.attachments["public"], dataplane.hook_reason) == ("native", for_nic.reason)
+        assert_new_connections_work(net)
+        eventually(lambda: reachable(dataplane) and dataplane.nodes.node_interfaces["private"] == REDIRECTED)
         assert_new_connections_work(net)
 
 

@@ -1,5 +1,6 @@
 """Test public interfaces that are stacked on another one, and interfaces that cannot be public."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -8,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from gale.core.interface_checks import VLAN_STRIPPING_OFFLOAD, LayeredInterface
 from gale.dataplane.host.setup import detach
 from gale.linux.netlink.ethtool import features
-from gale.linux.netlink.offloads import read_interface_stack
+from gale.linux.netlink.offloads import check_interfaces, read_interface_stack
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network
@@ -21,6 +23,7 @@ pytestmark = [
     pytest.mark.usefixtures("bpf"),
 ]
 
+LINUX = tuple(map(int, os.uname().release.split(".")[:2]))
 KINDS = {
     "macvlan": ("link", "add", "link", "public", "name", "over", "type", "macvlan", "mode", "bridge"),
     "bridge": ("link", "add", "name", "over", "type", "bridge"),
@@ -88,3 +91,17 @@ def test_a_tunnel_is_refused_in_one_line(net: Network, tmp_path: Path) -> None:
         assert done.returncode == 2
         (line,) = done.stderr.splitlines()
         assert "public_interface.net_interface_public: tun0 is not an Ethernet interface" in line
+
+
+@pytest.mark.skipif(LINUX < (6, 3), reason="this kernel does not report which drivers have XDP")
+def test_stripped_tags_are_no_problem_where_tc_will_be_used(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A bridge stands in for a NIC without XDP, and a veth for a NIC with it."""
+    net.ip(net.balancer, *KINDS["bridge"])
+    nic = LayeredInterface("", vlans=("vlan7",), features=frozenset({VLAN_STRIPPING_OFFLOAD}), mtu=1500)
+    monkeypatch.setattr(
+        "gale.linux.netlink.offloads.read_interface_stack", lambda name: {name: replace(nic, name=name)}
+    )
+    with namespace(net.balancer):
+        assert check_interfaces("over", hook="auto") == ()
+        assert "rxvlan off" in check_interfaces("over", hook="xdp")[0]
+        assert "rxvlan off" in check_interfaces("public", hook="auto")[0]

@@ -56,15 +56,23 @@ class PublicHook:
         """This says how the previous programs are attached, or is None if there are none."""
         link = _link(self._public)
         self._choice = choose_hook(settings.hook, link.name, link.kind, link.mtu, self.previous)
-        self._is_attached = False
+        self._mode: str | None = None
         self.in_tc = self._choice.prefers_tc
-        self.reason = self._choice.reason
-        """This tells operators why the programs use their hook."""
+        self._reason = self._choice.reason
+
+    @property
+    def reason(self) -> str:
+        """Tell operators why the programs use their hook."""
+        refusal = f"; the driver of {self._public} refused native XDP" if self._mode == "generic" else ""
+        return self._reason + refusal
 
     def why_handover(self) -> str:
         """Return why XDP has to leave all sending to TC, or an empty string if it may redirect frames itself."""
-        may_stay_in_tc = self.previous == "tc" and not self._is_attached
-        return "the public side runs there" if self.in_tc or may_stay_in_tc else ""
+        if self.in_tc or (self._mode is None and self.previous == "tc"):
+            return "the public side runs there"
+        # A driver may still refuse XDP. Handing over works in every hook, whereas redirects would be lost in TC.
+        is_open = self._mode is None and self.previous is None and "tc" in self._choice.modes
+        return "the public side may run there" if is_open else ""
 
     def swap(self, attach_filters: Callable[[], None]) -> str:
         """Move the traffic to these programs, and return the mode: "native", "generic" or "tc".
@@ -78,8 +86,8 @@ class PublicHook:
             except attach.RefusedError as error:
                 if self.in_tc and self.previous == "tc":
                     raise  # The previous programs work, so the fault is not this hook's.
-                self.reason = str(error)
-                log.warning("trying another hook", reason=self.reason)
+                self._reason = str(error)
+                log.warning("trying another hook", reason=self._reason)
         return self._attach(attempts[-1], attach_filters)
 
     def _attach(self, modes: tuple[str, ...], attach_filters: Callable[[], None]) -> str:
@@ -97,7 +105,7 @@ class PublicHook:
                 self._set_link(PUBLIC_LINK, interface_index(self._public))
             mode = attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM, modes)
             attach.remove_filters(self._public, PUBLIC_TC_PROGRAM)
-        self._is_attached = True
+        self._mode = mode
         return mode
 
     def _attach_in_tc(self, attach_filters: Callable[[], None]) -> None:
@@ -123,7 +131,7 @@ class PublicHook:
         if self.in_tc:
             self._attach_in_tc(attach_filters)
             return [f"{self._public}: gale's TC program or its veth pair {self._pair.near} was not in place"]
-        attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM)
+        self._mode = attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM)
         return [f"{self._public}: gale's XDP program was not attached"]
 
     def update_interfaces(self) -> list[tuple[str, str]]:

@@ -1,6 +1,7 @@
 """Reads how interfaces are stacked on each other, and which offload features they have."""
 
 from collections.abc import Collection, Mapping
+from contextlib import closing
 from dataclasses import replace
 
 from gale.core.hooks import choose_hook
@@ -18,6 +19,7 @@ from gale.core.interface_checks import (
 from gale.errors import ConfigError
 from gale.linux.netlink import dumps
 from gale.linux.netlink.ethtool import features
+from gale.linux.netlink.interfaces import XdpFeatures, interface_index
 
 # linux/if_arp.h
 _ETHER, _LOOPBACK = 1, 772
@@ -51,7 +53,14 @@ def check_interfaces(
     if reason := refusal(interfaces[public]):
         raise ConfigError(reason)
     link = interfaces[public]
-    return warnings(link, interfaces, choose_hook(hook, public, link.kind, link.mtu).prefers_tc)
+    choice = choose_hook(hook, public, link.kind, link.mtu)
+    return warnings(link, interfaces, choice.prefers_tc or ("tc" in choice.modes and _lacks_native_xdp(public)))
+
+
+def _lacks_native_xdp(name: str) -> bool:
+    """Tell whether the kernel reports that an interface's driver has no XDP. It cannot do so before Linux 6.3."""
+    with closing(XdpFeatures()) as xdp:
+        return xdp.of(interface_index(name)) == 0
 
 
 def merging_offloads_below(name: str) -> dict[str, tuple[str, ...]]:
