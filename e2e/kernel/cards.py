@@ -64,21 +64,22 @@ class Case:
     - virtio-net+e1000e/two has clients on a virtio-net and nodes on an e1000e.
     - virtio-net/one has a single NIC for both.
     - virtio-net/two/vlan-public has a VLAN interface as its public interface.
+    - e1000e/two/vlan-public/xdp also sets `public_interface.hook`, which the others leave at its default.
     """
 
     public: Card
     private: Card | None
     layer: str = ""
     side: str = ""
+    hook: str = ""
 
     @property
     def name(self) -> str:
         pair = self.public.name
         if self.private and self.private != self.public:
             pair += f"+{self.private.name}"
-        return "/".join(
-            [pair, "two" if self.private else "one", *([f"{self.layer}-{self.side}"] if self.layer else [])]
-        )
+        stacked = f"{self.layer}-{self.side}" if self.layer else ""
+        return "/".join(filter(None, [pair, "two" if self.private else "one", stacked, self.hook]))
 
     @property
     def cards(self) -> tuple[Card, ...]:
@@ -95,10 +96,12 @@ class Case:
         return f"{self.layer}{VLAN}" if side == self.side else self.card(side)
 
     def expected(self, linux: Version) -> str:
-        """Return how XDP should attach to the public interface. A bond supports native XDP if its NICs do."""
+        """Return how gale should attach to the public interface. A bond supports native XDP if its NICs do."""
         native = self.public.native is not None and linux >= self.public.native
         stacked = self.layer if self.side == "public" else ""
-        return "native" if native and stacked in ("", "bond") else "generic"
+        if native and stacked in ("", "bond"):
+            return "native"
+        return "generic" if self.hook == "xdp" else "tc"
 
 
 def card_name(card: Card, side: str) -> str:
@@ -114,7 +117,9 @@ def cases() -> tuple[Case, ...]:
     layered = [
         Case(card, card, layer, side) for card in (virtio, e1000e) for side in ("private", "public") for layer in LAYERS
     ]
-    return (*same, *mixed, *layered)
+    # This one is last, because it leaves the NIC's receive offloads switched off.
+    generic = Case(e1000e, e1000e, "vlan", "public", hook="xdp")
+    return (*same, *mixed, *layered, generic)
 
 
 def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:
@@ -151,13 +156,13 @@ def configuration(case: Case, state: str) -> str:
         f'[[service]]\nname = "{mode}"\nport = {PORT}\naddresses = ["{address}"]\nmode = "{mode}"\n'
         for mode, address in SERVED.items()
     )
+    hook = f'hook = "{case.hook}"\n' if case.hook else ""
     return f"""\
 [private_interface]
 net_interface_private = "{case.interface("private")}"
 [public_interface]
 net_interface_public = "{case.interface("public")}"
-hook = "xdp"
-clients_port = {PORT}
+{hook}clients_port = {PORT}
 [node_health]
 checks_before_routing = 2
 checks_timeout = "10s"
@@ -186,7 +191,10 @@ def setup(case: Case) -> str:
 def teardown(case: Case) -> str:
     """Return shell commands that undo `setup` and remove what gale-lb has left behind."""
     cards = [card_name(card, side) for card, side in required_cards([case])]
-    lines = ["rm -rf /sys/fs/bpf/gale /run/gale*"]
+    lines = [
+        "rm -rf /sys/fs/bpf/gale /run/gale*",
+        "for pair in /sys/class/net/near-gale-*; do ip link del ${pair##*/}; done",
+    ]
     if case.layer:
         lines.append(f"ip link del {case.layer}{VLAN}")
     for card in cards:
@@ -212,7 +220,8 @@ class Row:
 
     @property
     def passed(self) -> bool:
-        return self.answered == REQUESTS and self.case.expected(self.linux) in self.attachment
+        public = f"{self.case.interface('public')} {self.case.expected(self.linux)}"
+        return self.answered == REQUESTS and public in self.attachment
 
 
 def table(rows: Sequence[Row]) -> str:

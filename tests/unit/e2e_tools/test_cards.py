@@ -37,6 +37,7 @@ def test_the_configuration_names_interfaces_that_the_guest_has(case, tmp_path) -
         assert len(interface) <= 15
         assert f"dev {interface}\n" in lines
     assert (config.public_interface == config.private_interface) == (case.private is None)
+    assert config.hook == (case.hook or "auto")
     assert {service.mode for service in config.shared.services} == {"l4", *SERVED}
     assert (f"{PUBLIC}." in lines) == (case.private is not None)
     assert f"{PRIVATE}." in lines
@@ -79,17 +80,24 @@ def test_cases_are_chosen_by_name_and_by_what_qemu_has() -> None:
     ("name", "linux", "expected"),
     [
         ("virtio-net/two", (6, 1), "native"),
-        ("e1000e/two", (6, 12), "generic"),
-        ("vmxnet3/two", (6, 1), "generic"),
+        ("e1000e/two", (6, 12), "tc"),
+        ("vmxnet3/two", (6, 1), "tc"),
         ("vmxnet3/two", (6, 12), "native"),
-        ("virtio-net/two/vlan-public", (6, 12), "generic"),
+        ("virtio-net/two/vlan-public", (6, 12), "tc"),
         ("virtio-net/two/vlan-private", (6, 12), "native"),
         ("virtio-net/two/bond-public", (6, 1), "native"),
-        ("e1000e/two/bond-public", (6, 1), "generic"),
+        ("e1000e/two/bond-public", (6, 1), "tc"),
+        ("e1000e/two/vlan-public/xdp", (6, 1), "generic"),
     ],
 )
 def test_xdp_is_where_the_driver_has_it(name: str, linux: tuple[int, int], expected: str) -> None:
     assert CASES[name].expected(linux) == expected
+
+
+def test_the_filter_on_the_private_interface_is_not_taken_for_forwarding_in_tc() -> None:
+    case = CASES["e1000e/two"]
+    assert Row(case, (6, 1), "l4", "e1000e-pri tc, e1000e-pub tc", REQUESTS).passed
+    assert not Row(case, (6, 1), "l4", "e1000e-pri tc, e1000e-pub generic", REQUESTS).passed
 
 
 def test_the_table_names_what_is_wrong() -> None:
