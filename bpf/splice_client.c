@@ -365,6 +365,15 @@ static __always_inline long answer_syn(struct xdp_md *ctx, struct packet_meta *m
     return COOKIE_SENT;
 }
 
+/*
+ * Return true if the planned SYN/ACK has the cookie of the client's ended flow. That happens to one in 65,536 SYNs that
+ * reuse a port within an epoch. The flow must go, or the new connection's segments would count as late copies of its
+ * own.
+ */
+static __always_inline bool repeats_ended_cookie(const struct splice_work *work) {
+    return work->state != NOT_SPLICED && work->word & ENDED && work->own.seq + 1 == work->cookie;
+}
+
 /* These verdicts end a connection with a reset to its client. */
 #define RESETTING_VERDICTS (1ULL << UNKNOWN_NAME | 1ULL << NAME_DENIED | 1ULL << SPLICE_FAILED)
 
@@ -389,7 +398,7 @@ long send_planned(struct call call) {
             CALL(forget_client_flow, meta);
         work->own = (struct own_segment){.seq = work->segment.ack, .flags = TCP_RST};
     }
-    if (step == CALL_NODE && !acknowledges_flow_cookie(work))
+    if (step == CALL_NODE ? !acknowledges_flow_cookie(work) : step == COOKIE_SENT && repeats_ended_cookie(work))
         CALL(forget_client_flow, meta);
     CALL_ON(note_client_macs, ctx, meta);
     if (step != CALL_NODE)

@@ -415,6 +415,17 @@ def test_neither_a_syn_nor_a_late_copy_of_the_hello_starts_a_connection_again(lb
     assert tcp_of(ends.call(hello)).flags == "A"
 
 
+@pytest.mark.parametrize("port", [TLS, WEB])
+def test_a_new_connection_with_the_cookie_of_an_ended_one_reaches_a_node(lb: Balancer, port: int) -> None:
+    """Equal first sequence numbers force the coincidence. With different ones, it has a chance of 1 in 65,536."""
+    ends, hello = Connection(lb, port=port), client_hello("blog.example")
+    sent = ends.open()
+    assert lb.public(ends.from_client("R", sent)).verdict == "forwarded"
+    again = Connection(lb, port=port)
+    again.syn()
+    assert tcp_of(again.call(hello)).flags == "S"
+
+
 def test_a_client_that_gives_up_leaves_no_connection_on_the_node(lb: Balancer) -> None:
     ends = Connection(lb, port=WEB)
     ends.syn()

@@ -142,6 +142,9 @@ class SplicingModel(Model):
         if not 0 < packet.source[0] < (224 if packet.version == 4 else 0xFF):
             return "malformed", frame
         cookie = self.cookies(*key).make(syn)
+        splice = self._splice_of(flow := self._flow_at(key))
+        if flow and splice and flow.ended_s is not None and splice.expected == (cookie + 1) % NUMBERS:
+            self._forget(key)  # Otherwise the new connection's segments would look like late copies.
         scale = None if syn.scale is None else OWN_SCALE
         # The node is not known yet, so the segment size must suit the narrowest path, unless that is very narrow.
         hops = (hop for node in self.world.nodes.values() for hop in (node.hop4, node.hop6) if hop.macs)
