@@ -92,6 +92,9 @@ def haproxy(testbed: ForwarderLab) -> Iterator[None]:
         yield
     finally:
         processes.end([started], grace_s=2)
+        # The minimal servers have gone, so HAProxy's last connections can never close. They would keep their ports for
+        # minutes, and get the replies to any flow of gale's that has the same port (docs/NETWORKS.md).
+        testbed.run(FORWARDER, ["ss", "--kill", "--tcp", "dport", "=", f":{NODE_HTTP_PORT}"])
 
 
 def real_connection_us(testbed: ForwarderLab, port: int, seconds: float) -> float:
