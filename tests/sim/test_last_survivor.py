@@ -8,8 +8,8 @@ from gale.core.floating.without_quorum import SILENT_MS, STAGGER_MS
 from tests.sim.cluster import FLOATING, Cluster
 
 BEGIN_S, AWAY_S = 5.0, 10.0
-NOTICED_S = 0.7
-"""After this time, a load balancer knows that there is no quorum."""
+NOTICED_S = 0.8
+"""After this time, a load balancer knows that there is no quorum, and its controller has had a step to act on that."""
 RETRANSMITTED_S = 3.3
 """After this time, TCP repeats an unanswered request once more. Its next attempt comes only after 6.8 seconds."""
 QUIET = replace(FLOATING, weights={"flap": 1}, faults_a_second=1e-9, seconds=BEGIN_S + AWAY_S + 2.0)

@@ -14,7 +14,7 @@ STAGGER_MS = 300
 """It waits this much longer for each load balancer before it on the list, so that only one goes first.
 
 The last of three must be in time for TCP, which retransmits a request after 3.3 seconds, and then only after 6.8.
-Noticing that the quorum is gone takes up to 0.7 seconds of that.
+Noticing that the quorum is gone takes about 0.7 seconds of that.
 """
 ASK_MS = 100
 LEADER_MS = 3_000
