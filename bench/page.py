@@ -32,6 +32,7 @@ TABLES: dict[str, Callable[[Any], str]] = {
     "control": tables.control,
     "spread": tables.spread,
     "agentless": agentless,
+    "connection_log": lambda figures: tables.by_row({name: {"measured": value} for name, value in figures.items()}),
 }
 """TABLES formats the parts whose results have a form of their own. All others have rows of named cells."""
 
