@@ -75,7 +75,10 @@ def with_all_cpu(measurement: Callable[..., Figures], testbed: ForwarderLab, tar
 
 
 CASES = {
-    **{f"{PREFIX}bulk {way}": partial(with_all_cpu, partial(bulk, direction=way)) for way in DIRECTIONS},
+    **{
+        f"{PREFIX}bulk {direction}": partial(with_all_cpu, partial(bulk, direction=direction))
+        for direction in DIRECTIONS
+    },
     **{f"{PREFIX}requests, {kind}": partial(with_all_cpu, partial(requests, kind=kind)) for kind in KINDS},
 }
 

@@ -67,7 +67,7 @@ _Static_assert(sizeof(struct opening) % 8 == 0, "open_hello() clears whole words
 
 /* gale-lb writes these settings for spliced connections. */
 struct splice_control {
-    __u16 mtu;       /* Clients are told a segment size that fits this MTU. With 0, it is 1500. */
+    __u16 mtu;       /* gale announces a segment size that fits this MTU. With 0, it is 1500. */
     __u16 explained; /* If this is not NO_LISTENER, a dry run opens a flow of this listener instead of sending a cookie.
                       */
 };

@@ -29,7 +29,7 @@ enum node_step {
  * node has lost the connection and answers the client's next one. Deleting the flow lets that client's next SYN start
  * anew.
  */
-static __always_inline long stray_synack(const struct reply_flow *reply, const struct splice_work *work) {
+static __always_inline long sort_unexpected_synack(const struct reply_flow *reply, const struct splice_work *work) {
     const struct sequences *known = sequences_of(reply->path);
 
     if (!known || known->awaited - work->segment.ack >= CLIENT_FLIGHT)
@@ -62,7 +62,7 @@ long sort_node_packet(struct call call) {
     if (meta->fragment != UNFRAGMENTED || !note_segment(work, meta, FRAME(skb), FRAME_END(skb)))
         return SPLICE_AWAITED;
     if (work->state == SPLICE_OPEN) /* The client answers a repeated SYN/ACK with the ACK that the node is missing. */
-        return work->segment.seq + 1 == work->isn ? UNDECIDED : stray_synack(&reply, work);
+        return work->segment.seq + 1 == work->isn ? UNDECIDED : sort_unexpected_synack(&reply, work);
     return DRY_RUN ? HELLO_KEPT : FIND_CLIENT;
 }
 
@@ -451,7 +451,7 @@ long reset_node(struct call call) {
  * it is a keepalive, whose ACK will become the SYN for another member. Otherwise it is a reset. Either way, the
  * metadata describes a reset, so that the flow ends and counts as refused. Return false on failure.
  */
-long tell_client(struct call call) {
+long notify_client(struct call call) {
     struct packet_meta *meta = call.values;
     struct splice_work *work = current_work();
     const struct splice *splice = work ? described_splice(work) : NULL;
@@ -497,11 +497,11 @@ static __always_inline enum verdict advance_with_node(struct __sk_buff *skb, str
         return step;
     meta->verdict = step == RETRY_ELSEWHERE && is_retried(skb, meta) ? RETRY_ASKED : SPLICE_FAILED;
 
-    bool told = CALL_ON(tell_client, skb, meta) && CALL_ON(nat_send_reply, skb, meta) == RETURNED;
+    bool is_sent = CALL_ON(notify_client, skb, meta) && CALL_ON(nat_send_reply, skb, meta) == RETURNED;
 
     if (meta->verdict == RETRY_ASKED)
         CALL(abandon_refused, meta);
-    return told ? meta->verdict : SPLICE_AWAITED;
+    return is_sent ? meta->verdict : SPLICE_AWAITED;
 }
 #else
 static __always_inline enum verdict advance_with_node(struct __sk_buff *skb, struct packet_meta *meta) {

@@ -38,7 +38,7 @@ def pieces_of(size: int, cuts: Iterable[int] = ()) -> list[Piece]:
 class Exchange:
     """An Exchange is one connection, from the moment at which its client has got the SYN/ACK.
 
-    `is_lost` is asked about each frame after that, on each of the four ways to and from gale. The node's segments wait
+    `is_lost` is asked about each frame after that, on each of the four paths to and from gale. The node's segments wait
     until `let_node_answer` is called.
     """
 
