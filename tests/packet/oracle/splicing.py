@@ -338,7 +338,7 @@ class SplicingModel(Model):
         if packet.ttl <= 1 or not self.retries.follows(flow, frame, packet):
             return self._give_up(frame, packet, flow, got, ran)
         self.flows.forget(flow)
-        return self._tell_client(frame, packet, flow, opening.keepalive(), "retry_asked", got, ran)
+        return self._notify_client(frame, packet, flow, opening.keepalive(), "retry_asked", got, ran)
 
     def _give_up(self, frame: bytes, packet: Packet, flow: Flow, got: Result, ran: Span) -> Result | str:
         if self._opening_of(flow):
@@ -346,9 +346,9 @@ class SplicingModel(Model):
         splice = self.splices[flow.node_tuple]
         reset = Tcp(RST, (splice.expected + splice.shift) % NUMBERS)
         flow.track(Segment(RST, reset.seq, 0, 0), False, ran)
-        return self._tell_client(frame, packet, flow, reset, "splice_failed", got, ran)
+        return self._notify_client(frame, packet, flow, reset, "splice_failed", got, ran)
 
-    def _tell_client(
+    def _notify_client(
         self, frame: bytes, packet: Packet, flow: Flow, segment: Tcp, verdict: str, got: Result, ran: Span
     ) -> Result | str:
         """Return a segment as it reaches the client when gale sends it in the node's place."""
