@@ -256,7 +256,7 @@ static __always_inline __u64 bounded_size(__u64 size, const __u64 most) {
 static __always_inline struct splice_work *current_work(void); /* tcp_options.c defines this. */
 
 /* Add the next part of a range to its sum, and remove that part from the range. Return true if there is more to do. */
-long sum_frame_part(struct call call) {
+static __always_inline bool sum_part(struct call call, const bool in_tc) {
     struct frame_range *range = call.values;
     struct splice_work *work = current_work();
 
@@ -266,13 +266,19 @@ long sum_frame_part(struct call call) {
     struct summed_part *part = &work->summed;
     __u64 size = bounded_size(range->size, SUMMED_PART);
 
-    if (frame_load(call.ctx, range->offset, part->bytes, size))
+    if (in_tc ? bpf_skb_load_bytes(call.ctx, range->offset, part->bytes, size)
+              : frame_load(call.ctx, range->offset, part->bytes, size))
         return false;
     *(__u32 *)(part->bytes + size) = 0; /* Linux 6.1 sums only whole words. */
     range->sum = bpf_csum_diff(NULL, 0, (__be32 *)part->bytes, bounded_size((size + 3) & ~3, SUMMED_PART), range->sum);
     range->offset += size;
     range->size -= size;
     return range->size != 0;
+}
+
+/* This is sum_part() as a global function for XDP. */
+long sum_frame_part(struct call call) {
+    return sum_part(call, false);
 }
 
 /* Copy the next piece of a range to its entry, and remove it from the range. Return true if there is more to do. */

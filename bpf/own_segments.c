@@ -220,24 +220,9 @@ long start_own_segment(struct call call) {
 #define OWN_SEGMENT_PARTS 3
 _Static_assert(60 + OWN_DATA_MAX <= OWN_SEGMENT_PARTS * SUMMED_PART, "the whole segment must be summed");
 
-/* This is sum_frame_part() for TC. */
+/* This is sum_part() as a global function for TC. */
 long sum_packet_part(struct call call) {
-    struct frame_range *range = call.values;
-    struct splice_work *work = current_work();
-
-    if (!range || !work)
-        return false;
-
-    struct summed_part *part = &work->summed;
-    __u64 size = bounded_size(range->size, SUMMED_PART);
-
-    if (bpf_skb_load_bytes(call.ctx, range->offset, part->bytes, size))
-        return false;
-    *(__u32 *)(part->bytes + size) = 0;
-    range->sum = bpf_csum_diff(NULL, 0, (__be32 *)part->bytes, bounded_size((size + 3) & ~3, SUMMED_PART), range->sum);
-    range->offset += size;
-    range->size -= size;
-    return range->size != 0;
+    return sum_part(call, true);
 }
 
 /*
