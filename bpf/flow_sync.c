@@ -395,12 +395,12 @@ long drop_flow_of_other_name(struct return_path *remote) {
     meta.destination_port = listener->port;
     meta.flow_protocol = IPPROTO_TCP;
 
-    __u16 front = CALL(find_listener, &meta);
+    __u16 dispatcher = CALL(find_listener, &meta);
 
-    if (!(listener_at(front)->splicing & READS_NAMES))
+    if (!(listener_at(dispatcher)->splicing & READS_NAMES))
         return 0;
 
-    __u16 other = named_listener_of(&meta, front, false) ?: front;
+    __u16 other = named_listener_of(&meta, dispatcher, false) ?: dispatcher;
     struct flow_match match;
 
     if (other != remote->listener && find_flow(&remote->client, remote->client_port, other, &match))

@@ -328,7 +328,7 @@ long search_other_ways(struct flow_search *search) {
 }
 
 /* splice_fast.c defines these two. */
-static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet *packet, const int version);
+static __always_inline enum verdict dispatcher_fast(struct xdp_md *ctx, struct packet *packet, const int version);
 static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct packet *packet, __u32 index,
                                                  const int version);
 
@@ -336,7 +336,7 @@ static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct pack
 static __always_inline enum verdict nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                              const int version) {
     if (unlikely(listener->splicing & READS_NAMES) && SPLICING)
-        return front_fast(ctx, packet, version);
+        return dispatcher_fast(ctx, packet, version);
 
     const union address *client = &packet->source;
     __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;

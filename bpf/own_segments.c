@@ -163,7 +163,7 @@ long turn_to_client(struct call call) {
     if (!meta || !work)
         return 0;
 
-    struct return_route back = {.client = meta->source, .vlan = meta->vlan[0], .listener = work->front};
+    struct return_route back = {.client = meta->source, .vlan = meta->vlan[0], .listener = work->dispatcher};
 
     back.tags = meta->tags | (meta->tpid == bpf_htons(ETH_P_8021AD) ? OUTER_8021AD : 0);
     write_mac(back.macs, mac_number(work->macs + ETH_ALEN));

@@ -12,9 +12,9 @@
 
 enum splice_state {
     NOT_SPLICED,
-    SPLICE_CALLING, /* gale has sent the node a SYN. */
-    SPLICE_OWING,   /* The node has answered, but has not acknowledged all that the client will not send again. */
-    SPLICE_OPEN,    /* Segments only need to be translated. The struct no longer changes. */
+    SPLICE_SYN_SENT, /* gale has sent the node a SYN. */
+    SPLICE_OWING,    /* The node has answered, but has not acknowledged all that the client will not send again. */
+    SPLICE_OPEN,     /* Segments only need to be translated. The struct no longer changes. */
 };
 
 /*
@@ -40,7 +40,7 @@ struct cached_splice {
         __u64 tag;
         struct {
             __u32 node_and_port;
-            __u16 front, version;
+            __u16 dispatcher, version;
         };
     };
     __u32 seq_delta, stamp_delta;

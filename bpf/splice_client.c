@@ -5,7 +5,7 @@
  *
  * 1. gale answers the SYN with a cookie, and keeps nothing (splice_cookies.c).
  * 2. An ACK with a valid cookie gets an entry in `hellos`, which keeps the client's first bytes (hello_store.c).
- * 3. At a front, gale acknowledges these bytes until they contain the server name, which selects the listener.
+ * 3. At a dispatcher, gale acknowledges these bytes until they contain the server name, which selects the listener.
  * 4. The segment that has decided is turned into a SYN. It takes the path of any client's SYN, so it gets a member, a
  *    flow, retries and room for the PROXY header in the usual way.
  * 5. When the node answers, it gets the bytes that were kept. From then on segments are only translated
@@ -15,9 +15,9 @@
  * retries. A client that has sent no data retransmits nothing, so gale-lb prompts it with a keepalive.
  */
 
-#define CALL_INTERVAL TICKS(0.1) /* The client's segments repeat the node's SYN at most this often. */
-#define CALL_TIMEOUT TICKS(10)   /* The client is reset if no node has taken its connection within this time. */
-#define NODE_TURNS 3             /* Each segment of the client lets gale reply to this many of the node's. */
+#define SYN_INTERVAL TICKS(0.1)   /* The client's segments repeat the node's SYN at most this often. */
+#define CONNECT_TIMEOUT TICKS(10) /* The client is reset if no node has taken its connection within this time. */
+#define NODE_TURNS 3              /* Each segment of the client lets gale reply to this many of the node's. */
 
 /* Besides verdicts, the functions of this file return these steps. */
 enum client_step {
@@ -26,12 +26,12 @@ enum client_step {
     FIND_OPENING,
     CHECK_COOKIE,
     ADVANCE_OPENING,
-    CALL_NODE,
+    SEND_SYN,
 };
 
 /* Return true if the flow is spliced, and its node has not taken over yet. */
 static __always_inline bool is_opening(__u8 state) {
-    return state == SPLICE_CALLING || state == SPLICE_OWING;
+    return state == SPLICE_SYN_SENT || state == SPLICE_OWING;
 }
 
 /* Return true if the client's segment belongs to the connection for which its flow was spliced, and is an early one. */
@@ -79,7 +79,7 @@ static __always_inline void plan_node_syn(struct own_segment *own, const struct 
 }
 
 /* Return true if the access list of the listener in the metadata allows the client. */
-long is_allowed_behind_front(struct packet_meta *meta) {
+long is_allowed_behind_dispatcher(struct packet_meta *meta) {
     const struct splice_work *work = current_work();
 
     if (!meta || !work)
@@ -87,14 +87,14 @@ long is_allowed_behind_front(struct packet_meta *meta) {
 
     const struct listener *listener = listener_at(meta->listener);
 
-    if (!(listener->splicing & NAMED) && !(listener_at(work->front)->splicing & OWN_LIST))
-        return true; /* enforce_access() has applied the front's list. */
+    if (!(listener->splicing & NAMED) && !(listener_at(work->dispatcher)->splicing & OWN_LIST))
+        return true; /* enforce_access() has applied the dispatcher's list. */
     return allowed_by_list(&meta->source, listener, meta->version);
 }
 
 /* Decide what a SYN leads to. It may be forged, so it never ends a flow that may still be in use. */
 static __always_inline long sort_syn(struct packet_meta *meta, const struct splice_work *work, bool is_open) {
-    const struct listener *front = listener_at(work->front);
+    const struct listener *dispatcher = listener_at(work->dispatcher);
 
     if (!can_open_flow(meta))
         return work->state == NOT_SPLICED ? UNDECIDED : SPLICE_AWAITED;
@@ -102,12 +102,12 @@ static __always_inline long sort_syn(struct packet_meta *meta, const struct spli
         return UNDECIDED; /* The node knows how to respond (flows.c). */
 
     bool must_answer =
-        front->splicing & (READS_NAMES | COOKIES_ALWAYS) || (is_opening(work->state) && !(work->word & ENDED));
-    bool answered = front->splicing && wants_cookie(work->front, must_answer);
+        dispatcher->splicing & (READS_NAMES | COOKIES_ALWAYS) || (is_opening(work->state) && !(work->word & ENDED));
+    bool answered = dispatcher->splicing && wants_cookie(work->dispatcher, must_answer);
 
-    if (answered ? is_open : work->state != NOT_SPLICED || work->owner != work->front)
+    if (answered ? is_open : work->state != NOT_SPLICED || work->owner != work->dispatcher)
         CALL(forget_client_flow, meta);
-    meta->listener = work->front;
+    meta->listener = work->dispatcher;
     return answered ? ANSWER_SYN : UNDECIDED;
 }
 
@@ -119,7 +119,8 @@ long sort_client_segment(struct call call) {
 
     if (!meta || !work)
         return MALFORMED;
-    if (work->state == NOT_SPLICED && !listener_at(work->front)->splicing && !listener_at(meta->listener)->splicing)
+    if (work->state == NOT_SPLICED && !listener_at(work->dispatcher)->splicing &&
+        !listener_at(meta->listener)->splicing)
         return UNDECIDED;
     if (!note_segment(work, meta, FRAME(ctx), FRAME_END(ctx)))
         return MALFORMED;
@@ -137,7 +138,7 @@ long sort_client_segment(struct call call) {
 
 static __always_inline struct hello_key client_hello_key(const struct packet_meta *meta,
                                                          const struct splice_work *work) {
-    return (struct hello_key){.client = meta->source, .client_port = meta->source_port, .listener = work->front};
+    return (struct hello_key){.client = meta->source, .client_port = meta->source_port, .listener = work->dispatcher};
 }
 
 /* Return true if the flow's node has taken over since the flow was described. Its entry of `hellos` is gone then. */
@@ -157,7 +158,7 @@ long find_opening(struct packet_meta *meta) {
 
     struct hello_key key = client_hello_key(meta, work);
     const struct hello *hello = hello_at(work->ticket = CALL(find_hello, &key));
-    const struct listener *front = listener_at(work->front);
+    const struct listener *dispatcher = listener_at(work->dispatcher);
 
     if (meta->tcp_flags & TCP_RST) {
         if (!hello || !is_in_first_flight(hello, work->segment.seq))
@@ -175,7 +176,8 @@ long find_opening(struct packet_meta *meta) {
         return is_in_first_flight(hello, work->segment.seq) ? ADVANCE_OPENING : SPLICE_AWAITED;
     if (has_flow)
         return has_just_opened(work) ? RENUMBER : SPLICE_FAILED;
-    if (!(front->splicing & (READS_NAMES | COOKIES_ALWAYS)) && !(front->splicing && accepts_cookies(front)))
+    if (!(dispatcher->splicing & (READS_NAMES | COOKIES_ALWAYS)) &&
+        !(dispatcher->splicing && accepts_cookies(dispatcher)))
         return ordinary_step(work);
     return CALL(has_cookie_tag, meta) ? CHECK_COOKIE : ordinary_step(work);
 }
@@ -199,11 +201,11 @@ long check_cookie(struct packet_meta *meta) {
     if (DRY_RUN)
         return HELLO_KEPT;
 
-    const struct listener *front = listener_at(work->front);
+    const struct listener *dispatcher = listener_at(work->dispatcher);
     struct hello_key key = client_hello_key(meta, work);
 
     key.first = work->segment.seq;
-    key.wants_name = front->splicing / READS_NAMES & 1;
+    key.wants_name = dispatcher->splicing / READS_NAMES & 1;
     work->ticket = CALL(open_hello, &key);
 
     struct hello *hello = hello_entry(work->ticket);
@@ -213,7 +215,7 @@ long check_cookie(struct packet_meta *meta) {
     hello->opening.cookie = work->segment.ack;
     unlock_hello(hello);
     work->displaced = key.displaced;
-    count_completed(front);
+    count_completed(dispatcher);
     return ADVANCE_OPENING;
 }
 
@@ -238,7 +240,7 @@ long select_listener(struct packet_meta *meta) {
     if (!meta || !work || !hello)
         return MALFORMED;
 
-    const struct listener *front = listener_at(work->front);
+    const struct listener *dispatcher = listener_at(work->dispatcher);
     long outcome = CALL(read_hello, &work->ticket);
 
     if (outcome == HELLO_INCOMPLETE) {
@@ -247,19 +249,21 @@ long select_listener(struct packet_meta *meta) {
         return work->displaced ? HELLO_DISPLACED : HELLO_KEPT;
     }
 
-    __u16 number = outcome == HELLO_MATCHED ? hello->chosen : front->splicing & READS_NAMES ? front->rest : work->front;
+    __u16 number = outcome == HELLO_MATCHED             ? hello->chosen
+                   : dispatcher->splicing & READS_NAMES ? dispatcher->rest
+                                                        : work->dispatcher;
 
     if (number == NO_LISTENER)
         return UNKNOWN_NAME;
     meta->listener = number;
-    if (!CALL(is_allowed_behind_front, meta))
+    if (!CALL(is_allowed_behind_dispatcher, meta))
         return NAME_DENIED;
     hello->opening.listener = number;
     return UNDECIDED;
 }
 
 /* Decide whether a segment becomes a SYN for the node. The connection's entry is locked, and has its listener. */
-static __always_inline long plan_call(struct packet_meta *meta, struct splice_work *work, struct hello *hello) {
+static __always_inline long plan_connect(struct packet_meta *meta, struct splice_work *work, struct hello *hello) {
     struct opening *opening = &hello->opening;
     const struct listener *listener = listener_at(opening->listener);
     __u32 now = bpf_jiffies64();
@@ -267,16 +271,16 @@ static __always_inline long plan_call(struct packet_meta *meta, struct splice_wo
     if (!opening->first_call)
         opening->first_call = now ?: -1;
     /* The listener may have been removed since it was selected. */
-    if (now - opening->first_call > CALL_TIMEOUT || listener->protocol != IPPROTO_TCP || listener->mode != L4 ||
-        !same_destination(listener, listener_at(work->front)))
+    if (now - opening->first_call > CONNECT_TIMEOUT || listener->protocol != IPPROTO_TCP || listener->mode != L4 ||
+        !same_destination(listener, listener_at(work->dispatcher)))
         return SPLICE_FAILED;
-    if (acknowledges_flow_cookie(work) && now - opening->called < CALL_INTERVAL)
+    if (acknowledges_flow_cookie(work) && now - opening->called < SYN_INTERVAL)
         return HELLO_KEPT;
     opening->called = now ?: -1;
     plan_node_syn(&work->own, hello, meta->version);
     meta->listener = opening->listener;
     meta->cookie = opening->cookie;
-    return CALL_NODE;
+    return SEND_SYN;
 }
 
 /* Keep a segment's bytes and its options in a locked entry. Return false if its checksum is wrong. */
@@ -332,7 +336,7 @@ long advance_opening(struct call call) {
     else if (hello->opening.listener == NO_LISTENER)
         step = CALL(select_listener, meta);
     if (step == UNDECIDED)
-        step = plan_call(meta, work, hello);
+        step = plan_connect(meta, work, hello);
     unlock_hello(hello);
     return step;
 }
@@ -358,7 +362,7 @@ static __always_inline long answer_syn(struct xdp_md *ctx, struct packet_meta *m
     if (DRY_RUN && SPLICE_CONTROL->explained != NO_LISTENER) {
         meta->listener = SPLICE_CONTROL->explained;
         meta->cookie = 1;
-        return CALL(is_allowed_behind_front, meta) ? UNDECIDED : NAME_DENIED;
+        return CALL(is_allowed_behind_dispatcher, meta) ? UNDECIDED : NAME_DENIED;
     }
     CALL_ON(read_client_options, ctx, meta);
     CALL(plan_cookie, meta);
@@ -389,7 +393,7 @@ long send_planned(struct call call) {
 
     __u32 step = meta->verdict;
 
-    if (step != CALL_NODE && RESETTING_VERDICTS >> step & 1) {
+    if (step != SEND_SYN && RESETTING_VERDICTS >> step & 1) {
         const struct hello *hello = hello_at(work->ticket);
 
         if (!DRY_RUN && hello && hello->opening.cookie == work->segment.ack)
@@ -398,14 +402,14 @@ long send_planned(struct call call) {
             CALL(forget_client_flow, meta);
         work->own = (struct own_segment){.seq = work->segment.ack, .flags = TCP_RST};
     }
-    if (step == CALL_NODE ? !acknowledges_flow_cookie(work) : step == COOKIE_SENT && repeats_ended_cookie(work))
+    if (step == SEND_SYN ? !acknowledges_flow_cookie(work) : step == COOKIE_SENT && repeats_ended_cookie(work))
         CALL(forget_client_flow, meta);
     CALL_ON(note_client_macs, ctx, meta);
-    if (step != CALL_NODE)
+    if (step != SEND_SYN)
         CALL_ON(turn_to_client, ctx, meta);
     if (!CALL_ON(replace_frame, ctx, meta))
         return MALFORMED;
-    return step == CALL_NODE ? UNDECIDED : step;
+    return step == SEND_SYN ? UNDECIDED : step;
 }
 
 /*
@@ -414,9 +418,9 @@ long send_planned(struct call call) {
  */
 static __always_inline bool find_client_flow(struct packet_meta *meta, struct splice_work *work) {
     __builtin_memset(work, 0, __builtin_offsetof(struct splice_work, macs));
-    work->front = CALL(find_listener, meta);
+    work->dispatcher = CALL(find_listener, meta);
     if (!CALL(describe_client_flow, meta)) {
-        __u16 named = named_listener_of(meta, work->front, false);
+        __u16 named = named_listener_of(meta, work->dispatcher, false);
 
         if (named == NO_LISTENER)
             return true;
@@ -424,7 +428,7 @@ static __always_inline bool find_client_flow(struct packet_meta *meta, struct sp
         CALL(describe_client_flow, meta);
     }
     /* The flow may be that of an earlier connection, and the next one may be for another name. */
-    return !work->word || work->word & ENDED || CALL(is_allowed_behind_front, meta);
+    return !work->word || work->word & ENDED || CALL(is_allowed_behind_dispatcher, meta);
 }
 
 /*
@@ -462,7 +466,7 @@ long splice_from_client(struct call call) {
     }
     if (step == RENUMBER)
         return CALL_ON(renumber_for_node, ctx, meta);
-    if (step != CALL_NODE && (step == UNDECIDED || !(REPLIED >> step & 1)))
+    if (step != SEND_SYN && (step == UNDECIDED || !(REPLIED >> step & 1)))
         return step;
     meta->verdict = step;
     return CALL_ON(send_planned, ctx, meta);

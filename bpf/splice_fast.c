@@ -128,8 +128,8 @@ static __always_inline enum verdict spliced_fast(struct xdp_md *ctx, struct pack
     return verdict;
 }
 
-/* Find a client's flow at a front, whose number `search` has. Return its listener << 32 | its index, or NO_INDEX. */
-long search_behind_front(struct flow_search *search) {
+/* Find a client's flow at the dispatcher in `search`. Return its listener << 32 | its index, or NO_INDEX. */
+long search_behind_dispatcher(struct flow_search *search) {
     if (!search)
         return NO_INDEX;
 
@@ -140,8 +140,8 @@ long search_behind_front(struct flow_search *search) {
                                      search->client_port, number);
 }
 
-/* Forward a plain segment that has arrived at a front. Most flows are in the entry that they try first. */
-static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet *packet, const int version) {
+/* Forward a plain segment that has arrived at a dispatcher. Most flows are in the entry that they try first. */
+static __always_inline enum verdict dispatcher_fast(struct xdp_md *ctx, struct packet *packet, const int version) {
     if (unlikely(packet->tcp_flags & TCP_SYN))
         return UNDECIDED;
 
@@ -152,7 +152,7 @@ static __always_inline enum verdict front_fast(struct xdp_md *ctx, struct packet
         return verdict;
 
     struct flow_search search = {packet->source, packet->source_port, packet->listener};
-    __u32 index = CALL(search_behind_front, &search);
+    __u32 index = CALL(search_behind_dispatcher, &search);
 
     return index == first || index == NO_INDEX ? UNDECIDED : spliced_fast(ctx, packet, index, version);
 }

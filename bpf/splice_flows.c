@@ -3,9 +3,9 @@
  * This file finds and marks the flows of spliced connections.
  *
  * A flow is stored under the listener that serves it, so everything else treats it like any other flow. But when
- * services share a port, a client's packet leads only to their front, and does not say which name it came with. So the
- * flows of all NAMED listeners are placed in `flows` by client address and port alone (flow.h). The right one is the
- * entry whose listener has the packet's destination.
+ * services share a port, a client's packet leads only to their dispatcher, and does not say which name it came with. So
+ * the flows of all NAMED listeners are placed in `flows` by client address and port alone (flow.h). The right one is
+ * the entry whose listener has the packet's destination.
  */
 
 /* Return true if two listeners have the same address and port. */
@@ -13,26 +13,26 @@ static __always_inline bool same_destination(const struct listener *one, const s
     return one->port == other->port && address_equal(&one->address, &other->address);
 }
 
-/* Return true if an entry of `flows` has a key with this client, and with a NAMED listener behind this front. */
+/* Return true if an entry of `flows` has a key with this client, and with a NAMED listener behind this dispatcher. */
 static __always_inline bool is_named_flow(const struct flow *flow, const union address *client, __be16 client_port,
-                                          const struct listener *front) {
+                                          const struct listener *dispatcher) {
     const struct listener *listener = listener_at(flow->listener);
 
     return flow->client_port == client_port && address_equal(&flow->client, client) && listener->splicing & NAMED &&
-           same_destination(listener, front);
+           same_destination(listener, dispatcher);
 }
 
 /* These are the arguments of find_named_listener(). */
 struct named_search {
     union address client;
     __be16 client_port;
-    __u16 front;
+    __u16 dispatcher;
     __u32 killed; /* If this is 1, the search is for a flow that was killed recently (kill.c). */
 };
 
 static __always_inline bool is_killed(__u64 word, __u32 now); /* kill.c defines this. */
 
-/* Return the NAMED listener behind a front that has a flow of this client, or NO_LISTENER. */
+/* Return the NAMED listener behind a dispatcher that has a flow of this client, or NO_LISTENER. */
 long find_named_listener(struct named_search *search) {
     if (!search)
         return NO_LISTENER;
@@ -44,7 +44,7 @@ long find_named_listener(struct named_search *search) {
         __u32 index = way_index(first, way);
         const struct flow *flow = flows.lookup(&index);
 
-        if (flow && is_named_flow(flow, &search->client, search->client_port, listener_at(search->front)) &&
+        if (flow && is_named_flow(flow, &search->client, search->client_port, listener_at(search->dispatcher)) &&
             (search->killed ? is_killed(flow->word, bpf_jiffies64()) : !!(flow->word & USED)))
             return flow->listener;
     }
@@ -52,8 +52,8 @@ long find_named_listener(struct named_search *search) {
 }
 
 /* Call find_named_listener() for a client's packet. */
-static __always_inline __u16 named_listener_of(const struct packet_meta *meta, __u16 front, bool killed) {
-    struct named_search search = {meta->source, meta->source_port, front, killed};
+static __always_inline __u16 named_listener_of(const struct packet_meta *meta, __u16 dispatcher, bool killed) {
+    struct named_search search = {meta->source, meta->source_port, dispatcher, killed};
 
     return CALL(find_named_listener, &search);
 }
@@ -96,7 +96,7 @@ long was_killed_with_cookie(struct packet_meta *meta) {
     if (!meta || !work)
         return false;
 
-    __u16 number = named_listener_of(meta, work->front, true) ?: work->front;
+    __u16 number = named_listener_of(meta, work->dispatcher, true) ?: work->dispatcher;
     __u32 first = first_index(&meta->source, meta->source_port, number), now = bpf_jiffies64();
 
 #pragma unroll
@@ -134,14 +134,15 @@ static __always_inline struct cached_splice *cached_splice_at(__u32 index) {
 }
 
 /*
- * Return the tag of the flow at an index, whose client's packets arrive at the listener `front`. `word` is its state
- * word. Two entries of `flows` share each copy, and count their versions separately, so the tag tells them apart.
+ * Return the tag of the flow at an index, whose client's packets arrive at the listener `dispatcher`. `word` is its
+ * state word. Two entries of `flows` share each copy, and count their versions separately, so the tag tells them apart.
  */
-static __always_inline __u64 cache_tag(const struct flow *flow, __u32 index, __u64 word, __u16 front) {
+static __always_inline __u64 cache_tag(const struct flow *flow, __u32 index, __u64 word, __u16 dispatcher) {
     __u64 is_upper_half = ((__u64)(index & SPLICES) + 0xffffffff) >> 32;
 
     _Static_assert(LISTENERS <= 1 << 15, "a listener's number must leave a bit free");
-    return (word & (SPLICED | VERSION_MASK)) | is_upper_half << 47 | (__u64)front << 32 | *(const __u32 *)&flow->node;
+    return (word & (SPLICED | VERSION_MASK)) | is_upper_half << 47 | (__u64)dispatcher << 32 |
+           *(const __u32 *)&flow->node;
 }
 
 /* Let the fast path handle the flow that the scratch space describes, unless its windows need translation. */
@@ -149,7 +150,7 @@ static __always_inline void cache_splice(const struct splice_work *work, const s
     __u32 splice_index = work->index;
     const struct splice *splice = splices.lookup(&splice_index);
     struct cached_splice *cached = cached_splice_at(index);
-    __u64 tag = cache_tag(match->entry, index, match->word, work->front);
+    __u64 tag = cache_tag(match->entry, index, match->word, work->dispatcher);
 
     if (!splice || !cached || splice->client_scale || !(match->word & SPLICED))
         return;
@@ -233,7 +234,7 @@ long mark_spliced(struct packet_meta *meta) {
 
     if (hello)
         hello->opening.place = index;
-    *splice = (struct splice){.cookie = meta->cookie, .state = SPLICE_CALLING};
+    *splice = (struct splice){.cookie = meta->cookie, .state = SPLICE_SYN_SENT};
     update_flow(path, SPLICED, 0, false);
     return __sync_val_compare_and_swap(&path->word, word, word | SPLICED) == word;
 }

@@ -20,7 +20,7 @@ enum node_step {
     JOIN_NODE,       /* The node has accepted the connection. */
     REPLAY_HELLO,    /* Send the kept bytes again, from `replay.from`. */
     RETRY_ELSEWHERE, /* The node has refused the connection. */
-    CALL_AGAIN,      /* The node has an old connection with these ports, usually in TIME-WAIT. */
+    RESEND_SYN,      /* The node has an old connection with these ports, usually in TIME-WAIT. */
     DISMISS_NODE,    /* The client has gone. */
 };
 
@@ -54,7 +54,7 @@ long sort_node_packet(struct call call) {
     if (is_error_packet(meta)) {
         const struct icmp_header *icmp = FRAME(skb) + segment_offset(meta);
 
-        if (work->state != SPLICE_CALLING)
+        if (work->state != SPLICE_SYN_SENT)
             return UNDECIDED;
         return (void *)(icmp + 1) <= FRAME_END(skb) && is_unreachable(icmp, meta->version) && !DRY_RUN ? FIND_CLIENT
                                                                                                        : SPLICE_AWAITED;
@@ -82,7 +82,7 @@ static __always_inline struct splice *described_splice(const struct splice_work 
 }
 
 /* Return the listener in the hash chain that has a listener's address and port. */
-long find_front(__u32 *number) {
+long find_dispatcher(__u32 *number) {
     if (!number)
         return NO_LISTENER;
 
@@ -104,7 +104,7 @@ long find_node_opening(struct packet_meta *meta) {
     __u32 owner = work->owner;
     struct hello_key key = {.client = path->client, .client_port = path->client_port};
 
-    key.listener = CALL(find_front, &owner);
+    key.listener = CALL(find_dispatcher, &owner);
     work->ticket = CALL(find_hello, &key);
     work->replay = (struct replay){};
     if (uses_proxy_protocol(listener_at(work->owner)))
@@ -141,7 +141,7 @@ static __always_inline long sort_while_owing(const struct packet_meta *meta, str
         if (!is_near(segment->seq, work->isn))
             return SPLICE_AWAITED;
         /* A node that uses SYN cookies itself sends a bare reset if it has missed the first segment. */
-        if (meta->tcp_flags & TCP_ACK || (__u32)bpf_jiffies64() - opening->first_call > CALL_TIMEOUT)
+        if (meta->tcp_flags & TCP_ACK || (__u32)bpf_jiffies64() - opening->first_call > CONNECT_TIMEOUT)
             return SPLICE_FAILED;
         return take_node_turn(opening, REPLAY_HELLO);
     }
@@ -189,7 +189,7 @@ long sort_opening_reply(struct packet_meta *meta) {
         return work->segment.ack == start ? RETRY_ELSEWHERE : SPLICE_AWAITED;
     if (meta->tcp_flags & TCP_SYN && work->segment.ack == start)
         return JOIN_NODE;
-    return take_node_turn(&hello->opening, CALL_AGAIN);
+    return take_node_turn(&hello->opening, RESEND_SYN);
 }
 
 /* Work out the translation from the node's SYN/ACK. */
@@ -491,7 +491,7 @@ static __always_inline enum verdict advance_with_node(struct __sk_buff *skb, str
     }
     if (step == REPLAY_HELLO)
         return CALL_ON(replay_hello, skb, meta);
-    if (step == CALL_AGAIN || step == DISMISS_NODE)
+    if (step == RESEND_SYN || step == DISMISS_NODE)
         return CALL_ON(reset_node, skb, meta);
     if (step != RETRY_ELSEWHERE && step != SPLICE_FAILED)
         return step;

@@ -151,7 +151,7 @@ long match_in_tc(struct call call) {
          (meta->protocol == IPPROTO_TCP && (meta->tcp_flags & (TCP_FIN | TCP_RST | TCP_ACK)) != TCP_ACK)))
         return 0;
     if (SPLICING && listener->splicing && !allowed_by_list(&meta->source, listener, meta->version))
-        return 0; /* check_client() has seen only the front's list. */
+        return 0; /* check_client() has seen only the dispatcher's list. */
     if (!node || !load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), EITHER_VERSION) ||
         !segments_fit(skb, &packet, hop_to(node, meta->version), 0))
         return 0;

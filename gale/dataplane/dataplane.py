@@ -270,7 +270,7 @@ class BpfDataplane:
 
     async def counters(self) -> Counters:
         counted = await counters(self._program.maps, self._maps.directory.services, self.nodes.addresses)
-        unknown_names = self._maps.names.unknown() if self.directory.fronts else {}
+        unknown_names = self._maps.names.unknown() if self.directory.dispatchers else {}
         return replace(counted, moved=self._maps.slots.moved_counts(), unknown_names=unknown_names)
 
     def handshake_counts(self, service: str) -> Mapping[str, HandshakeCounts]:
@@ -297,10 +297,12 @@ class BpfDataplane:
             if self._explainers is None:
                 self._explainers = await asyncio.to_thread(explainers, self._program)
         chosen, name_match = NO_LISTENER, ""
-        front = self.directory.fronts.get((question.destination, question.destination_port, question.protocol))
-        if front and question.opening:
-            chosen, name_match = self._maps.names.select(self.directory, front, question.server_name)
-        elif question.server_name and not front:
+        dispatcher = self.directory.dispatchers.get(
+            (question.destination, question.destination_port, question.protocol)
+        )
+        if dispatcher and question.opening:
+            chosen, name_match = self._maps.names.select(self.directory, dispatcher, question.server_name)
+        elif question.server_name and not dispatcher:
             name_match = f"{question.server_name}: it plays no part, because no service at this port has server_names"
         macs = self.nodes.own_mac() + bytes(6)
         answer = explain(self._explainers, self._settings, question, macs, self.directory.services, chosen)

@@ -164,7 +164,7 @@ class _Value:
         target.tunnel = entry.tunnel
         target.mode = MODES[entry.mode]
         target.protocol = PROTOCOLS[entry.protocol]
-        # The front's list must not hold for the other services of the port for a moment.
+        # The dispatcher's list must not hold for the other services of the port for a moment.
         target.splicing = entry.splicing | (target.splicing & Splicing.OWN_LIST)
         target.access = entry.access
         target.rest = number if entry.chained and not entry.is_placeholder else NO_LISTENER

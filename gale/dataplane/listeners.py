@@ -8,8 +8,8 @@ When a listener changes in a way that its open connections cannot follow (`Liste
 new number. Its old entry stays as its previous listener for as long as those connections need it.
 
 Services with server names share a destination. Each has a named listener, which is in no hash chain, and which the name
-selects (server_names.py). The listener in the chain is called their front. It belongs to the service without names, or
-is a placeholder if there is none.
+selects (server_names.py). The listener in the chain is called their dispatcher. It belongs to the service without
+names, or is a placeholder if there is none.
 """
 
 import itertools
@@ -215,7 +215,7 @@ class Directory:
         return [number for number, entry in self.entries.items() if entry.named and entry.service != NO_SERVICE]
 
     @cached_property
-    def fronts(self) -> Mapping[Key, int]:
+    def dispatchers(self) -> Mapping[Key, int]:
         """Return the number of the listener that reads the server names at each destination that has one."""
         return {
             entry.key: number
@@ -276,16 +276,16 @@ class Directory:
         }
         return replace(self, entries=entries)
 
-    def with_fronts(self) -> "Directory":
+    def with_dispatchers(self) -> "Directory":
         """Return the directory in which exactly those listeners read server names that share their destination.
 
-        The packet path finds the flows of named listeners only through such a front. So it goes on reading names until
-        a service that has lost its names has also lost those flows.
+        The packet path finds the flows of named listeners only through such a dispatcher. So it goes on reading names
+        until a service that has lost its names has also lost those flows.
         """
         lists: dict[Key, set[int]] = {}
         for number in self.named:
             lists.setdefault(self.entries[number].key, set()).add(self.entries[number].access)
-        if not lists and not self.fronts:
+        if not lists and not self.dispatchers:
             return self
         changed = {}
         for number, entry in self.entries.items():
@@ -357,26 +357,26 @@ def with_changed_services(
     floating, last = settings.floating_numbers, settings.last_listener
     new = _numbered(wanted, services, Directory(affected), old.entries, now, learning, floating, last)
     others = {number: entry for number, entry in old.entries.items() if number not in affected}
-    return replace(new, entries={**others, **new.entries}).with_fronts()
+    return replace(new, entries={**others, **new.entries}).with_dispatchers()
 
 
 def _with_shared_ports(
     old: Directory, settings: DataplaneSettings, changed: Collection[str]
 ) -> tuple[Collection[str], set[Key]]:
-    """Return the changed services with those that have the fronts of their shared ports, and those destinations.
+    """Return the changed services with those that have the dispatchers of their shared ports, and those destinations.
 
-    A front depends on the other services of its port, and its previous listener may belong to one of them.
+    A dispatcher depends on the other services of its port, and its previous listener may belong to one of them.
     """
-    shared = old.fronts.keys() | settings.shared_keys
+    shared = old.dispatchers.keys() | settings.shared_keys
     if not shared:
         return changed, set()
     former_keys: dict[str, list[Key]] = {}
-    front_services: dict[Key, list[str]] = {}
+    dispatcher_services: dict[Key, list[str]] = {}
     for entry in old.entries.values():
         if entry.key in shared and (service := old.service_of(entry)):
             former_keys.setdefault(service, []).append(entry.key)
             if not entry.named:
-                front_services.setdefault(entry.key, []).append(service)
+                dispatcher_services.setdefault(entry.key, []).append(service)
     names, keys = dict.fromkeys(changed), set[Key]()
     pending = list(names)
     while pending:
@@ -384,7 +384,7 @@ def _with_shared_ports(
         own = {*former_keys.get(name, ()), *(listener.key for listener in settings.by_service.get(name, ()))}
         for key in sorted((own & shared) - keys):
             keys.add(key)
-            pending += (service for service in front_services.get(key, ()) if service not in names)
+            pending += (service for service in dispatcher_services.get(key, ()) if service not in names)
             names.update(dict.fromkeys(pending))
     return names, keys
 
@@ -409,13 +409,13 @@ def assign_numbers(
     listeners = tuple(listeners)
     shared = {listener.key for listener in listeners if listener.server_names}
     wanted = _wanted(listeners, shared, services, floating)
-    return _numbered(wanted, services, old, used, now, learning, floating, last).with_fronts()
+    return _numbered(wanted, services, old, used, now, learning, floating, last).with_dispatchers()
 
 
 def _wanted(
     listeners: Iterable[Listener], shared: Set[Key], services: tuple[str, ...], floating: Mapping[str, tuple[int, str]]
 ) -> list[ListenerEntry]:
-    """Return the entries of these listeners, and a placeholder for each `shared` destination that has no front."""
+    """Return the entries of these listeners, and a placeholder for each `shared` destination that has no dispatcher."""
     numbered = Directory({}, services=services).numbers
     entries = [_entry(listener, numbered, floating) for listener in listeners]
     for key in sorted(shared - {entry.key for entry in entries if not entry.named}) if shared else ():
@@ -433,7 +433,7 @@ def _numbered(
     floating: Mapping[str, tuple[int, str]],
     last: int,
 ) -> Directory:
-    """Do the work of `assign_numbers` for these entries, except that the fronts are not marked yet."""
+    """Do the work of `assign_numbers` for these entries, except that the dispatchers are not marked yet."""
     wanted = {entry.key: entry for entry in entries if not entry.named}
     named = {(entry.key, entry.service): entry for entry in entries if entry.named}
     numbers_before = {entry.key: number for number, entry in old.entries.items() if entry.chained}

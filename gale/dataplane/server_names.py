@@ -52,37 +52,42 @@ class ServerNames:
             self._audit = None
         self._outdated = (self._outdated | removed) - added.keys()
         self._groups = groups
-        for (front, name), number in added.items():
-            self._listeners.setdefault(front, {})[name] = number
-        self._map.update_many({_key(front, name): _VALUE.pack(number) for (front, name), number in added.items()})
+        for (dispatcher, name), number in added.items():
+            self._listeners.setdefault(dispatcher, {})[name] = number
+        self._map.update_many(
+            {_key(dispatcher, name): _VALUE.pack(number) for (dispatcher, name), number in added.items()}
+        )
 
     def remove_outdated(self) -> None:
         """Remove the names that the directory of the last `add` no longer has."""
         while self._outdated:
-            front, name = self._outdated.pop()
-            del self._listeners[front][name]
-            self._map.delete(_key(front, name))
+            dispatcher, name = self._outdated.pop()
+            del self._listeners[dispatcher][name]
+            self._map.delete(_key(dispatcher, name))
 
     def _differences(self, groups: Groups) -> tuple[dict[tuple[int, str], int], set[tuple[int, str]]]:
         """Return the entries that are new or lead elsewhere, and those that go."""
-        added = {(front, name): number for front, name, number in _only_in(groups, self._groups)}
-        return added, {(front, name) for front, name, _ in _only_in(self._groups, groups)} - added.keys()
+        added = {(dispatcher, name): number for dispatcher, name, number in _only_in(groups, self._groups)}
+        return added, {(dispatcher, name) for dispatcher, name, _ in _only_in(self._groups, groups)} - added.keys()
 
-    def select(self, directory: Directory, front: int, name: str) -> tuple[int, str]:
+    def select(self, directory: Directory, dispatcher: int, name: str) -> tuple[int, str]:
         """Return the listener that the kernel's map selects for a client's normalised name, and a line that says why.
 
         The listener is NO_LISTENER if the client gets a reset. An empty name stands for a client that sends none.
         """
-        if value := self._map.lookup(_key(front, name)) if name else None:
+        if value := self._map.lookup(_key(dispatcher, name)) if name else None:
             (number,) = _VALUE.unpack(value)
             entry = directory.entries.get(number)
             match = next((match for match in patterns_for(name) if entry and match in entry.server_names), name)
             how = "has this name" if match == name else f"has {match}, the longest wildcard that covers it"
             return number, f"{name}: service {directory.service_of(entry) if entry else f'#{number}'} {how}"
         unmatched = f"{name}: no service at this port has it" if name else "none was given (--server-name)"
-        if directory.entries[front].is_placeholder:
+        if directory.entries[dispatcher].is_placeholder:
             return NO_LISTENER, f"{unmatched}, and every service here has server_names"
-        return front, f"{unmatched}, so service {directory.service_of(directory.entries[front])} gets the client"
+        return (
+            dispatcher,
+            f"{unmatched}, so service {directory.service_of(directory.entries[dispatcher])} gets the client",
+        )
 
     def unknown(self) -> dict[str, int]:
         """Return recent names that no service has, each with the number of connections that were reset for it."""
@@ -107,20 +112,20 @@ class ServerNames:
 
     def _run_audit(self) -> Steps[None]:
         """Delete the unknown entries of the map, and restore missing or wrong ones."""
-        unseen = {front: names.copy() for front, names in self._listeners.items()}
+        unseen = {dispatcher: names.copy() for dispatcher, names in self._listeners.items()}
         for keys, values in self._map.batches(_AUDITED_AT_ONCE):
             for entry, (number,) in zip(_KEY.iter_unpack(keys), _VALUE.iter_unpack(values), strict=True):
-                bits, front, text = entry
+                bits, dispatcher, text = entry
                 name = _name(text[: max(0, bits // 8 - 2)])
-                if name not in self._listeners.get(front, ()) or _key(front, name)[:4] != _VALUE.pack(bits):
+                if name not in self._listeners.get(dispatcher, ()) or _key(dispatcher, name)[:4] != _VALUE.pack(bits):
                     self._repairs += self._map.delete(_KEY.pack(*entry))
-                elif unseen[front].get(name) == number:
-                    del unseen[front][name]
+                elif unseen[dispatcher].get(name) == number:
+                    del unseen[dispatcher][name]
             yield
-        for front, names in unseen.items():
+        for dispatcher, names in unseen.items():
             missing = iter(names.items())
             while portion := list(islice(missing, _AUDITED_AT_ONCE)):
-                self._map.update_many({_key(front, name): _VALUE.pack(number) for name, number in portion})
+                self._map.update_many({_key(dispatcher, name): _VALUE.pack(number) for name, number in portion})
                 self._repairs += len(portion)
                 yield
 
@@ -128,7 +133,7 @@ class ServerNames:
 def _groups(directory: Directory) -> Groups:
     entries = directory.entries
     return {
-        (directory.fronts[entries[number].key], number): entries[number].server_names
+        (directory.dispatchers[entries[number].key], number): entries[number].server_names
         for number in directory.named
         if entries[number].served
     }
@@ -136,15 +141,15 @@ def _groups(directory: Directory) -> Groups:
 
 def _only_in(groups: Groups, others: Groups) -> Iterator[tuple[int, str, int]]:
     """Yield the shared listener, the name and the named listener of each entry that `others` lacks."""
-    for (front, number), names in groups.items():
-        if (known := others.get((front, number), ())) != names:
-            yield from ((front, name, number) for name in set(names).difference(known))
+    for (dispatcher, number), names in groups.items():
+        if (known := others.get((dispatcher, number), ())) != names:
+            yield from ((dispatcher, name, number) for name in set(names).difference(known))
 
 
-def _key(front: int, name: str) -> bytes:
+def _key(dispatcher: int, name: str) -> bytes:
     """Return the map's key. The name is stored backwards, and only an exact one ends with a zero byte."""
     text = name[:0:-1].encode() if name.startswith(WILDCARD) else name[::-1].encode() + b"\0"
-    return _KEY.pack(8 * (2 + len(text)), front, text)
+    return _KEY.pack(8 * (2 + len(text)), dispatcher, text)
 
 
 def _name(text: bytes) -> str:

@@ -38,7 +38,7 @@ def serve(lb: Balancer, *listeners: Listener) -> None:
 
 def chosen(lb: Balancer, *names: str) -> list[str | None]:
     directory = lb.maps.directory
-    numbers = (lb.maps.names.select(directory, directory.fronts[KEY], name)[0] for name in names)
+    numbers = (lb.maps.names.select(directory, directory.dispatchers[KEY], name)[0] for name in names)
     return [directory.service_of(directory.entries[number]) if number else None for number in numbers]
 
 
@@ -48,20 +48,20 @@ def test_the_most_specific_name_wins(lb: Balancer) -> None:
     names = "a.test", "b.test", "aa.test", "x.a.test", "x.y.a.test", longest, longest[1:], "test", "atest", ""
     assert chosen(lb, *names) == ["a", "all", "all", "below", "below", "a", "all", None, None, None]
     directory = lb.maps.directory
-    assert lb.maps.names.select(directory, directory.fronts[KEY], "x.a.test")[1] == (
+    assert lb.maps.names.select(directory, directory.dispatchers[KEY], "x.a.test")[1] == (
         "x.a.test: service below has *.a.test, the longest wildcard that covers it"
     )
 
 
-def test_names_move_and_go_and_follow_a_new_front(lb: Balancer) -> None:
+def test_names_move_and_go_and_follow_a_new_dispatcher(lb: Balancer) -> None:
     serve(lb, REST, named("a", "1.test", "2.test", "3.test"))
     serve(lb, replace(REST, target_port=1), named("a", "1.test", target_port=2), named("b", "2.test"))
     assert chosen(lb, "1.test", "2.test", "3.test") == ["a", "b", "rest"]
     assert len(lb.table("server_names")) == 2
-    front = lb.maps.directory.fronts[KEY]
-    assert lb.table("directory")[0].listeners[front].rest == front
+    dispatcher = lb.maps.directory.dispatchers[KEY]
+    assert lb.table("directory")[0].listeners[dispatcher].rest == dispatcher
     serve(lb, named("b", "2.test"))
-    written = lb.table("directory")[0].listeners[lb.maps.directory.fronts[KEY]]
+    written = lb.table("directory")[0].listeners[lb.maps.directory.dispatchers[KEY]]
     assert (written.rest, written.splicing) == (NO_LISTENER, Splicing.READS_NAMES)
     serve(lb)
     assert (len(lb.table("server_names")), lb.maps.names.verify()) == (0, [])

@@ -193,7 +193,7 @@ class Connection:
             self.cookie = tcp_of(outcome).seq + 1
         return outcome
 
-    def call(self, data: bytes, sent: int = 0) -> Outcome:
+    def send_first(self, data: bytes, sent: int = 0) -> Outcome:
         """Send a segment, and note the node and the port if it becomes a SYN."""
         outcome = self.lb.public(self.from_client("A", sent, data=data))
         if outcome.verdict == "opened":
@@ -208,7 +208,7 @@ class Connection:
     def open(self, name: str = "blog.example") -> int:
         """Make the whole handshake, and return the number of bytes that the client has sent."""
         hello = client_hello(name)
-        verdicts = [step.verdict for step in (self.syn(), self.call(hello), self.accept())]
+        verdicts = [step.verdict for step in (self.syn(), self.send_first(hello), self.accept())]
         verdicts.append(self.lb.private(self.from_node("A", 0, len(hello))).verdict)
         assert verdicts == ["cookie_sent", "opened", "hello_sent", "returned"]
         return len(hello)
@@ -231,14 +231,14 @@ def test_every_segment_of_a_handshake(lb: Balancer, version: int, tags: tuple[Pa
     synack = ends.syn()
     options = syn_options(ends.mss, 9, ends.cookie, CLIENT_STAMP)
     synack.must_be("cookie_sent", built_by_gale(ends.to_client("SA", -1, 0, ttl=64, window=16384, options=options)))
-    assert ends.call(b"").verdict == "hello_kept"
+    assert ends.send_first(b"").verdict == "hello_kept"
     options = [*stamps(ends.cookie, CLIENT_STAMP), NOP, NOP, ("SAck", (FIRST + 20 - NUMBERS, FIRST + 30 - NUMBERS))]
-    ends.call(hello[20:30], 20).must_be(
+    ends.send_first(hello[20:30], 20).must_be(
         "hello_acked", built_by_gale(ends.to_client("A", 0, 0, ttl=64, window=32, options=options))
     )
     assert not lb.flows.entries()
 
-    syn, options = ends.call(hello), syn_options(ends.mss, CLIENT_SCALE, CLIENT_STAMP, 0)
+    syn, options = ends.send_first(hello), syn_options(ends.mss, CLIENT_SCALE, CLIENT_STAMP, 0)
     assert ends.target == BLOG
     syn.must_be("opened", built_by_gale(ends.to_node("S", -1, 0, ack=0, window=12800, options=options)))
     options = stamps(CLIENT_STAMP, NODE_STAMP)
@@ -291,10 +291,10 @@ def test_only_a_right_cookie_with_a_right_checksum_opens_a_flow(lb: Balancer) ->
     ends.syn()
     forged = [replace(ends, cookie=(ends.cookie - 1 ^ 1 << bit) + 1) for bit in range(32)]
     forged += [replace(ends, first=FIRST + 1), replace(ends, sport=SPORT + 1), replace(ends, version=6)]
-    assert {other.call(b"data").verdict for other in forged} == {"no_flow", "cookie_unproved"}
+    assert {other.send_first(b"data").verdict for other in forged} == {"no_flow", "cookie_unproved"}
     assert lb.public(bytes(ends.from_client("A", data=b"data"))[:-1] + b"x").verdict == "bad_checksum"
     assert not lb.flows.entries()
-    assert ends.call(b"data").verdict == "opened"
+    assert ends.send_first(b"data").verdict == "opened"
     assert bytes(tcp_of(ends.accept()).payload) == b"data"
 
 
@@ -304,7 +304,7 @@ def test_a_later_segment_waits_for_the_first_but_not_for_ever(lb: Balancer) -> N
     seen.clear()
     ends.syn()
     for verdict in ("cookie_unproved", "cookie_unproved", "no_flow"):
-        assert ends.call(b"later", 1000).verdict == verdict
+        assert ends.send_first(b"later", 1000).verdict == verdict
         for index, note in seen.entries():
             if note.count:
                 note.since = lb.jiffies(-2)
@@ -322,7 +322,7 @@ def test_an_access_list_applies_to_its_own_service(lb: SplicingBalancer, version
     refused = Connection(lb, version, sport=SPORT + 2)
     refused.syn()
     reset = built_by_gale(refused.to_client("R", 0, 0, ttl=64, ack=0, window=0))
-    refused.call(client_hello(name)).must_be("name_denied", reset)
+    refused.send_first(client_hello(name)).must_be("name_denied", reset)
     Connection(lb, version, sport=SPORT + 3).open("shop.example")
 
 
@@ -371,7 +371,7 @@ def test_each_port_of_a_range_routes_by_name(lb: SplicingBalancer, version: int)
         lb.private(ends.from_node("A", 0, sent)).must_be("returned", expected)
     outside = Connection(lb, version, port=7002, sport=SPORT + 2)
     outside.syn()
-    assert outside.call(client_hello("shop.example")).verdict == "unknown_name"
+    assert outside.send_first(client_hello("shop.example")).verdict == "unknown_name"
 
 
 def test_a_client_waits_ten_seconds_for_a_service_to_get_a_member(lb: Balancer) -> None:
@@ -379,12 +379,12 @@ def test_a_client_waits_ten_seconds_for_a_service_to_get_a_member(lb: Balancer) 
     lb.set_slots(None, "blog")
     for ends in (served, late):
         ends.syn()
-        assert ends.call(hello).verdict == "no_node"
+        assert ends.send_first(hello).verdict == "no_node"
     (opening,) = (entry.opening for entry in lb.hellos if entry.word and entry.opening.cookie == late.cookie % NUMBERS)
     opening.first_call = lb.jiffies(-11)
-    late.call(hello).must_be("splice_failed", built_by_gale(late.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
+    late.send_first(hello).must_be("splice_failed", built_by_gale(late.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
     lb.set_slots(NODE_A, "blog")
-    assert served.call(hello).verdict == "opened"
+    assert served.send_first(hello).verdict == "opened"
     assert bytes(tcp_of(served.accept()).payload) == hello
 
 
@@ -393,7 +393,7 @@ def test_a_named_connection_with_a_proxy_header_outlives_its_nodes_cookie(lb: Sp
     lb.serve(blog={"options": ListenerOption.PROXY_PROTOCOL})
     ends, hello = Connection(lb), client_hello("blog.example")
     ends.syn()
-    header_size = FIRST - 1 - tcp_of(ends.call(hello)).seq
+    header_size = FIRST - 1 - tcp_of(ends.send_first(hello)).seq
     assert lb.private(ends.from_node("SA", -1, -header_size)).verdict == "hello_sent"
     assert lb.private(ends.from_node("A", 0, len(hello))).verdict == "returned"
     with lb.table("cookie_filter").mmap() as cookies:
@@ -412,7 +412,7 @@ def test_neither_a_syn_nor_a_late_copy_of_the_hello_starts_a_connection_again(lb
     assert replace(ends, first=5).syn().verdict == "forwarded"
     assert lb.public(ends.from_client("R", len(hello))).verdict == "forwarded"
     lb.idle(30)
-    assert tcp_of(ends.call(hello)).flags == "A"
+    assert tcp_of(ends.send_first(hello)).flags == "A"
 
 
 @pytest.mark.parametrize("port", [TLS, WEB])
@@ -423,43 +423,43 @@ def test_a_new_connection_with_the_cookie_of_an_ended_one_reaches_a_node(lb: Bal
     assert lb.public(ends.from_client("R", sent)).verdict == "forwarded"
     again = Connection(lb, port=port)
     again.syn()
-    assert tcp_of(again.call(hello)).flags == "S"
+    assert tcp_of(again.send_first(hello)).flags == "S"
 
 
 def test_a_client_that_gives_up_leaves_no_connection_on_the_node(lb: Balancer) -> None:
     ends = Connection(lb, port=WEB)
     ends.syn()
-    ends.call(b"")
+    ends.send_first(b"")
     assert lb.public(ends.from_client("R", 1 << 20)).verdict == "splice_awaited"
     assert lb.public(ends.from_client("R")).verdict == "forwarded"
     ends.accept().must_be("node_reset", built_by_gale(ends.to_node("R", 0, 0, ttl=64, ack=0, window=0)))
 
 
-def test_a_silent_node_is_called_again_then_replaced_and_at_last_given_up(lb: SplicingBalancer) -> None:
+def test_a_silent_node_gets_the_syn_again_is_then_replaced_and_at_last_given_up(lb: SplicingBalancer) -> None:
     ends, hello = Connection(lb), client_hello("blog.example")
     lb.set_owners([1, 2] * (plain.SLOTS // 2), "blog")
     ends.syn()
-    assert ends.call(hello).verdict == "opened"
+    assert ends.send_first(hello).verdict == "opened"
     silent = ends.node
     (opening,) = (entry.opening for entry in lb.hellos if entry.word)
     opening.called = opening.first_call = lb.jiffies(-1)
     lb.idle(0.6)
-    assert (ends.call(hello).verdict, {silent, ends.node}) == ("opened", {NODE_A, NODE_B})
+    assert (ends.send_first(hello).verdict, {silent, ends.node}) == ("opened", {NODE_A, NODE_B})
     opening.first_call = lb.jiffies(-11)
-    ends.call(hello).must_be("splice_failed", built_by_gale(ends.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
+    ends.send_first(hello).must_be("splice_failed", built_by_gale(ends.to_client("R", 0, 0, ttl=64, ack=0, window=0)))
     assert not lb.flows.entries()
 
 
-def test_a_refusing_member_is_ejected_and_the_client_is_asked_to_call_again(lb: Balancer) -> None:
+def test_a_refusing_member_is_ejected_and_the_client_is_asked_to_send_again(lb: Balancer) -> None:
     ends, hello = Connection(lb), client_hello("blog.example")
     lb.set_owners([1, 2] * (plain.SLOTS // 2), "blog")
     ends.syn()
-    ends.call(hello)
+    ends.send_first(hello)
     refusing, options = ends.node, stamps(ends.cookie, CLIENT_STAMP)
     keepalive = built_by_gale(ends.to_client("A", -1, 0, b"\0", window=32, options=options))
     lb.private(ends.from_node("RA", -NODE_FIRST, options=[])).must_be("retry_asked", keepalive)
     assert [outlier.ejected for _, outlier in lb.table("outliers").entries()] == [1]
-    assert (ends.call(b"", len(hello)).verdict, {refusing, ends.node}) == ("opened", {NODE_A, NODE_B})
+    assert (ends.send_first(b"", len(hello)).verdict, {refusing, ends.node}) == ("opened", {NODE_A, NODE_B})
     assert bytes(tcp_of(ends.accept()).payload) == hello
 
 

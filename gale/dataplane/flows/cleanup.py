@@ -163,4 +163,4 @@ class RetiredListeners:
         }
         if removed or detached:
             directory = directory.without(removed | detached.keys())
-            self._maps.write_directory(replace(directory, entries={**directory.entries, **detached}).with_fronts())
+            self._maps.write_directory(replace(directory, entries={**directory.entries, **detached}).with_dispatchers())

@@ -21,7 +21,7 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 
 OVERDUE_S = 0.5
-GIVE_UP_S = 20.0  # After CALL_TIMEOUT, which is ten seconds, the packet path answers a client's ACK with a reset.
+GIVE_UP_S = 20.0  # After CONNECT_TIMEOUT, which is ten seconds, the packet path answers a client's ACK with a reset.
 AT_ONCE = 256  # Each call prompts at most this many clients, so that the event loop is not held up.
 
 

@@ -14,7 +14,7 @@ from tests.packet.oracle.flows import NUMBERS, Flow
 from tests.packet.oracle.parse import ACK, FIN, LATER, RST, SYN, TCP, Packet, parse
 from tests.packet.oracle.segments import PUSH, End, Tcp, missing_sum, sack, syn_options, timestamps
 from tests.packet.oracle.splicing import SplicingModel
-from tests.packet.oracle.world import Front
+from tests.packet.oracle.world import Dispatcher
 
 AT_ONCE = 6
 _NODE_LINK = OWN_MAC + bytes.fromhex("020000001401")
@@ -50,10 +50,12 @@ class Conversation:
 
     def __init__(self, rng: Random, model: SplicingModel, earlier: "Conversation | None" = None) -> None:
         self._rng, self._model = rng, model
-        fronts = [listener for listener in model.world.listeners if isinstance(listener, Front)]
-        self._front: Front = earlier._front if earlier and rng.random() < 0.8 else rng.choice(fronts)
-        self._service = self._front.address, self._front.port
-        self._client: End = rng.randbytes(len(self._front.address)), rng.choice((40000, rng.randrange(1, 65536)))
+        dispatchers = [listener for listener in model.world.listeners if isinstance(listener, Dispatcher)]
+        self._dispatcher: Dispatcher = (
+            earlier._dispatcher if earlier and rng.random() < 0.8 else rng.choice(dispatchers)
+        )
+        self._service = self._dispatcher.address, self._dispatcher.port
+        self._client: End = rng.randbytes(len(self._dispatcher.address)), rng.choice((40000, rng.randrange(1, 65536)))
         if earlier and len(earlier._client[0]) == len(self._client[0]):
             self._client = earlier._client
         self._link = ROUTER_MACS + rng.choice(TAGS)
@@ -73,11 +75,11 @@ class Conversation:
         self._steps -= 1
         if self._expected is None:
             syn = Tcp(SYN, (self._first - 1) % NUMBERS, 0, 64240, self._syn_options(self._stamp, 0))
-            self._expected = self._model.cookies(*self._client, self._front).make(syn) + 1
+            self._expected = self._model.cookies(*self._client, self._dispatcher).make(syn) + 1
             if rng.random() < 0.8:
                 self._pieces.append((0, 0))
             return PUBLIC, syn.frame(self._link, self._client, self._service)
-        flow = self._model.flow_of(*self._client, self._front)
+        flow = self._model.flow_of(*self._client, self._dispatcher)
         if flow and rng.random() < 0.5:
             return PRIVATE, self._from_node(flow)
         if flow and rng.random() < 0.05:

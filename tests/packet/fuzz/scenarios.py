@@ -19,7 +19,7 @@ from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Address, Floating, LeaseState
 from tests.packet.oracle.parse import TCP, UDP
 from tests.packet.oracle.pinned import LEARNING_S
-from tests.packet.oracle.world import Front
+from tests.packet.oracle.world import Dispatcher
 
 SLOTS = 64
 NODES = 11
@@ -107,7 +107,7 @@ def _at_one_destination(entries: Sequence[Setting]) -> Listener:
     names = {name: listener for names, listener in listeners.items() for name in names}
     if not names and not first.cookies:
         return listeners[()]
-    return Front("", *destination, 0, names=names, rest=listeners.get(()))
+    return Dispatcher("", *destination, 0, names=names, rest=listeners.get(()))
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class Scenario:
 
     @cached_property
     def splices(self) -> bool:
-        return any(isinstance(listener, Front) for listener in self.listeners)
+        return any(isinstance(listener, Dispatcher) for listener in self.listeners)
 
     def world(self, rng: Random) -> World:
         """Generate a world in which some nodes are missing, and each service's slots belong to a few nodes or to

@@ -36,8 +36,8 @@ class Opening:
     window: int = 0
     stamp: int | None = None
     listener: Listener | None = None
-    first_call_ms: int | None = None
-    last_call_ms: int = 0
+    first_syn_ms: int | None = None
+    last_syn_ms: int = 0
     is_answered: bool = False
     node_mss: int = 0
     node_awaits: int = 0

@@ -11,9 +11,9 @@ from tests.packet.oracle.model import IPV6_MINIMUM_MTU, Model, Result, return_ro
 from tests.packet.oracle.parse import ACK, FIN, LATER, RST, SYN, TCP, WHOLE, Packet, parse
 from tests.packet.oracle.retries import is_unreachable
 from tests.packet.oracle.segments import Tcp, missing_sum, syn_options, timestamps, with_quote_renumbered
-from tests.packet.oracle.world import Front, Listener, World
+from tests.packet.oracle.world import Dispatcher, Listener, World
 
-CALL_INTERVAL_MS, CALL_TIMEOUT_MS = 100, 10_000
+SYN_INTERVAL_MS, CONNECT_TIMEOUT_MS = 100, 10_000
 ETHERNET_MTU = 1500
 FLIGHT = 1 << 20
 """No client has more than this many bytes in flight before its first one is acknowledged."""
@@ -24,7 +24,7 @@ UNSENT = ("no_node", "no_neighbour", "no_address6", "too_big_quiet", "too_narrow
 
 
 class SplicingModel(Model):
-    """A SplicingModel extends the Model to the listeners that are fronts. It expects the following of them:
+    """A SplicingModel extends the Model to the listeners that are dispatchers. It expects the following of them:
 
     - A SYN gets a cookie and leaves no state, unless it belongs to an established flow. Nothing else reaches a node
       before the client has proved a cookie.
@@ -41,16 +41,18 @@ class SplicingModel(Model):
     def __init__(self, world: World, crowded: bool = False) -> None:
         super().__init__(world, crowded)
         self.openings: dict[Key, Opening] = {}
-        """The listener in these keys is the front."""
+        """The listener in these keys is the dispatcher."""
         self.splices: dict[NodeTuple, Splice] = {}
         self._unproved = Counter[tuple[Key, int, int]]()
 
-    def cookies(self, client: bytes, client_port: int, front: Listener) -> Cookies:
-        return Cookies(self.world.cookie_key, (client, client_port), (front.address, front.port), self.world.now_ns)
+    def cookies(self, client: bytes, client_port: int, dispatcher: Listener) -> Cookies:
+        return Cookies(
+            self.world.cookie_key, (client, client_port), (dispatcher.address, dispatcher.port), self.world.now_ns
+        )
 
-    def flow_of(self, client: bytes, client_port: int, front: Front) -> Flow | None:
-        """Return the client's flow at any of the listeners behind a front."""
-        flows = (self.flows.by_key.get((client, client_port, listener)) for listener in front.listeners)
+    def flow_of(self, client: bytes, client_port: int, dispatcher: Dispatcher) -> Flow | None:
+        """Return the client's flow at any of the listeners behind a dispatcher."""
+        flows = (self.flows.by_key.get((client, client_port, listener)) for listener in dispatcher.listeners)
         return next(filter(None, flows), None)
 
     def _splice_of(self, flow: Flow | None) -> Splice | None:
@@ -78,7 +80,7 @@ class SplicingModel(Model):
     # These methods handle frames from clients.
 
     def _nat(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
-        if not isinstance(listener, Front) or not packet.ttl:
+        if not isinstance(listener, Dispatcher) or not packet.ttl:
             return super()._nat(frame, packet, listener, got, ran)
         key = packet.source, packet.source_port, listener
         flow = self.flow_of(*key)
@@ -167,9 +169,9 @@ class SplicingModel(Model):
         return splice is not None and splice.expected == segment.ack
 
     def _flow_at(self, key: Key) -> Flow | None:
-        client, client_port, front = key
-        assert isinstance(front, Front)
-        return self.flow_of(client, client_port, front)
+        client, client_port, dispatcher = key
+        assert isinstance(dispatcher, Dispatcher)
+        return self.flow_of(client, client_port, dispatcher)
 
     def _forget(self, key: Key) -> None:
         if flow := self._flow_at(key):
@@ -191,30 +193,30 @@ class SplicingModel(Model):
             return self._reset(frame, packet, key, segment, "splice_failed")
         if opening.listener is None and (undecided := self._select(frame, packet, key, segment)):
             return undecided
-        if opening.first_call_ms is None:
-            opening.first_call_ms = now_ms
-        if now_ms - opening.first_call_ms > CALL_TIMEOUT_MS:
+        if opening.first_syn_ms is None:
+            opening.first_syn_ms = now_ms
+        if now_ms - opening.first_syn_ms > CONNECT_TIMEOUT_MS:
             return self._reset(frame, packet, key, segment, "splice_failed")
-        if has_flow and now_ms - opening.last_call_ms < CALL_INTERVAL_MS:
+        if has_flow and now_ms - opening.last_syn_ms < SYN_INTERVAL_MS:
             return "hello_kept", frame
-        opening.last_call_ms = now_ms
+        opening.last_syn_ms = now_ms
         if not has_flow:
             self._forget(key)
-        return self._call(frame, packet, opening, got, ran)
+        return self._connect(frame, packet, opening, got, ran)
 
     def _select(self, frame: bytes, packet: Packet, key: Key, segment: Tcp) -> Result | None:
         """Give an opening its listener, or else return the result for the segment."""
-        opening, front = self.openings[key], key[2]
+        opening, dispatcher = self.openings[key], key[2]
         stream = opening.stream
-        assert isinstance(front, Front)
-        name = server_name(bytes(stream.data[: stream.length]), stream.closed) if front.names else ""
+        assert isinstance(dispatcher, Dispatcher)
+        name = server_name(bytes(stream.data[: stream.length]), stream.closed) if dispatcher.names else ""
         if name is None:
             is_keepalive = signed(segment.seq - opening.first) == opening.acknowledged - 1
             if not segment.data and not is_keepalive:
                 return "hello_kept", frame
             opening.acknowledged = stream.length
             return "hello_acked", _to_client(frame, packet, opening.acknowledgement(stream.islands()))
-        listener = best_match(name, front.names) or front.rest
+        listener = best_match(name, dispatcher.names) or dispatcher.rest
         if listener is None:
             return self._reset(frame, packet, key, segment, "unknown_name")
         if self.world.access.refusal(listener.service, packet.source):
@@ -222,7 +224,7 @@ class SplicingModel(Model):
         opening.listener = listener
         return None
 
-    def _call(self, frame: bytes, packet: Packet, opening: Opening, got: Result, ran: Span) -> Result | str:
+    def _connect(self, frame: bytes, packet: Packet, opening: Opening, got: Result, ran: Span) -> Result | str:
         """Return the expected result for a segment that becomes the SYN for a node."""
         assert opening.listener
         client, service = (packet.source, packet.source_port), (packet.destination, packet.destination_port)
@@ -236,7 +238,9 @@ class SplicingModel(Model):
         self, frame: bytes, packet: Packet, inner: Packet, listener: Listener, got: Result, ran: Span
     ) -> Result | str:
         flow = (
-            self.flow_of(inner.destination, inner.destination_port, listener) if isinstance(listener, Front) else None
+            self.flow_of(inner.destination, inner.destination_port, listener)
+            if isinstance(listener, Dispatcher)
+            else None
         )
         splice = self._splice_of(flow)
         sent = with_quote_renumbered(frame, packet, inner, splice.shift) if splice else frame
@@ -302,8 +306,8 @@ class SplicingModel(Model):
         if segment.flags & RST:
             if not -NEAR <= signed(segment.seq - flow.isn) < NEAR:
                 return None
-            waited_ms = self.world.now_ns // 10**6 - (opening.first_call_ms or 0)
-            if segment.flags & ACK or waited_ms > CALL_TIMEOUT_MS:
+            waited_ms = self.world.now_ns // 10**6 - (opening.first_syn_ms or 0)
+            if segment.flags & ACK or waited_ms > CONNECT_TIMEOUT_MS:
                 return self._give_up(frame, packet, flow, got, ran)
             # A node that uses SYN cookies has missed the first segment.
             return self._replay(frame, packet, flow, opening, 0) if opening.take_turn() else None

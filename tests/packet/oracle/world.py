@@ -29,8 +29,8 @@ class Listener:
 
 
 @dataclass(frozen=True, eq=False)
-class Front(Listener):
-    """A Front is a destination at which gale answers handshakes itself. It has no service and no flows of its own.
+class Dispatcher(Listener):
+    """A Dispatcher is a destination at which gale answers handshakes itself. It has no service and no flows of its own.
 
     `names` has the listener for each server name or wildcard, and `rest` gets all other connections. With
     `syn_cookies = "always"`, there is only the latter.

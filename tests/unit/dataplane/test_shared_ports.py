@@ -64,7 +64,7 @@ class Machine:
         """Return whether a client's packet can still find the flows of a listener."""
         entry = self.directory.entries[number]
         if entry.named:
-            return entry.key in self.directory.fronts
+            return entry.key in self.directory.dispatchers
         return any(number in (n, other.previous) for n, other in self.directory.entries.items() if other.chained)
 
 
@@ -76,7 +76,7 @@ def test_the_service_without_names_keeps_its_listener_while_others_come_and_go(r
     machine = Machine(restarts, REST)
     alone = machine.directory.entries[rest := machine.number("rest")]
     machine.serve(SHOP, REST)
-    assert machine.directory.fronts == {KEY: rest}
+    assert machine.directory.dispatchers == {KEY: rest}
     shop = machine.number("shop")
     machine.serve(REST)
     assert (machine.directory.entries[rest], machine.owner(shop)) == (alone, "")
@@ -93,7 +93,7 @@ def test_a_service_keeps_its_flows_when_it_gets_names_and_when_it_loses_them(res
     named = machine.number("shop")
     machine.serve(plain_shop)
     assert (machine.owner(named), machine.finds(named)) == ("shop", True)
-    assert not machine.directory.without({named}).with_fronts().fronts
+    assert not machine.directory.without({named}).with_dispatchers().dispatchers
 
 
 @either_way
@@ -101,11 +101,11 @@ def test_a_port_without_a_nameless_service_has_a_placeholder(restarts: bool) -> 
     machine = Machine(restarts, REST, SHOP)
     rest, shop = machine.number("rest"), machine.number("shop")
     machine.serve(SHOP)
-    front = machine.directory.fronts[KEY]
-    assert machine.directory.entries[front].is_placeholder
+    dispatcher = machine.directory.dispatchers[KEY]
+    assert machine.directory.entries[dispatcher].is_placeholder
     assert (machine.owner(rest), machine.number("shop")) == ("", shop)
     machine.serve(SHOP, BLOG)
-    assert machine.directory.fronts == {KEY: front}
+    assert machine.directory.dispatchers == {KEY: dispatcher}
     machine.serve()
     assert not any(entry.served or entry.service != NO_SERVICE for entry in machine.directory.entries.values())
 
@@ -120,12 +120,12 @@ def test_a_port_without_a_nameless_service_has_a_placeholder(restarts: bool) -> 
         ((REST, BLOG), 0, False),
     ],
 )
-def test_the_front_applies_a_list_to_everybody_only_if_all_services_have_it(
+def test_the_dispatcher_applies_a_list_to_everybody_only_if_all_services_have_it(
     listeners: tuple[Listener, ...], access: int, own_list: bool
 ) -> None:
     directory = Machine(False, *listeners).directory
-    front = directory.entries[directory.fronts[KEY]]
-    assert (front.access, Splicing.OWN_LIST in front.splicing) == (access, own_list)
+    dispatcher = directory.entries[directory.dispatchers[KEY]]
+    assert (dispatcher.access, Splicing.OWN_LIST in dispatcher.splicing) == (access, own_list)
 
 
 def test_a_change_leaves_the_other_named_listeners_alone() -> None:
@@ -167,7 +167,7 @@ def test_named_flows_last_as_long_as_their_service_stays_at_their_port(seed: int
             flows |= {number: listener} if listener.server_names else {}
         chained = sorted(entry.key for entry in entries.values() if entry.chained)
         assert chained == sorted({listener.key for listener in listeners})
-        assert machine.directory.fronts.keys() == {opened.key for opened in flows.values()}
+        assert machine.directory.dispatchers.keys() == {opened.key for opened in flows.values()}
 
 
 @pytest.mark.parametrize(
