@@ -16,13 +16,13 @@ from tempfile import TemporaryDirectory
 from bench.about import RESULTS, ROOT, UNSUPPORTED_EXIT_CODE, about, is_quiet
 
 PARTS = {
-    "traffic": 300,
+    "traffic": 600,
     "connections": 130,
     "handshake": 170,
     "packet": 200,
     "load_table": 150,
     "capacity": 20,
-    "failover": 100,
+    "failover": 80,
     "change": 200,
     "failures": 100,
     "proxy_protocol": 40,
@@ -31,17 +31,17 @@ PARTS = {
     "anywhere": 40,
     "kubernetes": 120,
     "addresses": 120,
-    "control": 260,
+    "control": 330,
     "services": 200,
     "scale": 300,
-    "idle": 260,
+    "idle": 220,
     "agentless": 50,
     "joining": 400,
     "wireguard": 50,
     "sharing": 20,
     "frames": 40,
     "spread": 60,
-    "first_start": 150,
+    "first_start": 200,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 

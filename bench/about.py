@@ -39,8 +39,8 @@ def about(command: str, versions: Mapping[str, str] | None = None, *, quick: boo
 
 
 def is_quiet() -> bool:
-    """Return whether the machine becomes idle within five seconds. The kernel needs some time to remove a lab."""
-    for _ in range(10):
+    """Return whether the machine becomes idle within 20 seconds. The kernel needs some time to remove a large lab."""
+    for _ in range(40):
         idle_s = _idle_s()
         began_s = time.monotonic()
         time.sleep(0.5)

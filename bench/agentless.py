@@ -133,8 +133,8 @@ def measure(disk: Path, quick: bool, prefix: str) -> dict[str, Any]:
         "cores_most": round(max(cores), 3),
         "waited_for_a_core": round(max(waits) / USAGE_S[quick], 3),
         "resident_mb": round(max(sample.resident_mb for sample in after), 1),
-        "removed_ms": round(statistics.median(deaths)),
-        "removed_most_ms": round(max(deaths)),
+        "removed_ms": round(statistics.median(deaths), 1),
+        "removed_most_ms": round(max(deaths), 1),
         "deaths": len(deaths),
     }
 

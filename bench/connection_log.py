@@ -149,7 +149,7 @@ async def steady_rate(rig: Rig, seconds: int) -> Figures:
         await log.search(Query(clients=ip_network("198.51.100.0/24")), 100)
         search_s = time.monotonic() - search_s
     return {
-        "connections a second": round(total / sending_s),
+        "connections a second": round(total / sending_s, 1),
         "connections": total,
         "records on the disk": len(records),
         "records dropped": log.counts["dropped"],
@@ -176,7 +176,7 @@ async def overload(seconds: int) -> Figures:
     if log.counts["written"] + log.counts["dropped"] != opened:
         raise SystemExit(f"{opened} flows were opened, but the log has counted {dict(log.counts)}")
     return {
-        "flows a second in a flood": round(opened / seconds),
+        "flows a second in a flood": round(opened / seconds, 1),
         "records written in the flood": log.counts["written"],
         "records dropped and counted in the flood": log.counts["dropped"],
     }

@@ -12,7 +12,8 @@ from gale.errors import GaleError
 def report(parts: Iterable[Mapping[str, float | Mapping[str, float]]], file: Path | None, rounds: int = 1) -> None:
     """Print all rows, and write them to `file` if one is given.
 
-    Each part maps the labels of some rows to either one figure or one figure per column.
+    Each part maps the labels of some rows to either one figure or one figure per column. Counts must be ints and
+    measurements floats, because the tables round only the latter.
     """
     results = {}
     try:

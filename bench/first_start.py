@@ -6,16 +6,19 @@ start has an empty state directory and an empty program cache. The time of the c
 
 import argparse
 import compileall
-import json
 import os
 import shutil
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 
+import click
+
 from bench.about import ROOT
-from bench.records import Records
+from bench.figures import report
 from gale.dataplane.programs.builds import all_builds
 from gale.errors import LabError
 from gale.lab import processes
@@ -25,7 +28,7 @@ from gale.lab.topology import CLIENTS_PORT
 from gale.linux.bpf import program_cache, shipped
 from gale.linux.bpf.package_build import compile_into
 
-AIM_S = 2.0
+AIM_S = 2
 ROUNDS = 5
 TIMEOUT_S = 300
 MEASURED = "lb-1"
@@ -73,23 +76,25 @@ def first_start(installation: Path) -> float:
         lab.down()
 
 
+def measure(rounds: int) -> Iterator[dict[str, dict[str, float]]]:
+    """Start a package and a clone in turn, and yield their median CPU seconds beside the aim."""
+    with TemporaryDirectory() as folder:
+        package, clone = Path(folder, "package"), Path(folder, "clone")
+        install(package, with_programs=True)
+        install(clone, with_programs=False)
+        turns = [(first_start(package), first_start(clone)) for _ in range(rounds)]
+    package_s, clone_s = map(median, zip(*turns, strict=True))
+    yield {"CPU time until the first reply, s": {"aim for a package": AIM_S, "package": package_s, "clone": clone_s}}
+    click.echo(f"package: at most {AIM_S} s, {'reached' if package_s <= AIM_S else 'MISSED'}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="only one round")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
     arguments = parser.parse_args()
-    records = Records()
-    with TemporaryDirectory() as folder:
-        install(Path(folder, "package"), with_programs=True)
-        install(Path(folder, "clone"), with_programs=False)
-        for _ in range(1 if arguments.quick else ROUNDS):
-            for contestant in ("package", "clone"):
-                records.add("first start", contestant, {"CPU": ("s", first_start(Path(folder, contestant)))})
-    for record in records.all():
-        print(f"{record['contestant']:<8}{record['median']:6.2f} CPU seconds ({record['low']} to {record['high']})")
-    print(f"The aim for a package is {AIM_S:g} CPU seconds.")
-    if arguments.json:
-        arguments.json.write_text(json.dumps({"results": records.all()}, indent=1) + "\n")
+    rounds = 1 if arguments.quick else ROUNDS
+    report(measure(rounds), arguments.json, rounds)
 
 
 if __name__ == "__main__":

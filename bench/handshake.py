@@ -49,7 +49,7 @@ def compared(pairs: list[tuple[float, float]], aim: float) -> Row:
     return {
         "gale": round(median(ours for ours, _ in pairs), 1),
         "beside": round(median(theirs for _, theirs in pairs), 1),
-        "ratio": f"{ratio:.3f}",
+        "ratio": f"{ratio:.2f}",
         "aim": f"at most {aim}",
         "result": "met" if ratio <= aim else MISSED,
     }
@@ -60,7 +60,7 @@ def packet_rows(effort: Effort) -> Iterator[tuple[str, Row]]:
         yield f"ns for a named packet {case}, beside plain l4", compared(pairs, NAMED_PACKET_AIM)
     for other in handshake_packets.others_beside_release(effort.other_loads):
         row = compared([(other.ratio * other.then_ns, other.then_ns)], OTHER_PACKET_AIM)
-        row["ratio"] = f"{other.ratio:.3f} ± {other.margin:.3f}"
+        row["ratio"] = f"{other.ratio:.2f} ± {other.margin:.2f}"
         yield f"ns for another service's packet, {other.case}, beside 0.4.0", row
 
 
@@ -102,7 +102,7 @@ def flood_rows(testbed: ForwarderLab, effort: Effort) -> tuple[Table, Table]:
     for contestant in FLOODED_PORTS:
         served, rate, lost = largest[contestant]
         row: Row = {
-            "forged SYNs/s": round(rate),
+            "forged SYNs/s": round(rate, 1),
             "frames lost by the link": lost,
             "served at the first try, %": round(served, 1),
         }

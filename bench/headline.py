@@ -11,6 +11,7 @@ CONTESTANTS = ("gale l4", "HAProxy", "nftables")
 TRAFFIC = {
     ("requests, kept", "requests"): "requests/s between wrk and nginx, on open connections",
     ("requests, one per request", "requests"): "new connections/s between wrk and nginx",
+    ("bulk from the node, 1 stream", "throughput"): "download over one TCP connection, Gbit/s",
     (LIMIT_CASE, "requests"): "requests/s between minimal clients and servers, on open connections",
     (LIMIT_CASE, "forwarder's CPU"): "the load balancer's CPU time for each of those requests, µs",
 }
@@ -29,14 +30,14 @@ def headline(results: Mapping[str, Any]) -> str:
     if "connections" in results:
         connections = results["connections"]["results"]
         rows["new connections/s between minimal clients and servers"] = connections[RATE]
-        sent = [round(connections[sent_label(max(FLOODS))][contestant], -3) for contestant in CONTESTANTS]
-        rates = " to ".join(map(short, sorted({min(sent), max(sent)})))
+        sent = [connections[sent_label(max(FLOODS))][contestant] for contestant in CONTESTANTS]
+        rates = " to ".join(dict.fromkeys(map(short, (min(sent), max(sent)))))
         rows[f"clients served at the first try during a flood of {rates} forged SYNs/s, %"] = connections[
             served_label(max(FLOODS))
         ]
     text = grid(
         ["on one core, with three servers and virtual links", *CONTESTANTS],
-        ([label, *(short(row[contestant]) for contestant in CONTESTANTS)] for label, row in rows.items()),
+        ([label, *(short(row[contestant], label) for contestant in CONTESTANTS)] for label, row in rows.items()),
     )
     abouts = [results[part]["about"] for part in ("traffic", "connections") if part in results]
     versions = " and ".join(sorted({about["version"] for about in abouts}))

@@ -4,29 +4,31 @@ It reports gale-lb's CPU time until all nodes receive traffic, and how often a n
 meanwhile. All nodes are healthy.
 """
 
-import json
 import signal
 import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import click
 
-from bench.about import ROOT, about
+from bench.about import ROOT
 from bench.agentless import services
 from bench.control import DISK
+from bench.figures import report
 from bench.growth import tree_of
 from bench.large_lab import large_lab, usage, wait
 from bench.node_simulator import address_of
-from gale.errors import GaleError, LabError
+from gale.errors import LabError
 from gale.lab import processes
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 
 BASELINE = "b15b232"
+THIS, RELEASE = "gale", "gale 0.3.0"
+CPU, TOOK, FAILURES = "CPU time, s", "until all receive traffic, s", "failures of healthy nodes"
 NODES = {True: 200, False: 10_000}  # The key is `quick`.
 TIMEOUT_S = 60
 STARTS_WITHIN_S, JOINS_WITHIN_S = 180.0, 400.0
@@ -80,21 +82,23 @@ def join(tree: Path, nodes: int, disk: Path, prefix: str) -> dict[str, float]:
                     raise LabError(f"the metrics count the failures of {len(fails)} nodes, not of {nodes + 1}")
             finally:
                 lb.kill()
-    return {"cpu_s": round(cpu_s, 2), "seconds": round(took_s, 1), "failures": int(sum(fails))}
+    return {CPU: round(cpu_s, 2), TOOK: round(took_s, 1), FAILURES: int(sum(fails))}
 
 
-def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> dict[str, Any]:
-    runs: dict[str, list[dict[str, float]]] = {BASELINE: [], "this tree": []}
+def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> Iterator[dict[str, dict[str, float]]]:
+    """Yield the median times of both trees, and their failures in all rounds."""
+    runs: dict[str, list[dict[str, float]]] = {THIS: [], RELEASE: []}
     with tree_of(BASELINE) as baseline:
         for _ in range(rounds):
-            for name, tree in zip(runs, (baseline, ROOT), strict=True):
+            for name, tree in zip(runs, (ROOT, baseline), strict=True):
                 runs[name].append(join(tree, nodes, disk, prefix))
                 print(f"{name}: {runs[name][-1]}", file=sys.stderr, flush=True)
-    figures: dict[str, Any] = {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, "rounds": rounds}
     for name, tree_runs in runs.items():
-        medians = {key: statistics.median(run[key] for run in tree_runs) for key in ("cpu_s", "seconds")}
-        figures[name] = {**medians, "failures": sum(run["failures"] for run in tree_runs)}
-    return figures
+        medians = {key: statistics.median(run[key] for run in tree_runs) for key in (CPU, TOOK)}
+        failures = sum(run[FAILURES] for run in tree_runs)
+        yield {name: {"nodes": nodes, **medians, FAILURES: failures}}
+        if name == THIS and failures:
+            click.echo(f"MISSED: healthy nodes failed {failures} times")
 
 
 @click.command()
@@ -105,18 +109,10 @@ def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> dict[str, Any]:
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 @click.option("--prefix", default="gale-bench", show_default=True, help="The prefix of the lab's namespaces.")
 def main(quick: bool, nodes: int | None, rounds: int, disk: Path, file: Path | None, prefix: str) -> None:
-    """Measure what joining nodes cost. The command fails if this tree marks a healthy node as failed."""
+    """Measure what joining nodes cost. No healthy node should be marked as failed meanwhile."""
     disk.mkdir(parents=True, exist_ok=True)
-    try:
-        figures = measure(nodes or NODES[quick], 1 if quick else rounds, disk, prefix)
-    except GaleError as error:
-        raise click.ClickException(str(error)) from error
-    print(json.dumps(figures, indent=1))
-    if file:
-        metadata = about("python -m bench.joining", quick=quick)
-        file.write_text(json.dumps({"about": metadata, "results": figures}, indent=1) + "\n")
-    if failures := figures["this tree"]["failures"]:
-        raise click.ClickException(f"healthy nodes failed {failures} times")
+    rounds = 1 if quick else rounds
+    report(measure(nodes or NODES[quick], rounds, disk, prefix), file, rounds)
 
 
 if __name__ == "__main__":

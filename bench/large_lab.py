@@ -3,6 +3,7 @@
 Its state directories are on a real disk, and it has routes to the addresses of simulated nodes (node_simulator.py).
 """
 
+import math
 import os
 import sys
 import time
@@ -95,11 +96,11 @@ class SimulatedNodes(Feed):
         wait(lambda: None if node in self._silenced else f"{node} still sends checks", 5)
         return self._silenced[node]
 
-    def not_routing(self) -> float:
+    def not_routing(self) -> int:
         """Return how many nodes a load balancer does not report as healthy, on average. Raises LabError."""
         if not self.running:
             raise LabError("the node simulator has exited; see node-simulator.log in the lab's logs")
-        return float(self.nodes - self.line.get("standing", {}).get("routing", 0) / len(self.lbs))
+        return math.ceil(self.nodes - self.line.get("standing", {}).get("routing", 0) / len(self.lbs))
 
     def wait_routing(self, within_s: float) -> float:
         """Wait until every load balancer reports every node as healthy, and return the seconds that this took."""

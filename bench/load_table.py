@@ -47,7 +47,7 @@ def row(sides: Mapping[str, PathProcess], case: str, flows: int, rounds: int) ->
             whole, floor = side.call("run", *request)
             runs[name].append(max(whole - floor, 1))
     ratio = median(now / then for now, then in zip(runs[NOW], runs[THEN], strict=True))
-    return {name: median(times) for name, times in runs.items()} | {"floating over 0.3.0": round(ratio, 2)}
+    return {name: float(median(times)) for name, times in runs.items()} | {"floating ÷ 0.3.0": round(ratio, 2)}
 
 
 def main() -> None:

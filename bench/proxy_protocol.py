@@ -90,7 +90,7 @@ def request_costs(rounds: int) -> Table:
         testbed.tune_links()
         for _, (name, port), kind in product(range(rounds), ports.items(), KINDS):
             figures = requests(testbed, Target(name, (f"{testbed.address}:{port}",), ("", 0)), 1, kind=kind)
-            seen[f"requests a second; connections: {kind}"][name].append(round(figures["requests"][1]))
+            seen[f"requests a second; connections: {kind}"][name].append(figures["requests"][1])
             seen[f"µs of the forwarder for a request; connections: {kind}"][name].append(figures["forwarder's CPU"][1])
 
     with forwarder_lab("gale-proxied") as testbed:

@@ -92,7 +92,7 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
     yield point("resident", "MB", nodes, [sample.resident_mb for sample in after])
     yield point(NOT_ROUTING, "nodes", nodes, [not_routing])
     if not_routing:
-        click.echo(f"MISSED: {not_routing:,.0f} of {nodes:,} nodes get no traffic after {WITHIN_S:g} s")
+        click.echo(f"MISSED: {not_routing:,} of {nodes:,} nodes get no traffic after {WITHIN_S:g} s")
 
 
 @click.command()

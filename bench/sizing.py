@@ -43,7 +43,8 @@ def sizing(results: Mapping[str, Any]) -> str:
     many = results["control"]["results"][MANY_CASE]
     rows.append([many[name] for name in MANY_FIGURES])
     origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
-    table = grid(list(MANY_FIGURES.values()), ([short(cell) for cell in row] for row in rows))
+    labels = list(MANY_FIGURES.values())
+    table = grid(labels, (list(map(short, row, labels)) for row in rows))
     return f"{table}\n{_verdict(many)}\n\n{origins}\n"
 
 
@@ -56,7 +57,7 @@ def _verdict(many: Mapping[str, float]) -> str:
         "check_us": "CPU time for each check in µs",
     }
     missed = [
-        f"{label} ({short(many[name])}, and the aim is at most {short(aim)})"
+        f"{label} ({short(many[name], label)}, and the aim is at most {short(aim)})"
         for name, label in labels.items()
         if (aim := target(MANY_CASE, name)) is not None and many[name] > aim
     ]
@@ -67,4 +68,4 @@ def _verdict(many: Mapping[str, float]) -> str:
 
 def agentless(measured: Mapping[str, float]) -> str:
     """Return the table for nodes without gale-node."""
-    return grid(list(AGENTLESS.values()), [[short(measured[key]) for key in AGENTLESS]])
+    return grid(list(AGENTLESS.values()), [[short(measured[key], label) for key, label in AGENTLESS.items()]])

@@ -1,6 +1,8 @@
 """Formats the results in bench/results/ as the Markdown tables of docs/PERFORMANCE.md. It does no I/O."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 from bench import offloads
@@ -11,6 +13,8 @@ from bench.traffic import OFFLOAD_AIM
 Figure = Mapping[str, Any]
 
 TRIAL = "**Only a trial: the run was shortened, or the machine was busy.**"
+STEADY = re.compile(r"(%|MB|Mbit)$|÷")
+"""STEADY matches the labels of figures that hardly depend on the machine's speed: shares, sizes and ratios."""
 PACKETS = (
     *((mode, "established", f"{mode}, to the node") for mode in MODES),
     ("l4", SHUFFLED, "l4, to the node, flows in random order"),
@@ -59,15 +63,17 @@ def grid(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines) + "\n"
 
 
-def short(value: float) -> str:
-    """Format a number with three significant digits. Large numbers keep all digits, with thousands separators."""
-    if value == 0:
-        return "0"
-    if abs(value) >= 100:
-        return f"{value:,.0f}"
-    if abs(value) >= 10:
-        return f"{value:.1f}".removesuffix(".0")
-    return f"{value:#.3g}".rstrip("0").rstrip(".")
+def short(value: float, *labels: str) -> str:
+    """Format a number with as many digits as its noise allows. `labels` are those of its row and its column.
+
+    An int is a count or a setting, and is exact. A float is a measurement. Times and rates vary by a fifth between
+    rounds, so they get two significant digits. A figure with a STEADY label gets three, but at most two decimals.
+    """
+    if isinstance(value, int):
+        return f"{value:,}"
+    steady = any(STEADY.search(label) for label in labels)
+    rounded = f"{round(value, 2):.3g}" if steady else f"{value:.2g}"
+    return f"{Decimal(rounded):,f}"
 
 
 def machines(abouts: Mapping[str, Figure]) -> str:
@@ -93,7 +99,7 @@ def packets(figures: Sequence[Figure]) -> str:
 
     def cell(mode: str, case: str, flows: int) -> str:
         cost = costs.get((mode, case, flows)) or (costs.get((mode, case, 0)) if flows == 1 else None)
-        return short(cost["ns"]) if cost else ""
+        return short(float(cost["ns"])) if cost else ""
 
     rows = ([label, *(cell(mode, case, flows) for flows in FLOWS)] for mode, case, label in PACKETS)
     table = grid(
@@ -143,27 +149,26 @@ def _by_contestant(figures: Sequence[Figure], corner: str, columns: Mapping[tupl
 
 
 def change(figures: Sequence[Figure]) -> str:
-    """Return a table of medians, with a row for each event and a column for each metric and contestant."""
+    """Return a table of median counts, with a row for each event and a column for each metric and contestant."""
     medians = {(record["case"], record["metric"], record["contestant"]): record["median"] for record in figures}
     contestants = dict.fromkeys(record["contestant"] for record in figures)
     columns = [(metric, contestant) for metric in CHANGE for contestant in contestants]
     return grid(
         ["event", *(f"{CHANGE[metric]}, {contestant}" for metric, contestant in columns)],
         (
-            [case, *(short(medians[case, *column]) if (case, *column) in medians else "" for column in columns)]
+            [case, *(f"{medians[case, *column]:,g}" if (case, *column) in medians else "" for column in columns)]
             for case in dict.fromkeys(record["case"] for record in figures)
         ),
     )
 
 
 def control(figures: Mapping[str, Mapping[str, float]]) -> str:
-    return grid(
-        ["", "measured", "target, at most"],
-        (
-            [label, short(figures[case][name]), "" if (bound := target(case, name)) is None else short(bound)]
-            for (case, name), label in CONTROL.items()
-        ),
-    )
+    rows: dict[str, Figure] = {}
+    for (case, name), label in CONTROL.items():
+        value, aim = figures[case][name], target(case, name)
+        verdict = {} if aim is None else {"aim, at most": aim, "result": "met" if value <= aim else "MISSED"}
+        rows[label] = {"measured": value, **verdict}
+    return by_row(rows)
 
 
 def spread(figures: Sequence[Figure]) -> str:
@@ -190,11 +195,12 @@ def by_row(figures: Mapping[str, Figure] | list[Mapping[str, Figure]]) -> str:
     if isinstance(figures, list):
         return "\n".join(map(by_row, figures))
     columns = dict.fromkeys(key for row in figures.values() for key in row)
-    return grid(["", *columns], ([name, *(_cell(row.get(key)) for key in columns)] for name, row in figures.items()))
+    rows = ([name, *(_cell(row.get(key), name, key) for key in columns)] for name, row in figures.items())
+    return grid(["", *columns], rows)
 
 
-def _cell(value: float | str | None) -> str:
-    return short(value) if isinstance(value, int | float) else value or ""
+def _cell(value: float | str | None, *labels: str) -> str:
+    return short(value, *labels) if isinstance(value, int | float) else value or ""
 
 
 def origin(part: str, result: Figure) -> str:

@@ -14,6 +14,13 @@ def test_every_target_of_the_control_plane_has_a_figure() -> None:
     assert f"{MANY_CASE}: cores" in control.unmeasured(figures)
 
 
+@pytest.mark.parametrize(("commit_ms", "verdict"), [(1.49, "met"), (1.51, "MISSED")])
+def test_rounding_does_not_hide_a_miss(commit_ms: float, verdict: str) -> None:
+    results = page.load()
+    results["control"]["results"]["commit on the leader"]["p50_ms"] = commit_ms
+    assert f"| commit, median, ms | 1.5 | 1.5 | {verdict} |" in page.section("control", results)
+
+
 def test_the_sizing_table_names_the_aims_that_many_nodes_miss() -> None:
     results = page.load()
     many = results["control"]["results"][MANY_CASE]

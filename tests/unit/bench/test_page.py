@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from bench import page
+from bench.__main__ import PARTS
 from bench.tables import TRIAL, by_row, machines, short, traffic
 from bench.traffic import LIMIT_CASE
 from e2e.faults.page import markdown, read
@@ -37,7 +38,7 @@ def test_a_typed_number_would_be_found() -> None:
 def test_a_changed_result_makes_a_page_stale() -> None:
     results = page.load()
     for figure in results["traffic"]["results"]:
-        figure["median"] += 1
+        figure["median"] *= 2
     assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md"}
 
 
@@ -81,20 +82,33 @@ def test_a_machine_is_named_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "text"),
+    ("value", "label", "text"),
     [
-        (0, "0"),
-        (0.0123, "0.0123"),
-        (1.5, "1.5"),
-        (2, "2"),
-        (12.34, "12.3"),
-        (43, "43"),
-        (123.4, "123"),
-        (65432, "65,432"),
+        (0.0, "CPU, s", "0"),
+        (0.0123, "CPU, s", "0.012"),
+        (2.0, "p99, ms", "2"),
+        (9.96, "p99, ms", "10"),
+        (123.4, "ns", "120"),
+        (65_432.0, "requests/s", "65,000"),
+        (11.09, "CPU, % of a core", "11"),
+        (65_432, "connections", "65,432"),
+        (99.67, "served, %", "99.7"),
+        (100.0, "served, %", "100"),
+        (104.2, "memory, MB", "104"),
+        (1.041, "gale ÷ HAProxy", "1.04"),
+        (0.822, "gale ÷ HAProxy", "0.82"),
     ],
 )
-def test_numbers_are_short(value: float, text: str) -> None:
-    assert short(value) == text
+def test_numbers_have_as_many_digits_as_their_noise_allows(value: float, label: str, text: str) -> None:
+    assert short(value, label) == text
+    assert by_row({label: {"gale": value}}).endswith(f"| {text} |\n")
+    assert by_row({"gale": {label: value}}).endswith(f"| {text} |\n")
+
+
+def test_every_benchmark_has_one_table() -> None:
+    """`scale` is shown in the table `sizing`. `frames` has no table, because recent kernels cannot run it."""
+    shown = [marked[2] for text in page.rendered(page.load()).values() for marked in page.MARKED.finditer(text)]
+    assert sorted(shown) == sorted((PARTS.keys() | page.SUMMARIES.keys()) - {"scale", "frames"})
 
 
 def test_the_page_of_faults_follows_from_its_results() -> None:
