@@ -99,6 +99,10 @@ class Peer:
     def reload(self) -> None:
         raise NotImplementedError
 
+    def failed_checks(self) -> list[str]:
+        """Return the lines of the peer's log in which it marks a server as down."""
+        return [line for line in (self.folder / "peer").read_text().splitlines() if " is DOWN" in line]
+
     def _reload(self, number: signal.Signals, proof: str) -> None:
         log = self.folder / "peer"
         before = log.read_text().count(proof)

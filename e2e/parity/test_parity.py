@@ -52,7 +52,7 @@ def stage() -> Iterator[Stage]:
         for machine in (MACHINE, *(lb.name for lb in lab.topology.lbs)):  # Each datagram gets its ICMP error.
             run_command(lab.command(machine, ["sysctl", "net.ipv4.icmp_ratemask=0"]))
         database = Database(lab, MACHINE, folder / "database", stack)
-        Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare")
+        prefer(Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare").process.pid)
         lab.wait_routing(UP_WITHIN_S)
         for lb in lab.topology.lbs[: LAB.members]:
             prefer(lab.running(lb.name)["lb"].pid)
@@ -93,7 +93,11 @@ def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
 
 
 def prefer(pid: int) -> None:
-    """Let a gale-lb run before the scenarios' many threads. Its quorum and its leases last for less than a second."""
+    """Let a process that all scenarios share run before their many threads.
+
+    The quorum and the leases of a gale-lb last for less than a second. The spare server answers the checks of every
+    service of both products, and needs more than an equal share of the CPU time to answer each within two seconds.
+    """
     with suppress(OSError):  # A container may forbid this, and a kernel may lack groups for sessions.
         for thread in Path(f"/proc/{pid}/task").iterdir():
             os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
@@ -112,4 +116,6 @@ def test_gale_does_as_well_as_the_peer(trials: Trials, scenario: Scenario) -> No
     trial, run = trials[scenario.name]
     run.result()
     complaints = trial.complaints()
-    assert not complaints, "\n".join([f"{scenario.name} (node {trial.allocation.name}):", *complaints])
+    assert not complaints, "\n".join(
+        [f"{scenario.name} (node {trial.allocation.name}):", *complaints, *trial.peer.failed_checks()]
+    )
