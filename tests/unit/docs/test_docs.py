@@ -36,6 +36,7 @@ from gale.lb import access
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.net.rate_limit import NODE_LIMITS
+from gale.node import load_balancers
 from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
 
 ROOT = Path(__file__).parents[3]
@@ -312,6 +313,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
     magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
+    magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
 
