@@ -116,7 +116,7 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
             record_syn(&key, pinned, slot, owner, tcp, now, learning);
         return owner;
     }
-    if (pinned && is_segment && continues_syn(tcp, pinned)) {
+    if (pinned && is_segment && continues_syn(tcp, packet->tcp_flags, pinned)) {
         pinned_to = pinned->next;
         node = node_with_generation(pinned_to, pinned->next_birth);
         if (node && !dry_run)

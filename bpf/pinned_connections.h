@@ -15,6 +15,10 @@
  *    spoofed. The entry records the SYN separately. The connection moves to the SYN's node only when a later packet
  *    continues from the SYN's sequence number. A spoofer does not know the real client's numbers, so that client's
  *    packets do not continue a forged SYN.
+ * 4. While such a SYN is pending, a RST without the ACK flag goes to the SYN's node too, and changes no entry. If that
+ *    node still has a socket of an older connection from the same port, it answers the SYN with an ACK for that
+ *    connection. The client replies with this RST, which has the old connection's sequence number, and the node accepts
+ *    the SYN only after it has got the RST (RFC 9293, section 3.5.1).
  *
  * If the slot moves again during the learning period, the previous owner and the start time stay as they are, so a
  * connection without an entry still belongs to the first owner. However often slots move, a connection keeps its node
@@ -67,7 +71,9 @@ struct stray {
     __u8 zero;
 };
 
-/* Return true if the segment continues the connection that the last SYN started. */
-static __always_inline bool continues_syn(const struct tcphdr *tcp, const struct stray *pinned) {
-    return pinned->next != NO_OWNER && bpf_ntohl(tcp->seq) - pinned->opening < CLIENT_FIRST_FLIGHT;
+/* Return true if the segment belongs to the connection that the last SYN started, by rule 3 or 4. */
+static __always_inline bool continues_syn(const struct tcphdr *tcp, __u8 flags, const struct stray *pinned) {
+    if (pinned->next == NO_OWNER)
+        return false;
+    return bpf_ntohl(tcp->seq) - pinned->opening < CLIENT_FIRST_FLIGHT || (flags & (TCP_RST | TCP_ACK)) == TCP_RST;
 }

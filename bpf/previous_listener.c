@@ -56,7 +56,7 @@ static __always_inline __u16 dsr_connection_listener(const struct directory *dir
         }
         return current;
     }
-    if (pinned && is_segment && continues_syn(tcp, pinned)) {
+    if (pinned && is_segment && continues_syn(tcp, packet->tcp_flags, pinned)) {
         entry.node = pinned->next;
     } else if (pinned && pinned->node != NO_LISTENER) {
         if (is_segment && !dry_run)

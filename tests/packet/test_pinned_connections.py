@@ -97,6 +97,38 @@ def test_a_port_that_is_used_again(moving: MovingSlots, client: Client) -> None:
         assert moving.node_for(client.packet()) is OTHER
 
 
+@pytest.mark.parametrize("port_was_pinned", [False, True])
+def test_a_client_can_reset_a_stale_socket_on_the_owner(
+    moving: MovingSlots, client: Client, port_was_pinned: bool
+) -> None:
+    """An owner that still has a socket for the client's port answers the SYN with an ACK for the old connection.
+
+    The client replies with a RST that has the old connection's number. Its SYN is accepted only after that RST.
+    """
+    moving.assign_slots([NODE])
+    moving.assign_slots([OTHER])
+    if port_was_pinned:
+        assert moving.node_for(client.packet("FA")) is NODE
+        moving.advance_time(LEARNING_S + 1)
+    reset = client.packet("R")
+    assert moving.node_for(client.syn(1 << 30)) is OTHER
+    assert moving.node_for(reset) is OTHER
+    assert moving.node_for(client.syn(1 << 30)) is OTHER
+    assert moving.node_for(client.packet()) is OTHER
+
+
+def test_a_spoofed_syn_and_reset_move_no_connection(moving: MovingSlots, client: Client) -> None:
+    """The real client can also still abort its connection, which it does with a RST that has the ACK flag."""
+    forged = Client(client.method, client.version, client.port)
+    moving.assign_slots([NODE])
+    moving.assign_slots([OTHER])
+    assert moving.node_for(client.packet()) is NODE
+    moving.node_for(forged.syn(1 << 30))
+    moving.node_for(forged.packet("R", ahead=1 << 30))
+    assert moving.node_for(client.packet()) is NODE
+    assert moving.node_for(client.packet("RA")) is NODE
+
+
 def test_a_spoofed_syn_moves_no_connection(moving: MovingSlots, client: Client) -> None:
     """The SYN goes to the owner. The connection stays, whether or not it is pinned yet and the slot still learns."""
     forged = Client(client.method, client.version, client.port)

@@ -221,6 +221,16 @@ class TestBetweenL2AndL3:
             assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
             assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
 
+    def test_a_reset_in_the_handshake_follows_the_syn(
+        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
+    ) -> None:
+        """A client sends such a RST if the node still has a socket of an older connection from the same port."""
+        start_again(dsr, mode=first)
+        start_again(dsr, mode=second)
+        assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
+        assert sent(dsr, builder, SPORT, "R") == DSR_VERDICTS[second]
+        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first], "the RST has pinned nothing"
+
     def test_a_change_that_is_reverted_before_it_completes(
         self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
     ) -> None:

@@ -268,11 +268,12 @@ class Model:
                 connection.opening = (packet.sequence + 1) % (1 << 32), owner
             return 0
         ends = bool(packet.flags & RST)
+        rejects_answer = packet.flags & (RST | ACK) == RST  # The SYN's node may have answered for an older connection.
         if (
             connection
             and connection.opening
             and is_segment
-            and (packet.sequence - connection.opening[0]) % (1 << 32) < CLIENT_FIRST_FLIGHT
+            and (rejects_answer or (packet.sequence - connection.opening[0]) % (1 << 32) < CLIENT_FIRST_FLIGHT)
         ):
             pinned_to = connection.opening[1]
             if not ends and self._still_exists(pinned_to):
