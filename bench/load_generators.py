@@ -16,6 +16,7 @@ from gale.errors import HostError
 
 THREADS, CONNECTIONS = 3, 24
 SCRIPT = Path(__file__).with_name("requests.lua")
+STAT = Path("/proc/stat")
 KINDS: dict[str, list[str]] = {"kept": [], "one per request": ["-H", "Connection: close"]}
 DIRECTIONS = {"to the node": [], "from the node": ["--reverse"]}
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -42,7 +43,7 @@ class CpuSample:
 
 
 def cpu_sample(core: int = FORWARDER_CORE) -> CpuSample:
-    return CpuSample(time.monotonic(), unused_s(Path("/proc/stat").read_text(), core))
+    return CpuSample(time.monotonic(), unused_s(STAT.read_text(), core))
 
 
 def unused_s(stat: str, core: int) -> float:
@@ -54,12 +55,24 @@ def unused_s(stat: str, core: int) -> float:
     return sum(times[kind] for kind in (NICE, IDLE, IOWAIT, STEAL)) / TICKS_PER_S
 
 
+def context_switches(stat: str) -> int:
+    """Return the context switches of all cores since the machine started, from the text of /proc/stat."""
+    return int(stat.partition("\nctxt ")[2].split()[0])
+
+
 def requests(testbed: ForwarderLab, target: Target, seconds: int, *, kind: str) -> Figures:
-    """Measure HTTP requests with wrk. Raises HostError if any request fails."""
+    """Measure HTTP requests with wrk. Raises HostError if any request fails.
+
+    wrk and the servers share a core, so their rate depends on how many requests each of them handles before the next
+    one runs. The context switches show that.
+    """
     wrk = ["wrk", f"-t{THREADS}", f"-c{CONNECTIONS}", f"-d{seconds}s", "-s", str(SCRIPT), *KINDS[kind]]
     targets = "TARGETS=" + " ".join(target.web)
+    before = context_switches(STAT.read_text())
     output, busy_s = _run_client(testbed, ["env", targets, *wrk, f"http://{target.web[0]}/"], seconds)
-    return request_figures(wrk_summary(output), busy_s)
+    switches = context_switches(STAT.read_text()) - before
+    summary = wrk_summary(output)
+    return {**request_figures(summary, busy_s), "context switches": ("per request", switches / summary["requests"])}
 
 
 def wrk_summary(output: str) -> dict[str, float]:

@@ -88,13 +88,23 @@ def measure(
                 progress(f"round {number + 1} of {rounds}: {name}")
                 with CONTESTANTS[name](testbed) as contestants:
                     testbed.tune_links()
-                    for target in contestants:
+                    for target in rotated(contestants, number):
                         for case, measurement in chosen.items():
                             if case == LIMIT_CASE and not supports_minimal_endpoints(target.contestant):
                                 continue
                             records.add(
                                 case, target.contestant, _with_retry(measurement, progress)(testbed, target, seconds)
                             )
+
+
+def rotated(targets: Sequence[Target], round_number: int) -> list[Target]:
+    """Return the order of a contestant's targets in one round.
+
+    gale's modes share one start of gale-lb. They take turns at being measured first, so that the moments after that
+    start do not always count against the same mode.
+    """
+    first = round_number % len(targets)
+    return [*targets[first:], *targets[:first]]
 
 
 def _with_retry(measurement: Measurement, progress: Callable[[str], None]) -> Measurement:

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from bench import change, frames, load_generators, minimal_endpoints, traffic
+from bench.contestants import Target
 from bench.load_generators import CpuSample
 from bench.records import Records, rounded, spread
 from bench.scenarios import HOLDER_DIES, scenarios
@@ -17,11 +18,23 @@ cpu  200 20 300 4000 50 6 70 8 0 0
 cpu0 100 10 100 2000 25 3 35 4 0 0
 cpu1 100 10 200 2000 25 3 35 4 0 0
 intr 1
+ctxt 123456
+btime 7
 """
 
 
 def test_a_core_is_unused_while_idle_waiting_nice_or_stolen() -> None:
     assert load_generators.unused_s(STAT, 1) == (10 + 2000 + 25 + 4) / load_generators.TICKS_PER_S
+
+
+def test_context_switches_are_read() -> None:
+    assert load_generators.context_switches(STAT) == 123_456
+
+
+def test_each_mode_is_measured_first_in_turn() -> None:
+    l2, l3, l4 = (Target(f"gale {mode}", (), ("", 0)) for mode in ("l2", "l3", "l4"))
+    orders = [traffic.rotated([l2, l3, l4], number) for number in range(4)]
+    assert orders == [[l2, l3, l4], [l3, l4, l2], [l4, l2, l3], [l2, l3, l4]]
 
 
 def test_a_missing_core_is_named_in_the_error() -> None:
