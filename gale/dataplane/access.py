@@ -15,6 +15,7 @@ from mmap import mmap
 from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.memory import are_equal, copy_changes, sparse_buffer
 
 # These constants mirror bpf/access.h.
 _KEY = struct.Struct("=IQ16s")
@@ -33,9 +34,10 @@ class AccessRules:
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._map = maps["access_rules"]
-        self._filter = maps["ban_filter"].mmap()
-        self._filter_copy = bytearray(len(self._filter))
-        self._next_filter: bytearray | None = None  # a new filter without the lifted bans, while it is being built
+        self._filter_map = maps["ban_filter"]
+        self._filter = self._filter_map.mmap()
+        self._filter_copy = sparse_buffer(len(self._filter))
+        self._next_filter: mmap | None = None  # a new filter without the lifted bans, while it is being built
         self._lifted = False  # whether a ban was lifted since the filter was last built
         self._rules: dict[int, dict[bytes, bytes]] = {_BANS: {}}  # what was written, by digest
         self._loaded: dict[int, int] = {}  # digest -> how many of the list's networks are written
@@ -50,7 +52,7 @@ class AccessRules:
     def release(self) -> None:
         """Free the memory of the filter and of the copies."""
         self._filter.close()
-        self._filter_copy = bytearray()
+        self._filter_copy.close()
         self._rules = {_BANS: {}}
         self._audit = None
 
@@ -112,8 +114,10 @@ class AccessRules:
         result.
         """
         lines = []
-        if self._filter_copy != self._filter[:]:
-            self._filter[:] = self._filter_copy
+        # Reading the filter through its mapping would make all of its pages resident in this process.
+        in_kernel = self._filter_map.snapshot()
+        if not are_equal(in_kernel, memoryview(self._filter_copy)[: len(in_kernel)]):
+            copy_changes(self._filter_copy, self._filter)
             lines.append("map ban_filter: its bits did not match the banned clients")
         self._audit = self._audit or self._run_audit()
         for _ in range(AUDIT_STEPS_AT_ONCE):
@@ -177,14 +181,15 @@ class AccessRules:
 
     def _rebuild_filter(self) -> Steps[None]:
         """Build the filter again from the current bans. Bans share bits, so lifting a ban cannot clear any."""
-        fresh = self._next_filter = bytearray(len(self._filter))
+        fresh = self._next_filter = sparse_buffer(len(self._filter))
         self._lifted = False
         keys = iter(list(self._rules[_BANS]))
         while portion := list(islice(keys, NETWORK_BATCH_SIZE)):
             _set_filter_bits(portion, fresh)
             yield
         fresh[0] = bool(self._rules[_BANS])
-        self._filter[:] = self._filter_copy = fresh
+        copy_changes(fresh, self._filter)
+        self._filter_copy = fresh
         self._next_filter = None
 
 
@@ -201,7 +206,7 @@ def _block(address: bytes, version: int) -> int:
     return (int.from_bytes(address) >> _BLOCK_SHIFT[version]) % _BLOCKS + _BLOCKS * (version == 6)
 
 
-def _set_filter_bits(bans: Iterable[bytes], *filters: mmap | bytearray) -> None:
+def _set_filter_bits(bans: Iterable[bytes], *filters: mmap) -> None:
     """Set the bits of all blocks of addresses that these bans touch. `bans` are keys of the map."""
     for bits, version, address in map(_KEY.unpack, bans):
         first = _block(address, version)

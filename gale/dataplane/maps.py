@@ -152,9 +152,9 @@ class Maps:
 
     def write_directory(self, directory: Directory) -> None:
         """Change listeners and services while packets are being forwarded. If it raises, they are handled as before."""
-        old, copy = self.directory, self._arrays["directory"].expected
+        old, copy = self.directory, self._arrays["directory"]
         # The change is tried on a copy first, so that an error cannot leave the live directory half written.
-        leaf = copy.entry(0)
+        leaf = copy.expected.entry(0)
         directory_map.write(directory, leaf, self._own, old)
         for service in directory.numbers.keys() - old.numbers.keys():
             number = directory.numbers[service]
@@ -171,7 +171,7 @@ class Maps:
             self.names.remove_outdated()
             raise
         directory_map.write(directory, self._live_directory, self._own, old)
-        copy.raw(0)[:] = memoryview(leaf).cast("B")
+        copy.remember(0, leaf)
         self.directory = directory
         self.access.tightened |= not directory.access_digests.items() <= old.access_digests.items()
         self.slots.use_directory(directory)

@@ -5,6 +5,7 @@ from typing import Any
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import fields
 from gale.linux.bpf.struct_array import StructArray
+from gale.linux.memory import are_equal, copy_changes, sparse_buffer
 
 _REPORTED_ENTRIES_MAX = 20
 _REPORTED_BYTES_MAX = 20
@@ -15,17 +16,21 @@ class MirroredArray:
 
     def __init__(self, table: BpfMap) -> None:
         self._table = table
-        self.expected = StructArray(bytearray(table.value_size * table.max_entries), table.Leaf)
+        self.expected = StructArray(sparse_buffer(table.value_size * table.max_entries), table.Leaf)
 
     def write(self, index: int, value: Any) -> None:
         """Write one entry to the kernel and to the copy. If it raises DataplaneError, neither has changed."""
         self._table.update(index, value)
-        self.expected.raw(index)[:] = bytes(value)
+        self.remember(index, value)
+
+    def remember(self, index: int, value: Any) -> None:
+        """Write one entry to the copy only, because the caller has changed the kernel's through a mapping."""
+        copy_changes(bytes(value), self.expected.raw(index))
 
     def repair(self) -> list[str]:
         """Restore every entry that differs from the copy, and return lines that describe the differences."""
-        name, content = self._table.name, self._table.read()
-        if content == bytes(self.expected.memory):
+        name, content = self._table.name, self._table.snapshot()
+        if are_equal(content, self.expected.memory):
             return []
         present = StructArray(content, self._table.Leaf)
         lines = []

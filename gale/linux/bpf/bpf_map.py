@@ -12,7 +12,7 @@ import struct
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +28,10 @@ from gale.linux.bpf.syscall import (
     MAP_UPDATE_BATCH,
     MAP_UPDATE_ELEM,
     bpf,
+    map_info,
     try_bpf,
 )
+from gale.linux.memory import sparse_buffer
 
 _ELEMENT = struct.Struct("=I4x3Q")
 """This is the part of union bpf_attr for one entry: map_fd, key, value and flags."""
@@ -55,6 +57,11 @@ class BpfMap:
         """This is the distance in bytes between values in an array, and between the copies of a per-CPU value."""
         self.value_size = self.stride * self.copies if self.copies > 1 else layout.value_size
         self.close = weakref.finalize(self, os.close, descriptor)
+
+    @cached_property
+    def id(self) -> int:
+        """Return the number by which the kernel knows this map."""
+        return map_info(self.fd).id
 
     @property
     def Key(self) -> Any:
@@ -135,6 +142,16 @@ class BpfMap:
         """Return `count` values of an array from index `first` on, or all of them, as one block of bytes."""
         return b"".join(values for _, values in self._batches(first, count))
 
+    def snapshot(self) -> mmap.mmap:
+        """Return all values of an array, like `read`, but outside the heap, which would stay that much larger."""
+        keys, values = (sparse_buffer(self.max_entries * size) for size in (self.key_size, self.value_size))
+        position = ctypes.create_string_buffer(_WORD)
+        pointers = (ctypes.addressof(ctypes.c_char.from_buffer(buffer)) for buffer in (position, keys, values))
+        _, code, _ = try_bpf(MAP_LOOKUP_BATCH, _BATCH.pack(0, *pointers, self.max_entries, self.fd, 0, 0))
+        if code not in (0, errno.ENOENT):
+            raise self._refused("all", OSError(code, os.strerror(code)))
+        return values
+
     def totals(self, numbers: Iterable[int] | None = None) -> dict[int, tuple[int, ...]]:
         """Return the counters in these entries of a per-CPU array, or in all, each summed over the processors."""
         wanted = range(self.max_entries) if numbers is None else sorted(numbers)
@@ -143,11 +160,10 @@ class BpfMap:
         first, last = wanted[0], wanted[-1]
         values = StructArray(self.read(first, last - first + 1), self.Leaf)
         columns = [values.column(name) for name, *_ in getattr(self.Leaf, "_fields_", [("",)])]
-        totals = {}
-        for number in wanted:
-            begin = (number - first) * self.copies  # The copies of one entry are adjacent.
-            totals[number] = tuple(sum(column[begin : begin + self.copies]) for column in columns)
-        return totals
+        # The copies of one entry are adjacent.
+        entries = [slice((number - first) * self.copies, (number - first + 1) * self.copies) for number in wanted]
+        sums = [[sum(column[entry]) for entry in entries] for column in columns]
+        return dict(zip(wanted, zip(*sums, strict=True), strict=True))
 
     def update_many(self, entries: Mapping[Any, object]) -> None:
         """Write many entries in few system calls. If it raises DataplaneError, some may have been written."""
