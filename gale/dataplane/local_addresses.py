@@ -49,7 +49,8 @@ class LocalMacs:
 
     def renew(self) -> None:
         """Read the addresses and write them to the map. Raises OSError or DataplaneError."""
-        set_macs(self._maps, *(macs_of(self._kernel, index) for index in self._indexes))
+        macs = {index: macs_of(self._kernel, index) for index in set(self._indexes)}
+        set_macs(self._maps, *(macs[index] for index in self._indexes))
 
 
 def set_macs(maps: Mapping[str, BpfMap], public: Iterable[bytes], private: Iterable[bytes]) -> None:

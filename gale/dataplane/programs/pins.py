@@ -191,7 +191,7 @@ class Pins:
         descriptors = self._pinned_maps()
         try:
             pinned_ids = {name: map_info(descriptor).id for name, descriptor in descriptors.items()}
-            return pinned_ids == {name: map_info(bpf_map.fd).id for name, bpf_map in maps.items()}
+            return pinned_ids == {name: bpf_map.id for name, bpf_map in maps.items()}
         finally:
             for descriptor in descriptors.values():
                 os.close(descriptor)

@@ -83,26 +83,28 @@ class AttachmentMonitor:
         repairs: tuple[str, ...] = ()
         failure = None
         try:
-            if not self._is_intact():
-                repairs = tuple(self._start.repair_attachment())
+            if self._is_intact(attached := self._attached_programs()):
+                return MonitorResult(self._link_error(), _attachment_modes(attached), (), interface_recreated)
+            repairs = tuple(self._start.repair_attachment())
         except (DataplaneError, HostError, OSError) as error:
             failure = DataplaneError(str(error))
-        return MonitorResult(failure or self._link_error(), self._attachment_modes(), repairs, interface_recreated)
+        modes = _attachment_modes(self._attached_programs())
+        return MonitorResult(failure or self._link_error(), modes, repairs, interface_recreated)
 
     def _was_interface_recreated(self) -> bool:
         links = [dumps.interface(name, self._kernel) for name in (self._public, self._private)]
         return all(links) and [link.index for link in links if link] != list(self._start.indexes)
 
-    def _is_intact(self) -> bool:
+    def _is_intact(self, attached: list[tuple[str, str]]) -> bool:
         expected_programs = 1 if self._start.program.private_fd is None else 2
         has_filters = self._start.hairpin.is_attached() and self._start.filters.are_attached()
-        return len(self._attached_programs()) == expected_programs and has_filters and self._start.is_pinned()
+        return len(attached) == expected_programs and has_filters and self._start.is_pinned()
 
     def _attached_programs(self) -> list[tuple[str, str]]:
         """Return the interface and the mode of the public program and of the private filter, if they are attached."""
         program = self._start.program
         public = dumps.interface(self._public, self._kernel)
-        private = dumps.interface(self._private, self._kernel)
+        private = public if self._private == self._public else dumps.interface(self._private, self._kernel)
         attached = []
         if public and (mode := self._start.hook.attached_mode(public)):
             attached.append((self._public, mode))
@@ -112,16 +114,10 @@ class AttachmentMonitor:
                 attached.append((self._private, "tc"))
         return attached
 
-    def _attachment_modes(self) -> dict[str, str]:
-        modes: dict[str, list[str]] = {}
-        for interface, mode in self._attached_programs():
-            modes.setdefault(interface, []).append(mode)
-        return {interface: ", ".join(dict.fromkeys(names)) for interface, names in modes.items()}
-
     def _link_error(self) -> DataplaneError | None:
         """Return the error that describes an interface which carries no packets, or None if there is none."""
         names = [self._public] if self._start.program.private_fd is None else [self._public, self._private]
-        for name in names:
+        for name in dict.fromkeys(names):
             link = dumps.interface(name, self._kernel)
             if link is None:
                 return DataplaneError(f"there is no interface {name}")
@@ -130,3 +126,10 @@ class AttachmentMonitor:
             if not link.flags & _LOWER_UP:
                 return DataplaneError(f"{name} has no carrier", remedy="check its link, or the interface below it")
         return None
+
+
+def _attachment_modes(attached: list[tuple[str, str]]) -> dict[str, str]:
+    modes: dict[str, list[str]] = {}
+    for interface, mode in attached:
+        modes.setdefault(interface, []).append(mode)
+    return {interface: ", ".join(dict.fromkeys(names)) for interface, names in modes.items()}

@@ -101,9 +101,12 @@ class MachineMonitor(Feature):
         # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
         is_overdue = now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
         severity = Severity.PROBLEM if is_overdue else Severity.STATE
-        wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._wrong_interface, subject="private interface")
-        self._conditions.report(replace(wrong_interface, severity=severity))
-        self._conditions.report(self._hairpin_condition())
+        if self._wrong_interface:
+            wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._wrong_interface, subject="private interface")
+            self._conditions.report(replace(wrong_interface, severity=severity))
+        else:
+            self._conditions.clear(WRONG_PRIVATE_INTERFACE, "private interface")
+        self._report_hairpin()
 
     def conditions(self) -> Iterable[Condition]:
         return self._conditions
@@ -118,12 +121,15 @@ class MachineMonitor(Feature):
             return "::1" if ":" in address else "127.0.0.1"
         return source
 
-    def _hairpin_condition(self) -> Condition:
+    def _report_hairpin(self) -> None:
         """Report a missing hairpin. It blocks readiness only if some traffic would have to pass through it."""
         error, settings = self._dataplane.inspection.hairpin.error, self._dataplane.settings
+        if not error:
+            self._conditions.clear(NO_HAIRPIN, "hairpin")
+            return
         message = f"no hairpin, so l4 serves only clients on {settings.public_interface} and nodes on other machines"
-        condition = NO_HAIRPIN.because(message if error else "", error, subject="hairpin")
-        return replace(condition, blocks_readiness=bool(self._servers or settings.more_public))
+        condition = NO_HAIRPIN.because(message, error, subject="hairpin")
+        self._conditions.report(replace(condition, blocks_readiness=bool(self._servers or settings.more_public)))
 
     def _update_hairpin(self, state: ClusterState) -> None:
         """Give the hairpin the current and former local servers, and the addresses of the other load balancers."""

@@ -1,8 +1,8 @@
 """Reads the kernel's tick counter (jiffies), which the packet path uses as its clock."""
 
-import os
 import struct
 import time
+from functools import cache
 
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import load_program
@@ -29,10 +29,12 @@ def now() -> int:
     User space can only get the counter from a BPF program, so this runs one with two instructions.
     """
     try:
-        descriptor = load_program("jiffies", "xdp", _CODE)
-        try:
-            return run_program(descriptor, bytes(64)).returned
-        finally:
-            os.close(descriptor)
+        return run_program(_program(), bytes(64)).returned
     except OSError as error:
         raise DataplaneError(f"the kernel's tick counter cannot be read: {error.strerror}") from error
+
+
+@cache
+def _program() -> int:
+    """Return the program's file descriptor. It stays open, because gale-lb reads the counter every second."""
+    return load_program("jiffies", "xdp", _CODE)

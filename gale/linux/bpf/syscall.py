@@ -13,6 +13,7 @@ from gale.errors import HostError
 from gale.linux.bpf.functions import Function, describe
 
 _NUMBERS = {"x86_64": 321, "aarch64": 280}
+_MACHINE = platform.machine()
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _ATTRIBUTE_SIZE = 128
 
@@ -70,10 +71,10 @@ def bpf(command: int, attribute: bytes) -> tuple[int, bytes]:
 
 def try_bpf(command: int, attribute: bytes) -> tuple[int, int, bytes]:
     """Call bpf(2), and return its result, the errno or 0, and the attribute, which some failed calls also fill in."""
-    if platform.machine() not in _NUMBERS:
-        raise HostError(f"processor {platform.machine()}: gale supports bpf(2) only on {' and '.join(_NUMBERS)}")
+    if _MACHINE not in _NUMBERS:
+        raise HostError(f"processor {_MACHINE}: gale supports bpf(2) only on {' and '.join(_NUMBERS)}")
     buffer = ctypes.create_string_buffer(attribute, _ATTRIBUTE_SIZE)
-    result = _LIBC.syscall(_NUMBERS[platform.machine()], command, buffer, _ATTRIBUTE_SIZE)
+    result = _LIBC.syscall(_NUMBERS[_MACHINE], command, buffer, _ATTRIBUTE_SIZE)
     return result, ctypes.get_errno() if result < 0 else 0, buffer.raw
 
 

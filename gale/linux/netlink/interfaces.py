@@ -132,7 +132,7 @@ def interface_index(name: str) -> int:
     """Return the index of an interface. Raises HostError if there is none with this name."""
     indexes = interfaces()
     if name not in indexes:
-        raise HostError(f"there is no interface {name!r} on this machine; there are {', '.join(sorted(indexes))}")
+        raise _no_such_interface(name, indexes)
     return indexes[name]
 
 
@@ -162,5 +162,11 @@ def local_addresses(version: int = 4) -> dict[str, tuple[str, ...]]:
 
 def interface_addresses(name: str, version: int = 4) -> tuple[str, ...]:
     """Return the addresses of one interface. Raises HostError if it does not exist."""
-    interface_index(name)
-    return local_addresses(version).get(name, ())
+    by_interface = local_addresses(version)
+    if name not in by_interface:
+        raise _no_such_interface(name, by_interface)
+    return by_interface[name]
+
+
+def _no_such_interface(name: str, present: Iterable[str]) -> HostError:
+    return HostError(f"there is no interface {name!r} on this machine; there are {', '.join(sorted(present))}")

@@ -87,10 +87,11 @@ def attributes(data: bytes, offset: int = 0, end: int | None = None) -> dict[int
     values: dict[int, bytes] = {}
     if end is None:
         end = len(data)
-    while offset + _ATTRIBUTE.size <= end:
-        size, kind = _ATTRIBUTE.unpack_from(data, offset)
-        values[kind & _TYPE_MASK] = data[offset + _ATTRIBUTE.size : offset + size]
-        offset += max(_ATTRIBUTE.size, size + -size % _ALIGN)
+    header, unpack = _ATTRIBUTE.size, _ATTRIBUTE.unpack_from  # This loop runs hundreds of times a second.
+    while offset + header <= end:
+        size, kind = unpack(data, offset)
+        values[kind & _TYPE_MASK] = data[offset + header : offset + size]
+        offset += size + -size % _ALIGN or header
     return values
 
 
