@@ -5,6 +5,7 @@ The cases are the removal of a silent node, the growth of the log in a quiet clu
 
 import resource
 import statistics
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -12,13 +13,14 @@ from pathlib import Path
 
 from bench.consensus_costs import Figures, spread
 from bench.kernel_maps import NodeTable
-from bench.large_lab import SimulatedNodes, Usage, large_lab, let_nodes_join, pid_of, usage, wait
+from bench.large_lab import NODE_PORT, SimulatedNodes, Usage, large_lab, let_nodes_join, pid_of, usage, wait
 from bench.node_simulator import address_of, name_of
 from gale.core.shared_config import HealthPolicy
 from gale.errors import LabError
-from gale.lab import view
+from gale.lab import processes, view
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
+from gale.lab.topology import Instance
 
 REMOVALS = {True: 2, False: 10}  # The key is `quick`.
 QUIET_NODES = {True: 50, False: 1_000}
@@ -112,20 +114,40 @@ def applied(lab: Lab) -> int:
 def many(disk: Path, quick: bool) -> Figures:
     """Measure one load balancer whose many nodes send their checks at the default rate.
 
+    The same nodes then send their checks to a bare gRPC server (bare_daemon.py), whose costs are the floor.
+
     gale-lb allows nodes only half of its limit of open files, so there may be a few less than MANY.
     """
     nodes = min(MANY[quick], resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 10)
     options = LabOptions(nodes=1, checks_timeout=f"{TIMEOUT_S}s")
-    with large_lab(options, disk) as lab, SimulatedNodes(lab, lab.topology.lbs[:1], nodes, CHECK_S) as simulator:
+    with large_lab(options, disk) as lab:
+        first = lab.topology.lbs[0]
+        load = _serve_nodes(lab, pid_of(lab, first.name), nodes, quick)
+        for lb in lab.topology.lbs:
+            lab.kill(lb.name)
+        bare = _serve_nodes(lab, start_bare_daemon(lab, first).pid, nodes, quick)
+    floor = {f"floor_{figure}": bare[figure] for figure in ("not_routing", "check_us", "resident_mb")}
+    return {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, **load, **floor}
+
+
+def start_bare_daemon(lab: Lab, machine: Instance, *arguments: str) -> processes.Process:
+    """Start bare_daemon.py in the place of a load balancer that is not running."""
+    program = [sys.executable, "-P", str(Path(__file__).with_name("bare_daemon.py"))]
+    command = [*program, "--listen", f"{machine.private}:{NODE_PORT}", *arguments]
+    return processes.spawn(machine.namespace, command, lab.store.log(machine.name))
+
+
+def _serve_nodes(lab: Lab, pid: int, nodes: int, quick: bool) -> Figures:
+    """Send the checks of simulated nodes to the first load balancer's address, and measure the process there."""
+    with SimulatedNodes(lab, lab.topology.lbs[:1], nodes, CHECK_S) as simulator:
         let_nodes_join([simulator], WITHIN_S)
         time.sleep(SETTLE_S)
-        load = _measure_load(lab, simulator, USAGE_S[quick])
-        return {"nodes": nodes, "checks_timeout_s": TIMEOUT_S, "not_routing": simulator.not_routing(), **load}
+        load = _measure_load(simulator, USAGE_S[quick], [pid])
+        return {"not_routing": simulator.not_routing(), **load}
 
 
-def _measure_load(lab: Lab, simulator: SimulatedNodes, seconds: float) -> Figures:
-    """Measure the load balancers that get the checks: their mean CPU use, peak memory and reply times."""
-    pids = [pid_of(lab, lb.name) for lb in simulator.lbs]
+def _measure_load(simulator: SimulatedNodes, seconds: float, pids: list[int]) -> Figures:
+    """Measure the processes that get the checks: their mean CPU use, peak memory and reply times."""
     before = [usage(pid) for pid in pids]
     since = len(simulator.lines)
     time.sleep(seconds)

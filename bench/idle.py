@@ -1,8 +1,9 @@
 """Measures what a load balancer costs while no client uses it: wake-ups, CPU time and memory.
 
 A single gale-lb with the README's configuration runs beside release 0.4.0, and beside HAProxy with the same checks of
-two servers. Then both versions run as three load balancers with a floating address. The contestants run side by side,
-and only their own CPU time counts, so other work on the machine matters little.
+two servers. A bare Python process with gale's libraries and those checks shows the floor (bare_daemon.py). Then both
+versions run as three load balancers with a floating address. The contestants run side by side, and only their own CPU
+time counts, so other work on the machine matters little.
 """
 
 import re
@@ -17,18 +18,21 @@ from pathlib import Path
 import click
 
 from bench.about import ROOT
+from bench.check_costs import start_bare_daemon
 from bench.figures import report
 from bench.growth import tree_of
 from bench.kernel_maps import map_bytes
 from bench.large_lab import pid_of, usage, wait
 from gale.core.checks.tally import usual_interval_s
 from gale.core.shared_config import HealthPolicy
+from gale.errors import LabError
 from gale.lab import processes
 from gale.lab.cluster import Lab
 from gale.lab.options import LabOptions
 from gale.lab.topology import NODE_HTTP_PORT, Instance
 
 RELEASE, RELEASE_COMMIT = "gale 0.4.0", "3a514f4"
+FLOOR = "floor: Python with gale's libraries and the two checks"
 WAKE_UPS, CPU, RESIDENT, MAPS = "wake-ups/s", "CPU, % of a core", "resident, MB", "BPF maps, MB"
 AIMS = {WAKE_UPS: 20, CPU: 0.5, RESIDENT: 70, MAPS: 100}  # These are for a single gale-lb.
 SETTLE_S = {True: 5.0, False: 30.0}  # The key is `quick`.
@@ -144,7 +148,11 @@ def single(trees: Mapping[str, Path], quick: bool) -> Rows:
         pids["HAProxy"] = [start_haproxy(lab, proxy)]
         for machine in lab.topology.lbs:
             wait_for_reply(lab, machine)
-        rows = measure(pids, quick)
+        servers = [f"{node.private}:{NODE_HTTP_PORT}" for node in lab.topology.node_instances]
+        bare = start_bare_daemon(lab, proxy, "--interval", str(usual_interval_s(HealthPolicy())), *servers)
+        rows = measure(pids | {FLOOR: [bare.pid]}, quick)
+        if not processes.alive(bare):
+            raise LabError(f"the bare daemon has exited: {lab.log(proxy.name)}")
         for machine in lab.topology.lbs:  # A contestant that has stopped working would look cheap.
             wait_for_reply(lab, machine)
     return rows
