@@ -45,7 +45,7 @@ def sizing(results: Mapping[str, Any]) -> str:
     origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
     labels = list(MANY_FIGURES.values())
     table = grid(labels, (list(map(short, row, labels)) for row in rows))
-    return f"{table}\n{_verdict(many)}\n\n{origins}\n"
+    return f"{table}\n{_verdict(many)}{_floor(many)}\n\n{origins}\n"
 
 
 def _verdict(many: Mapping[str, float]) -> str:
@@ -63,6 +63,16 @@ def _verdict(many: Mapping[str, float]) -> str:
     ]
     return (
         f"The last row misses its aims for {', and for '.join(missed)}." if missed else "The last row reaches its aims."
+    )
+
+
+def _floor(many: Mapping[str, float]) -> str:
+    """Return a sentence about the bare gRPC server, if it was measured and has served all nodes."""
+    if many.get("floor_not_routing") != 0:
+        return ""
+    return (
+        f" A bare gRPC server in Python, which only answers the same checks, needs {short(many['floor_check_us'])} µs"
+        f" for each, and {short(many['floor_resident_mb'], 'MB')} MB."
     )
 
 
