@@ -21,7 +21,7 @@ from bench.control import DISK
 from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.packet_rig import Family, Rig
-from bench.services import WITHIN_S, apis, apply, lagging, service, wait_answered
+from bench.services import WITHIN_S, apis, apply, lagging, service, wait_answered, wait_shared_secret
 from gale.core.access.bans import split_networks
 from gale.core.access.networks import NETWORKS_MAX, AccessList
 from gale.errors import GaleError, LabError
@@ -139,7 +139,7 @@ def in_a_cluster(lab: Lab, by_name: Mapping[str, ManagementServiceStub], rounds:
         for kind, ms in until_in_force_ms(lab, balancer, port, rounds).items():
             table.setdefault(f"a ban{among} is in force on three load balancers, {kind}, ms", {})[name] = ms
 
-    wait(lambda: next((name for name in by_name if "share a new secret" not in lab.log(name)), None), WITHIN_S)
+    wait_shared_secret(lab)
     serve()
     # This compiles the program that ends flows, before anything is timed.
     api.KillFlows(pb.KillFlowsRequest(choice={"service": own["name"]}))

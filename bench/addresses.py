@@ -19,7 +19,7 @@ from bench.control import DISK
 from bench.figures import report
 from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, wait
-from bench.services import WITHIN_S, Figures, apis, apply, lagging, wait_answered
+from bench.services import WITHIN_S, Figures, apis, apply, lagging, wait_answered, wait_shared_secret
 from gale.errors import LabError
 from gale.lab import netns
 from gale.lab.cluster import Lab
@@ -61,6 +61,7 @@ def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
         "[public_interface]": f"arp_per_second = {arp_per_second}" if arp_per_second else "",
         "[[floating_address]]": f"ranges = {[str(network) for network in RANGES.values()]}",
     }
+    wait_shared_secret(lab)
     for lb in lab.topology.lbs:
         lab.stop(lb.name)
     for lb in lab.topology.lbs:

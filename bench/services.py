@@ -94,6 +94,12 @@ def wait_answered(lab: Lab, endpoints: list[tuple[str, int]]) -> None:
     netns.inside(lab.topology.client.namespace, lambda: wait(missing, WITHIN_S))
 
 
+def wait_shared_secret(lab: Lab) -> None:
+    """Wait until a new cluster has replaced its programs for the shared secret, which would look like a new lease."""
+    names = [lb.name for lb in lab.topology.lbs]
+    wait(lambda: next((name for name in names if "programs have taken over" not in lab.log(name)), None), WITHIN_S)
+
+
 def first_answers(lab: Lab, api: ManagementServiceStub, rounds: int) -> Figures:
     """Measure the time from creating a service until it responds on every load balancer."""
     took_ms = []
@@ -155,7 +161,7 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
         for number in range(SERVICES)
     ]
     pids = [pid_of(lab, name) for name in by_name]
-    wait(lambda: next((name for name in by_name if "share a new secret" not in lab.log(name)), None), WITHIN_S)
+    wait_shared_secret(lab)
     wait_answered(lab, [(floating, CLIENTS_PORT)])
     began_ns = time.monotonic_ns()
     term = api.GetLocalStatus(pb.GetLocalStatusRequest()).term
