@@ -29,7 +29,7 @@ from gale.linux.bpf import program_cache, shipped
 from gale.linux.bpf.package_build import compile_into
 
 AIM_S = 2
-ROUNDS = 5
+ROUNDS = 3
 TIMEOUT_S = 300
 MEASURED = "lb-1"
 OPTIONS = LabOptions(load_balancers=2, members=1, nodes=1, agentless=True)

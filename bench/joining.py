@@ -104,7 +104,7 @@ def measure(nodes: int, rounds: int, disk: Path, prefix: str) -> Iterator[dict[s
 @click.command()
 @click.option("--quick", is_flag=True, help=f"Run one round with {NODES[True]} nodes.")
 @click.option("--nodes", type=click.IntRange(1, 16_000), help=f"How many nodes join.  [default: {NODES[False]}]")
-@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@click.option("--rounds", type=click.IntRange(1), default=2, show_default=True)
 @click.option("--disk", type=click.Path(path_type=Path), default=DISK, show_default=True, help="Keep journals here.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 @click.option("--prefix", default="gale-bench", show_default=True, help="The prefix of the lab's namespaces.")
