@@ -27,6 +27,7 @@ from bench.packet_rig import (
     node_addresses,
 )
 from bench.packet_slots import change_slots_ns
+from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW
 
 MANY = 1 << 20
 MODES, FLOWS = ("l2", "l3", "l4"), (1, 10_000, 1 << 17, MANY)
@@ -34,9 +35,13 @@ MOVED_FLOWS_MAX = 10_000
 """Moved slots are measured with at most this many flows, since no more need to be tracked in them at a time."""
 CAPACITY, CAPACITY_FOR_MANY = 1 << 18, 1 << 21
 """The l4 tables are sized for this many flows: the default, and a larger size for the case with a million."""
-SHUFFLED, RANDOM_READ, SHUFFLED_FLOWS = "established, shuffled", "one random read", 1 << 17
+SHUFFLED_FLOWS = 1 << 17
+SHUFFLED, CACHED = "established, shuffled", "established, in the cache"
+RANDOM_READ, REFERENCE_READ = "one random read", "one random read of 64 MiB"
+REFERENCE_ENTRIES = 1 << 21
+"""The flow table of version 0.4.0 has this many entries at the default capacity, which take 64 MiB."""
 SHUFFLED_AIM = 1.15
-"""A packet of shuffled flows should cost at most this many times as much as one random read of the flow table."""
+"""A packet of shuffled flows should cost at most this many times as much as one random read of that table."""
 
 
 @dataclass(frozen=True)
@@ -134,20 +139,36 @@ def floating(rounds: int, packets: int) -> list[Figure]:
 def shuffled(rounds: int, packets: int) -> list[Figure]:
     """Measure l4 with flows whose packets come in another order than they were opened in, as on a real network.
 
-    That alternates with a program that only reads a random entry of the flow table, which is the least possible cost.
+    That alternates with a single flow, and with a program that only reads a random entry of the flow table. The read is
+    also measured in a table of a fixed size, so that the aim does not move when gale's table shrinks or grows.
     """
     rig, family = Rig("l4", CAPACITY), Family(4, "tcp")
+    reference = Rig("l4", REFERENCE_ENTRIES // FLOW_ENTRIES_PER_FLOW)
     fill(rig, family, SHUFFLED_FLOWS)
     clients = [client(family.ip, number) for number in range(SHUFFLED_FLOWS)]
     random.Random(0).shuffle(clients)
-    rig.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
+    for loaded in (rig, reference):
+        loaded.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
     forwarding = replace(cases("l4", family, [SHUFFLED_FLOWS])[0], name=SHUFFLED)
     reading = replace(forwarding, name=RANDOM_READ, target="bench_read", verdicts=frozenset())
-    timing = Timing(rig, packets)
+    timing, reference_timing = Timing(rig, packets), Timing(reference, packets)
     for _ in range(3 * rounds):  # The ratio of two figures needs more rounds than one figure does.
         timing.once(forwarding)
         timing.once(reading)
-    return timing.figures()
+        reference_timing.once(replace(reading, name=REFERENCE_READ))
+        timing.once(replace(forwarding, name=CACHED, flows=1))
+    return timing.figures() + reference_timing.figures()
+
+
+def compare_shuffled(ns: Mapping[str, float]) -> str:
+    """Say whether shuffled flows reach their aim, and what can be expected of them. `ns` has the cost of each case."""
+    ratio = ns[SHUFFLED] / ns[REFERENCE_READ]
+    expected = (ns[CACHED] + ns[RANDOM_READ]) / ns[REFERENCE_READ]
+    return (
+        f"Flows in random order cost {ratio:.2f} random reads of 64 MiB, which"
+        f" {'reaches' if ratio <= SHUFFLED_AIM else 'misses'} the aim of {SHUFFLED_AIM:g}.\n"
+        f"A packet whose flow is in the cache and one read of gale's flow table add up to {expected:.2f}."
+    )
 
 
 def moved_slot(family: Family, flows: int) -> Case:
@@ -264,9 +285,7 @@ def format_figures(figures: Sequence[Figure]) -> str:
         lines.append(f"{what}{row.ns:>9g}{row.spread:>8g}{row.floor_ns:>8g}")
     ns = {row.case: row.ns for row in figures}
     if SHUFFLED in ns:
-        ratio = ns[SHUFFLED] / ns[RANDOM_READ]
-        verdict = "reached" if ratio <= SHUFFLED_AIM else "MISSED"
-        lines.append(f"shuffled flows over one random read: {ratio:.2f}, at most {SHUFFLED_AIM:g}, {verdict}")
+        lines.append(compare_shuffled(ns))
     return "\n".join(lines)
 
 
@@ -276,7 +295,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
     parser.add_argument("--quick", action="store_true", help="run 3 rounds of 100,000 packets, as a trial only")
     parser.add_argument("--floating", action="store_true", help="measure only l4, with and without a floating address")
-    parser.add_argument("--shuffled", action="store_true", help="measure only shuffled flows and one random read")
+    parser.add_argument("--shuffled", action="store_true", help="measure only shuffled flows and random reads")
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--packets", type=int, help="packets per run, by default 200,000")
     parser.add_argument("--cpu", type=int, default=max(os.sched_getaffinity(0)))

@@ -7,7 +7,7 @@ from typing import Any
 
 from bench import offloads
 from bench.control import target
-from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED, SHUFFLED_AIM, SHUFFLED_FLOWS
+from bench.packet import FLOWS, MODES, RANDOM_READ, REFERENCE_READ, SHUFFLED, SHUFFLED_FLOWS, compare_shuffled
 from bench.traffic import OFFLOAD_AIM
 
 Figure = Mapping[str, Any]
@@ -19,6 +19,7 @@ PACKETS = (
     *((mode, "established", f"{mode}, to the node") for mode in MODES),
     ("l4", SHUFFLED, "l4, to the node, flows in random order"),
     ("l4", RANDOM_READ, "one random read of the flow table, without gale"),
+    ("l4", REFERENCE_READ, "the same in 64 MiB, the size of that table in 0.4.0"),
     ("l4", "back to the client", "l4, to the client"),
     ("l4", "back, verified by the card", "l4, to the client, checksum verified by the network card"),
     ("l4", "new", "l4, first packet of a flow"),
@@ -108,11 +109,8 @@ def packets(figures: Sequence[Figure]) -> str:
     )
     if ("l4", SHUFFLED, SHUFFLED_FLOWS) not in costs:
         return table
-    ratio = costs["l4", SHUFFLED, SHUFFLED_FLOWS]["ns"] / costs["l4", RANDOM_READ, SHUFFLED_FLOWS]["ns"]
-    verdict = "reaches" if ratio <= SHUFFLED_AIM else "misses"
-    return (
-        f"{table}\nFlows in random order cost {ratio:.2f} random reads, which {verdict} the aim of {SHUFFLED_AIM:g}.\n"
-    )
+    ns = {record["case"]: record["ns"] for record in figures}
+    return f"{table}\n{compare_shuffled(ns)}\n"
 
 
 def traffic(figures: Sequence[Figure]) -> str:

@@ -4,7 +4,7 @@ import pytest
 
 from bench import control, page
 from bench.check_costs import MANY_CASE
-from bench.packet import RANDOM_READ, SHUFFLED, SHUFFLED_FLOWS
+from bench.packet import CACHED, RANDOM_READ, REFERENCE_READ, SHUFFLED, SHUFFLED_FLOWS
 
 
 def test_every_target_of_the_control_plane_has_a_figure() -> None:
@@ -30,12 +30,17 @@ def test_the_sizing_table_names_the_aims_that_many_nodes_miss() -> None:
     assert "misses its aims for nodes without traffic (5,000," in page.section("sizing", results)
 
 
-@pytest.mark.parametrize(("shuffled_ns", "verdict"), [(220, "1.10 random reads, which reaches"), (280, "which misses")])
+@pytest.mark.parametrize(
+    ("shuffled_ns", "verdict"), [(220, "1.10 random reads of 64 MiB, which reaches"), (280, "which misses")]
+)
 def test_shuffled_flows_are_compared_with_one_random_read(shuffled_ns: int, verdict: str) -> None:
     results = page.load()
     figure = {"mode": "l4", "ip": 4, "protocol": "tcp", "flows": SHUFFLED_FLOWS}
     results["packet"]["results"] += [
         figure | {"case": SHUFFLED, "ns": shuffled_ns},
-        figure | {"case": RANDOM_READ, "ns": 200},
+        figure | {"case": REFERENCE_READ, "ns": 200},
+        figure | {"case": RANDOM_READ, "ns": 160},
+        figure | {"case": CACHED, "flows": 1, "ns": 50},
     ]
     assert verdict in page.section("packet", results)
+    assert "add up to 1.05." in page.section("packet", results)
