@@ -152,11 +152,16 @@ def shuffled(rounds: int, packets: int) -> list[Figure]:
     forwarding = replace(cases("l4", family, [SHUFFLED_FLOWS])[0], name=SHUFFLED)
     reading = replace(forwarding, name=RANDOM_READ, target="bench_read", verdicts=frozenset())
     timing, reference_timing = Timing(rig, packets), Timing(reference, packets)
+    turns = (
+        (timing, forwarding),
+        (timing, reading),
+        (reference_timing, replace(reading, name=REFERENCE_READ)),
+        (timing, replace(forwarding, name=CACHED, flows=1)),
+    )
     for _ in range(3 * rounds):  # The ratio of two figures needs more rounds than one figure does.
-        timing.once(forwarding)
-        timing.once(reading)
-        reference_timing.once(replace(reading, name=REFERENCE_READ))
-        timing.once(replace(forwarding, name=CACHED, flows=1))
+        for timer, case in turns:
+            timer.warm_up(case)
+            timer.once(case)
     return timing.figures() + reference_timing.figures()
 
 
@@ -194,6 +199,14 @@ class Timing:
         self._rig = rig
         self._packets = packets
         self.runs: dict[Case, list[tuple[int, int]]] = {}
+
+    def warm_up(self, case: Case) -> None:
+        """Send one untimed packet of each flow.
+
+        A flow's first packet in each second also updates its timestamps, which costs several times as much. Without
+        this, the share of such packets in a timed run would depend on how long the other cases have taken.
+        """
+        self._rig.run(case.program, case.target, case.frame, case.first, case.flows, case.flows)
 
     def once(self, case: Case) -> None:
         """Time a case and its floor once, and check that the packets got the expected verdicts."""
