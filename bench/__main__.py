@@ -28,7 +28,7 @@ PARTS = {
     "proxy_protocol": 40,
     "connection_log": 50,
     "access": 60,
-    "anywhere": 40,
+    "anywhere": 80,
     "kubernetes": 120,
     "addresses": 120,
     "control": 330,
