@@ -337,7 +337,7 @@ static __always_inline bool is_loopback(const union address *address, int versio
 
 /* Parse a packet for the hairpin. Return false if it cannot belong to a flow. */
 static __always_inline bool parse_hairpin(struct __sk_buff *skb, struct packet_meta *meta) {
-    pull_headers(skb);
+    pull_only_headers(skb);
     if (parse_link_layer(meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED || meta->tags)
         return false;
 

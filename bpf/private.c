@@ -5,14 +5,19 @@
  * path for all others.
  */
 
-/* This many bytes of a packet are always made readable, because some drivers leave headers outside the linear part. */
+/* This many bytes of a packet are made readable, because some drivers leave headers outside the linear part. */
 #define HEADERS 256
 
-/* Make the packet's headers directly readable. */
-static __always_inline void pull_headers(struct __sk_buff *skb) {
+/* Return true if some of a packet's first HEADERS bytes are outside its linear part. */
+static __always_inline bool is_partly_unreadable(struct __sk_buff *skb) {
     __u32 readable = FRAME_END(skb) - FRAME(skb);
 
-    if (unlikely(readable < HEADERS && readable < skb->len))
+    return readable < HEADERS && readable < skb->len;
+}
+
+/* Make the packet's headers and the beginning of its payload directly readable. */
+static __always_inline void pull_headers(struct __sk_buff *skb) {
+    if (unlikely(is_partly_unreadable(skb)))
         bpf_skb_pull_data(skb, skb->len < HEADERS ? skb->len : HEADERS);
 }
 
@@ -98,6 +103,40 @@ long private_neighbour(struct call call) {
 }
 #endif
 
+/* Return true if a frame has TCP right after a plain IP header, and its TCP header is readable with all options. */
+static __always_inline bool has_readable_tcp_header(const void *frame, const void *end) {
+    const struct iphdr *ip4 = frame + ETH_HLEN;
+    const struct ipv6hdr *ip6 = frame + ETH_HLEN;
+    const struct tcphdr *tcp;
+
+    if ((void *)(ip6 + 1) > end) /* An IPv4 header and a TCP header are together as long as this. */
+        return false;
+    if (frame_protocol(frame) == bpf_htons(ETH_P_IP) && *(const __u8 *)ip4 == PLAIN_IP4 && ip4->protocol == IPPROTO_TCP)
+        tcp = (void *)(ip4 + 1);
+    else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_TCP)
+        tcp = (void *)(ip6 + 1);
+    else
+        return false;
+    return (void *)(tcp + 1) <= end && (void *)tcp + 4 * tcp->doff <= end;
+}
+
+/* Call pull_headers(), except for a large TCP segment whose headers are readable already. */
+long pull_missing_headers(struct __sk_buff *skb) {
+    if (skb->len <= HEADERS || !has_readable_tcp_header(FRAME(skb), FRAME_END(skb)))
+        pull_headers(skb);
+    return 0;
+}
+
+/*
+ * Make the packet's headers directly readable, but leave a large TCP segment's payload where it is. To pull any of it,
+ * the kernel would have to reallocate the linear part, and a receiving socket on this machine could then no longer join
+ * the segment with its neighbours.
+ */
+static __always_inline void pull_only_headers(struct __sk_buff *skb) {
+    if (unlikely(is_partly_unreadable(skb)))
+        CALL_CTX(pull_missing_headers, skb);
+}
+
 /* Count the verdict, and return its TC action. A packet that is passed also goes to any filters after this one. */
 static __always_inline int finish_tc(enum verdict verdict) {
     count(verdict);
@@ -151,7 +190,7 @@ static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct 
  * frame, and frames with a second tag take the full path.
  */
 long private_fast(struct __sk_buff *skb) {
-    pull_headers(skb);
+    pull_only_headers(skb);
 
     void *frame = FRAME(skb);
     struct packet packet = {.data = frame, .end = FRAME_END(skb), .eth = frame, .ip = frame + ETH_HLEN};

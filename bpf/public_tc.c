@@ -58,7 +58,7 @@ static __always_inline int finish_unrelated(struct __sk_buff *skb, enum verdict 
 
 /* Handle a frame that arrives on the public interface. `pair` describes the detour. */
 static __always_inline int at_public_interface(struct __sk_buff *skb, const struct detour *pair) {
-    pull_headers(skb);
+    pull_only_headers(skb);
 
     const void *frame = FRAME(skb);
     struct packet_meta meta = {};

@@ -98,7 +98,7 @@ long send_reset(struct call call) {
 
 /* This is the TC program that resets orphaned connections. It looks only at ACK segments without SYN or RST. */
 int gale_reset(struct __sk_buff *skb) {
-    pull_headers(skb);
+    pull_only_headers(skb);
 
     const void *frame = FRAME(skb);
     struct packet_meta meta = {};

@@ -273,6 +273,8 @@ static __always_inline enum verdict nat_in_tc(struct __sk_buff *skb, struct pack
 
     bool has_cookies = uses_proxy_protocol(listener) && !(word & COOKIES_EXPIRED);
 
+    if (has_cookies)
+        pull_headers(skb); /* guard_in_tc() reads the beginning of the payload. */
     if (has_cookies && skb->gso_size && CALL_ON(may_hide_header, skb, meta))
         return UNDECIDED;
     if ((has_cookies || (SPLICING && word & SPLICED)) && !CALL_ON(guard_in_tc, skb, meta))

@@ -147,6 +147,23 @@ def test_uploads_stay_whole(site: Site, place: str, service: str, address: str) 
         assert server.recv(1) == b""
 
 
+@pytest.mark.parametrize("address", ADDRESSES)
+def test_a_local_server_can_join_segments_that_arrive_one_by_one(site: Site, address: str) -> None:
+    """A socket joins the segments in its queue only if gale has pulled none of their payload into the linear part."""
+    net, data = site.net, DATA[:14_000]
+    site.give_slots("plain", THIS_MACHINE)
+    with ExitStack() as stack:
+        net.offload(net.client, "tso", "off")
+        stack.callback(net.offload, net.client, "tso", "on")
+        client, server = stack.enter_context(connection(net.client, net.balancer, address, ORDINARY["plain"].port))
+        assert send_both_directions(client, server, b"first") == (b"first", b"first")
+        before = statistic(net.balancer, "TcpExtTCPRcvCoalesce")
+        client.sendall(data)
+        eventually(lambda: len(server.recv(len(data), socket.MSG_PEEK)) == len(data))
+        assert statistic(net.balancer, "TcpExtTCPRcvCoalesce") - before >= 3
+        assert receive(server, len(data)) == data
+
+
 @pytest.mark.parametrize(("service", "address"), list(product(("named", "text", "cookies"), ADDRESSES)))
 def test_spliced_uploads_stay_whole(site: Site, service: str, address: str) -> None:
     with site.connection(service, address, padding=4000) as (client, server):
