@@ -1,4 +1,4 @@
-"""Upgrades machines from a release one at a time, and downgrades one again, under load in every mode."""
+"""Upgrades machines from each release one at a time, and downgrades one again, under load."""
 
 import os
 import shutil
@@ -20,7 +20,7 @@ from gale.lab.clients.traffic import __file__ as client_file
 from gale.lab.cluster import Lab
 from tests import released
 
-pytestmark = pytest.mark.thorough("compiles the first release")
+pytestmark = pytest.mark.thorough("compiles the releases")
 
 OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
 FLOATING = lenient_lab(nodes=2, modes=("l4", "l2"), floating=True)
@@ -112,9 +112,17 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
         assert "found no room" not in lab.log(lb.name)
 
 
-@pytest.mark.parametrize(("release", "released_lab"), [("0.3.0", FLOATING)], indirect=True, ids=["0.3.0"])
-def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab) -> None:
-    """The address moves between versions. Then a service is added, which the release could not do."""
+@pytest.mark.parametrize(
+    ("release", "released_lab", "version", "hook"),
+    [("0.3.0", FLOATING, "0.3.0", "auto"), ("0.4.0", FLOATING, "0.4.0", "xdp")],
+    indirect=["release", "released_lab"],
+    ids=["0.3.0", "0.4.0"],
+)
+def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab, version: str, hook: str) -> None:
+    """The address moves between versions, and then a service is added.
+
+    The releases forward in XDP. With `auto`, gale changes to TC on the lab's veths, but most real cards stay in XDP.
+    """
     lab = released_lab
     target = endpoint_of(lab, "l4", 4)
 
@@ -122,13 +130,15 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab)
         return endpoint if lab.run("client", ["curl", "--max-time", "1", f"http://{endpoint}/"]).returncode else None
 
     with lab.watch(interval_s=0.05) as watch:
-        until_versions(lab, watch, *["0.3.0"] * 3)
+        until_versions(lab, watch, *[version] * 3)
         until(lambda: unanswered(target), STARTS_WITHIN_S)
         with flows(lab, target, FLOWS) as translated, flows(lab, endpoint_of(lab, "l2", 4), FLOWS) as bridged:
             for name in followers_first(lab, watch):
                 lab.stop(name)
+                lab.configure(name, hook=hook)
                 start(lab, name)
                 until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
+                assert ("xdp" in lab.run(name, ["ip", "link", "show", "public"]).stdout.split()) == (hook == "xdp")
             until_versions(lab, watch, *[gale.__version__] * 3)
             add = python("gale.cli.ctl", "service", "set", "new", "--port", "7000", "--target-port", "80")
             until(lambda: result.stderr if (result := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
