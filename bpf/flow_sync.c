@@ -6,7 +6,8 @@
  * These programs are not attached to an interface. gale-lb runs them many times in a row on a frame of its own, and
  * each run continues where the last one stopped:
  *
- * - gale_export scans `flows`, and writes the flows of addresses that are held here into the frame.
+ * - gale_export scans `flows`, and writes the flows of addresses that are held here into the frame, together with those
+ *   that were opened here while an address was moving away.
  * - gale_import inserts flows from the frame into both tables.
  * - gale_expire ends the flows of selected addresses that their holder has not sent recently. Those flows ended while
  *   this load balancer was disconnected.
@@ -20,9 +21,10 @@
  */
 #define EXPORTED_ESTABLISHED ANSWERED
 #define EXPORTED_ENDED NODE_FIRST
-/* An open flow has this flag if it was exported only after its SNAT address had moved on. */
+/* An open flow has this flag if it was exported only after its address had moved on. */
 #define EXPORTED_LATE EXPORTED_ENDED
-#define ENTRIES_PER_RUN 128 /* One run scans this many entries. */
+#define LATE_EXPORT_PERIOD (2 * LEASE_GRACE) /* LATE_EXPORT_MS in gale/core/floating/flow_sharing.py mirrors this. */
+#define ENTRIES_PER_RUN 128                  /* One run scans this many entries. */
 
 #define KILLED_BY_HOLDER 2 /* gale-lb sets this in shared_flow.ended for a flow that only the holder could end. */
 
@@ -81,13 +83,22 @@ static __always_inline bool is_held(const struct listener *listener, __u32 sourc
 }
 
 /*
- * Return true for an open flow of a routed address that no holder has exported. It is exported even if its SNAT address
- * has moved on, as it does when gale-lb stalls, because the routed build cannot derive flows. Peers often reconnect
- * after such a stall, so the flow is also part of each pass over all flows, until the new holder has sent it back.
+ * Return true for an open flow that no holder has exported, although its address has moved on. A former holder keeps
+ * opening flows until the next one announces itself, and the next one cannot derive a flow whose client only waits.
+ *
+ * The routed build cannot derive flows at all, so it exports such a flow even after gale-lb has stalled for a long
+ * time. Peers often reconnect after a stall, so the flow is also part of each pass over all flows, until the new holder
+ * has sent it back.
  */
 static __always_inline bool may_be_known_only_here(const struct listener *listener, __u32 source_number, __u64 word) {
-    return WITH_ROUTED && !(word & (EXPORTED_ESTABLISHED | ENDED)) &&
-           floating_of(listener, source_number) != NOT_FLOATING;
+    __u32 number = floating_of(listener, source_number);
+
+    if (word & (EXPORTED_ESTABLISHED | ENDED) || number == NOT_FLOATING)
+        return false;
+
+    const struct lease *lease = leases.lookup(&number);
+
+    return WITH_ROUTED || (lease && lease->until && bpf_ktime_get_ns() - lease->until < LATE_EXPORT_PERIOD);
 }
 
 /*
@@ -310,6 +321,18 @@ static __always_inline bool has_same_splice(__u64 word, const struct splice *loc
 }
 
 /*
+ * Return true if the holder has just seen an imported flow end. The copy then comes from the former holder, which has
+ * missed that end, and it must not open the flow again.
+ */
+static __always_inline bool has_just_ended_here(const struct return_path *path, const struct return_path *remote,
+                                                __u64 word, __u32 now) {
+    return (word & (USED | ENDED)) == (USED | ENDED) && word_age(word, now) < LATE_EXPORT_PERIOD / TICK_NS &&
+           is_for_client(path, &remote->client, remote->client_port, remote->listener) &&
+           is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol) &&
+           is_held(listener_at(remote->listener), FLOW_SOURCE(remote));
+}
+
+/*
  * Insert a flow that another load balancer has opened. Return false if there is no space for it, or if it is spliced
  * and these programs cannot splice.
  */
@@ -329,6 +352,8 @@ static __always_inline bool insert_imported(const struct return_path *remote, co
         forget_sequences(remote);
         return true;
     }
+    if (has_just_ended_here(path, remote, word, now))
+        return true;
 
     /* The address's holder decides which flow owns a port. A routed flow may also come from a former holder. */
     bool same_port = is_return_path(path, remote->node, remote->node_port, remote->source_port, remote->protocol) &&

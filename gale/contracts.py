@@ -380,6 +380,9 @@ class Answering(Protocol):
     def expect_flow_updates(self) -> None:
         """For a while, do not reset clients with unknown flows, because another load balancer may be sending them."""
 
+    def awaits_new_holder(self) -> bool:
+        """Return whether the packet path still opens flows at an address whose lease has ended."""
+
     def find_holders(self) -> Collection[int]:
         """Probe whether other load balancers answer for the floating addresses.
 

@@ -190,6 +190,7 @@ class MemoryDataplane:
         self.attachment_error = ""
         self.served: dict[int, int] = {}
         self.others: set[int] = set()
+        self.opens_without_lease = False
         self.announced = False
         self.awaits_flows = 0
         self.awaited: set[str] = set()
@@ -252,6 +253,9 @@ class MemoryDataplane:
 
     def conflicts(self) -> dict[str, str]:
         return {}
+
+    def awaits_new_holder(self) -> bool:
+        return self.opens_without_lease
 
     def find_holders(self) -> set[int]:
         return self.others

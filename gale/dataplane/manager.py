@@ -154,6 +154,9 @@ class DataplaneManager:
     def view(self) -> View:
         return self._current.written.view
 
+    def awaits_new_holder(self) -> bool:
+        return self._current.floating.awaits_new_holder() if self._current.floating else False
+
     def find_holders(self) -> frozenset[int]:
         """Return the numbers of the floating addresses that another machine has been found to answer for."""
         held = self._current.find_holders()

@@ -9,6 +9,7 @@ import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
+from gale.core.floating.flow_sharing import LATE_EXPORT_MS
 from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.programs.program import FLOW_WAYS
 from gale.dataplane.settings import ListenerOption
@@ -142,6 +143,42 @@ def test_only_the_holder_sends_flows(pair: tuple[SyncingBalancer, SyncingBalance
     establish(first, TCP4)
     first.table("leases").clear()
     assert first.exported() == first.exported(everything=True) == []
+
+
+def end_lease(balancer: SyncingBalancer, ago_s: float) -> None:
+    balancer.program.maps["leases"].update(1, struct.pack("=2Q", time.monotonic_ns() - int(ago_s * 1e9), 0))
+
+
+def test_a_former_holder_sends_the_flows_that_it_opened_during_the_move(
+    pair: tuple[SyncingBalancer, SyncingBalancer],
+) -> None:
+    """The client has sent its request and only waits, so the new holder could not derive the flow."""
+    first, second = pair
+    second.hold()
+    establish(second, TCP4, SPORT + 1)
+    assert adopt(first, second.exported()) == [0]
+    establish(first, TCP4)
+    end_lease(first, LATE_EXPORT_MS / 1_000)
+    assert first.exported() == [], "it is too late"
+    end_lease(first, 0)
+    late = first.exported()
+    assert [part.count for part in late] == [1], "copies of the new holder's flows are not sent back"
+    assert first.exported() == [], "once is enough"
+    assert adopt(second, late) == [0]
+    assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
+
+
+def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(
+    pair: tuple[SyncingBalancer, SyncingBalancer],
+) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    late = first.exported()
+    second.hold()
+    adopt(second, late)
+    second.public(TCP4.from_client("R", seq=2))
+    assert adopt(second, late) == [0]
+    assert "ended" in second.returns.entries()[0].flags
 
 
 def test_flows_of_addresses_that_do_not_float_are_not_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:

@@ -9,6 +9,8 @@ INITIAL_SYNC_TIMEOUT_MS = 10_000
 """After its start, a load balancer waits at most this long for its peers' flows before it may hold addresses."""
 SILENT_MS = 1_000
 """A peer that has sent nothing for this long counts as silent."""
+LATE_EXPORT_MS = 4_000
+"""A former holder looks for new flows for this long, because its kernel opens them until another one takes over."""
 POLL_INTERVAL_S = 0.05
 """This is the shortest pause between two polls for new flows."""
 POLL_CPU_SHARE = 0.03

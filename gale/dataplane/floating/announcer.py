@@ -116,6 +116,12 @@ class AddressAnnouncer:
             self._write_routing()
             self._turn()
 
+    def awaits_new_holder(self) -> bool:
+        """Return whether the packet path still opens flows at an address whose lease has ended."""
+        now_ns = time.monotonic_ns()
+        ended = (number for number, until_ns in enumerate(self._until_ns) if until_ns <= now_ns)
+        return any(self._has_only_lapsed(number, now_ns) for number in ended)
+
     def _has_only_lapsed(self, number: int, now_ns: int) -> bool:
         """Return whether the packet path has served an address throughout, because its lease was only renewed late."""
         until_ns = self._until_ns[number]

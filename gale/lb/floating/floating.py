@@ -6,7 +6,7 @@ proposals.
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 
@@ -221,15 +221,17 @@ class FloatingAddresses(Feature):
         """
         self.stopping = True
         self._controller.wake()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HAND_OVER_S):
-                while self.to_hand_over:
-                    await self._controller.stepped()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(TAKE_S):
-                while self._to_take_again:
-                    await self._controller.stepped()
+        await self._step_while(lambda: self.to_hand_over, HAND_OVER_S)
+        await self._step_while(lambda: self._to_take_again, TAKE_S)
+        # The kernel opens flows until the new holder has announced itself, and the new holder needs those too.
+        await self._step_while(self._dataplane.awaits_new_holder, HAND_OVER_S)
         await self.exchange.flush()
+
+    async def _step_while(self, is_pending: Callable[[], bool], most_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(most_s):
+                while is_pending():
+                    await self._controller.stepped()
 
     def close(self) -> None:
         """After a planned stop, leave to the kernel the addresses that no other load balancer can be given."""

@@ -11,7 +11,7 @@ import structlog
 
 from gale.contracts import Clock, FlowSharing, FlowSource
 from gale.core.conditions import Condition, Severity
-from gale.core.floating.flow_sharing import flow_sync_peers, why_flows_incomplete
+from gale.core.floating.flow_sharing import LATE_EXPORT_MS, flow_sync_peers, why_flows_incomplete
 from gale.core.state import ClusterState
 from gale.lb.floating.flow_receiver import Assignments, FlowReceiver
 from gale.lb.floating.flow_sender import FlowSender
@@ -51,6 +51,7 @@ class FlowExchange:
         self.conditions = self._sender.conditions
         self._receivers: dict[str, FlowReceiver] = {}
         self._begin_ms: int | None = None
+        self._polls_until_ms = 0
         self._received = self._not_adopted = 0
         # Flows of these listeners arrived before the local maps had the listeners.
         self._early = set[tuple[str, int, str]]()
@@ -62,8 +63,9 @@ class FlowExchange:
 
         `held` has the floating addresses that are served here. `serves` says whether clients of one may arrive here.
         """
+        now_ms = self._clock.monotonic_ms()
         if self._begin_ms is None:
-            self._begin_ms = self._clock.monotonic_ms()
+            self._begin_ms = now_ms
         if held - self._held:
             self._sender.restart_sync()  # The previous holder may have died before it had sent its flows to everybody.
         self._held = frozenset(held)
@@ -73,7 +75,9 @@ class FlowExchange:
             for address, index in self._held_by(self._me)
             if address in held or (address, index) in self._had_leases
         }
-        self._sender.serves = serves
+        if serves:
+            self._polls_until_ms = now_ms + LATE_EXPORT_MS
+        self._sender.serves = now_ms < self._polls_until_ms
         wanted = flow_sync_peers(state, self._me) if self._sharing() and self._source else {}
         # Reconnect when the maps get a listener whose flows came too early. A new connection starts with all flows.
         sharing = self._sharing()

@@ -1,6 +1,7 @@
 """Tests, step by step, how a load balancer serves and hands over its floating addresses."""
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
+from gale.lb.floating import floating
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.reconciler import INTERFACE_FAULT
 from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
@@ -129,6 +131,37 @@ async def test_the_last_flows_are_sent_before_an_address_is_released() -> None:
     assert answers(box) == set()
     more.cancel()
     box.floating.exchange.close()
+
+
+async def test_flows_that_the_kernel_opens_after_the_release_are_sent_too() -> None:
+    box = await Box().begin()
+    box.dataplane.sharing = sharing = MemorySharing()
+    box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
+    await box.turn()
+    await box.consensus.propose(MoveAddress(0, TWO.name, OTHER))
+    for _ in range(3):
+        await box.turn()
+    assert answers(box) == set()
+    async with asyncio.timeout(WAIT_S), aclosing(box.floating.exchange.stream(OTHER)) as messages:
+        while not (await anext(messages)).complete:
+            pass
+        sharing.open(7)
+        while not (message := await anext(messages)).flows.entries:
+            pass
+    assert message.flows.entries[0] == 7
+    box.floating.exchange.close()
+
+
+async def test_a_stop_waits_until_the_kernel_opens_no_more_flows(monkeypatch: pytest.MonkeyPatch) -> None:
+    box = Box()
+    box.dataplane.opens_without_lease = True
+    monkeypatch.setattr(floating, "HAND_OVER_S", WAIT_S)
+    monkeypatch.setattr(box.controller, "stepped", lambda: asyncio.sleep(0))
+    leaving = asyncio.create_task(box.floating.leave())
+    await asyncio.wait([leaving], timeout=0.02)
+    assert not leaving.done()
+    box.dataplane.opens_without_lease = False
+    await asyncio.wait_for(leaving, WAIT_S / 2)
 
 
 async def test_the_reason_for_being_ineligible_is_declared_to_the_leader() -> None:
