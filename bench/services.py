@@ -5,8 +5,6 @@ thousand services cost.
 """
 
 import json
-import os
-import signal
 import socket
 import statistics
 import subprocess
@@ -174,7 +172,8 @@ def many_services(lab: Lab, by_name: Mapping[str, ManagementServiceStub]) -> Fig
     with tables(lab) as kernels:
         dead = nodes[0]
         endpoints = [(kernel, kernel.number(dead.private, 4 * MEMBERS)) for kernel in kernels]
-        os.kill(lab.running(dead.name)["server"].pid, signal.SIGKILL)
+        # A server that only refuses connections would stay in the kernel, because its open connections may continue.
+        subprocess.run(["ip", "-n", dead.namespace, "link", "set", "private", "down"], check=True)
         out_s = wait(
             lambda: (
                 "it is in a kernel" if any(kernel.address(at) == dead.private for kernel, at in endpoints) else None
