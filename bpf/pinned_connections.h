@@ -18,7 +18,8 @@
  * 4. While such a SYN is pending, a RST without the ACK flag goes to the SYN's node too, and changes no entry. If that
  *    node still has a socket of an older connection from the same port, it answers the SYN with an ACK for that
  *    connection. The client replies with this RST, which has the old connection's sequence number, and the node accepts
- *    the SYN only after it has got the RST (RFC 9293, section 3.5.1).
+ *    the SYN only after it has got the RST (RFC 9293, section 3.5.1). The price is that a spoofed SYN can divert the
+ *    real client's RST, and the real node then keeps its socket until it next sends something.
  *
  * If the slot moves again during the learning period, the previous owner and the start time stay as they are, so a
  * connection without an entry still belongs to the first owner. However often slots move, a connection keeps its node

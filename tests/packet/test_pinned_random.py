@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -26,6 +26,7 @@ class Flow:
     client: Client
     pinned_to: Node
     last_packet_s: float
+    forged_to: list[Node | None] = field(default_factory=list)  # Forged SYNs from its port went to these nodes.
 
 
 class RandomHistory:
@@ -88,11 +89,16 @@ class RandomHistory:
         known = self.flows[port].client.number if port in self.flows else 0
         forged = Client(self.method, self.version, port)
         assert self.moving.node_for(forged.syn(known + (1 << 31))) is self.owner(port)
+        if port in self.flows:
+            self.flows[port].forged_to.append(self.owner(port))
 
     def end(self) -> None:
         if self.flows:
             flow = self.flows.pop(random.choice(list(self.flows)))
-            assert self.moving.node_for(flow.client.packet(random.choice(("FA", "R")))) is flow.pinned_to
+            flags, allowed = random.choice(("FA", "RA", "R")), [flow.pinned_to]
+            if flags == "R" and flow.forged_to:  # It follows a pending SYN, or the slot if that SYN's node is gone.
+                allowed += [*flow.forged_to, self.owner(flow.client.port)]
+            assert self.moving.node_for(flow.client.packet(flags)) in allowed
 
     def wait(self) -> None:
         seconds = random.choice((1, 20, QUIET_AT_MOST_S))
