@@ -4,6 +4,6 @@ repos:
     hooks:
       - {id: ruff, name: ruff, entry: .venv/bin/ruff check, language: system, types: [python]}
       - {id: ruff-format, name: ruff format, entry: .venv/bin/ruff format --check, language: system, types: [python]}
-      - {id: clang-format, name: clang-format, entry: .venv/bin/clang-format --dry-run --Werror, language: system, files: '^bpf/[^/]*\.[ch]$'}
+      - {id: clang-format, name: clang-format, entry: .venv/bin/clang-format --dry-run --Werror, language: system, files: '^bpf/([^/]*/)?[^/]*\.[ch]$'}
       - {id: codespell, name: codespell, entry: .venv/bin/codespell, language: system, types: [text]}
       - {id: proto, name: generated code is fresh, entry: scripts/proto --check, language: system, pass_filenames: false, files: '^(proto|gale/rpc/v1)/'}

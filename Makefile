@@ -1,5 +1,5 @@
 # These are shortcuts for scripts and tools; `make help` lists them. None is needed to install, run or test gale.
-.PHONY: help install demo test test-all check unit rpc raft sim packet e2e faults kernel-e2e e2e-monitoring deb e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs proto lock
+.PHONY: help install demo test test-all check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference proto lock
 
 help: ## List the targets.
 	@sed -n 's/^\([a-z0-9 -]*\):.*## \(.*\)/\1: \2/p' Makefile
@@ -23,6 +23,9 @@ faults: ## Inject faults into real processes under traffic, and compare each fig
 	rm -rf build/faults
 	.venv/bin/python -m pytest e2e/dataplane e2e/faults --faults long; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
 
+chaos: ## Open connections continuously during random faults, in every setup: make chaos SEED=1 RUNS=3
+	.venv/bin/python -m e2e.chaos --seed $(or $(SEED),1) --runs $(or $(RUNS),3) --setup all
+
 kernel-e2e: ## Run the packet tests and every mode on Debian's stock kernel, in qemu.
 	scripts/kernel-e2e
 
@@ -32,9 +35,9 @@ e2e-monitoring: ## Test the alerts, dashboard and status page on a lab, with Pro
 deb: ## Build a Debian package in build/deb.
 	scripts/deb
 
-e2e-package: ## Test the packages for Debian 12 and 13, their units, pipx and GETTING-STARTED.md in containers.
+e2e-package: ## Test the packages for Debian 12 and 13, their units, an upgrade, pipx and GETTING-STARTED.md in containers.
 	.venv/bin/python -m pytest e2e/containers/test_package.py e2e/containers/test_getting_started.py \
-		e2e/containers/test_pipx.py --containers
+		e2e/containers/test_pipx.py e2e/containers/test_units.py e2e/containers/test_upgrade.py --containers
 
 e2e-containers: ## Run the playbooks, also with WireGuard, and then e2e/hosts on six containers.
 	.venv/bin/python -m pytest e2e/containers/test_fleet.py e2e/containers/test_wireguard_fleet.py --containers
@@ -48,8 +51,8 @@ bench-packet: ## Measure nanoseconds per packet for every mode, IP version, prot
 fuzz: ## Check random frames against the model of the packet path: make fuzz SEED=1 INPUTS=10000000
 	.venv/bin/python -m tests.packet.fuzz --seed $(or $(SEED),1) --inputs $(or $(INPUTS),10000000)
 
-bench-peers: ## Compare gale with HAProxy, nginx, nftables and plain routing.
-	.venv/bin/python -m bench traffic connections frames change
+bench-peers: ## Compare gale with HAProxy, keepalived, nftables and plain routing.
+	.venv/bin/python -m bench failover cpu idle traffic change
 
 bench-control: ## Measure the cluster's decisions, and the checks of ten thousand nodes.
 	.venv/bin/python -m bench control scale
@@ -59,6 +62,9 @@ bench: ## Measure every figure of docs/PERFORMANCE.md. With QUICK=1, it is only 
 
 docs: ## Build the documentation as a site, build/site/index.html.
 	scripts/docs
+
+reference: ## Generate the lists in docs/reference/ from the code.
+	.venv/bin/python -m docgen
 
 proto: ## Generate gale/rpc/v1/ from proto/.
 	scripts/proto

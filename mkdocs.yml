@@ -51,11 +51,38 @@ nav:
       - Kubernetes: docs/KUBERNETES.md
   - Run:
       - Operating: docs/OPERATING.md
+      - Recovery: docs/RECOVERY.md
       - Monitoring: docs/MONITORING.md
       - Upgrading: docs/UPGRADING.md
       - Troubleshooting: docs/TROUBLESHOOTING.md
+  - Reference:
+      - Overview: docs/reference/README.md
+      - Configuration keys: docs/reference/keys.md
+      - Commands: docs/reference/commands.md
+      - Problems: docs/reference/problems.md
+      - Verdicts: docs/reference/verdicts.md
+      - Events: docs/reference/events.md
+      - Metrics: docs/reference/metrics.md
+      - Alerts: docs/reference/alerts.md
+      - Failover: docs/reference/failover.md
+      - The list of load balancers: docs/reference/clusters.md
+      - Rare repairs: docs/reference/repairs.md
+      - Routes, drivers and tunnels: docs/reference/networks.md
+      - Files, units and backups: docs/reference/files.md
+      - Readiness, the page and the connection log: docs/reference/monitoring.md
+      - Rarer symptoms: docs/reference/symptoms.md
+      - Limits: docs/reference/limits.md
+      - The import: docs/reference/import.md
+      - Services in detail: docs/reference/services.md
+      - Nodes in detail: docs/reference/nodes.md
+      - Flows in detail: docs/reference/flows.md
+      - Security in detail: docs/reference/security.md
+      - Installation in detail: docs/reference/installation.md
+      - Kubernetes in detail: docs/reference/kubernetes.md
+      - Glossary: docs/reference/glossary.md
+      - gRPC API: docs/reference/api.md
+      - Backup file format: docs/reference/backup-format.md
   - Look up:
-      - Reference: docs/REFERENCE.md
       - Performance and sizing: docs/PERFORMANCE.md
       - Changelog: CHANGELOG.md
       - Security policy: SECURITY.md

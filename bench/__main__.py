@@ -13,17 +13,19 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.about import RESULTS, ROOT, UNSUPPORTED_EXIT_CODE, about, is_quiet
+from e2e.tools.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
-    "traffic": 600,
-    "connections": 130,
+    "failover": 240,
+    "cpu": 200,
+    "idle": 130,
+    "traffic": 280,
     "handshake": 170,
     "packet": 200,
-    "load_table": 150,
+    "quiet_flows": 70,
     "capacity": 20,
-    "failover": 80,
-    "change": 200,
+    "chaos": 1500,
+    "change": 120,
     "failures": 100,
     "proxy_protocol": 40,
     "connection_log": 50,
@@ -34,12 +36,11 @@ PARTS = {
     "control": 330,
     "services": 200,
     "scale": 300,
-    "idle": 220,
     "agentless": 50,
     "joining": 400,
     "wireguard": 50,
+    "replication": 180,
     "sharing": 20,
-    "frames": 40,
     "spread": 60,
     "first_start": 200,
 }
@@ -51,7 +52,7 @@ build labs, generate load, or turn the stored results into tables (page.py).
 INCLUDED = {"change": ["failures"]}  # Asking for the key also runs these parts.
 UNTIMED = {"spread"}  # These parts measure no time, so a busy machine does not affect them.
 TRIALS = ROOT / "build/bench"
-STORED, UNSUPPORTED = "stored", "not possible on this machine"
+STORED = "stored"
 GRACE_S = 30
 
 
@@ -79,7 +80,7 @@ def main() -> int:
     unwritten = False
     if not arguments.quick:
         unwritten = subprocess.run([sys.executable, "-m", "bench.page"], check=False).returncode != 0
-    if again := [part for part, outcome in outcomes.items() if outcome not in (STORED, UNSUPPORTED)]:
+    if again := [part for part, outcome in outcomes.items() if outcome != STORED]:
         print(f"=== to measure again: python -m bench {' '.join(again)}")
     return bool(again or unwritten)
 
@@ -99,7 +100,7 @@ def measure(part: str, quick: bool) -> str:
         file = Path(folder, "result.json")
         code = run([sys.executable, *command, "--json", str(file)], 4 * PARTS[part] + GRACE_S if timed else None)
         if code:
-            return UNSUPPORTED if code == UNSUPPORTED_EXIT_CODE else f"FAILED with exit code {code}"
+            return f"FAILED with exit code {code}"
         try:
             result = json.loads(file.read_text())
         except (OSError, ValueError):

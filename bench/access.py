@@ -22,15 +22,15 @@ from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.packet_rig import Family, Rig
 from bench.services import WITHIN_S, apis, apply, lagging, service, wait_answered, wait_shared_secret
-from gale.core.access.bans import split_networks
-from gale.core.access.networks import NETWORKS_MAX, AccessList
+from gale.core.bans import split_networks
+from gale.core.services.networks import NETWORKS_MAX, AccessList
 from gale.errors import GaleError, LabError
-from gale.lab import netns, processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+from gale_lab import netns, processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import NODE_HTTP_PORT
 
 ROUNDS = {True: 5, False: 20}  # The key is `quick`.
 PACKETS, CLIENTS = 20_000, 1_000

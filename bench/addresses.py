@@ -21,13 +21,13 @@ from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, wait
 from bench.services import WITHIN_S, Figures, apis, apply, lagging, wait_answered, wait_shared_secret
 from gale.errors import LabError
-from gale.lab import netns
-from gale.lab.cluster import Lab
-from gale.lab.faults import Faults
-from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+from gale_lab import netns
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+from gale_lab.topology import NODE_HTTP_PORT
 
 RANGES = {4: ip_network("10.79.0.0/20"), 6: ip_network("fd79::/112")}
 SERVICES, FIRST_HEALTH_PORT = 250, 20_000
@@ -72,7 +72,7 @@ def prepared(lab: Lab, arp_per_second: int | None) -> Iterator[None]:
     ports = [f"--port={FIRST_HEALTH_PORT + number}" for number in range(1, SERVICES + 1)]
     with ExitStack() as stack:
         for node in lab.topology.node_instances:
-            server = [sys.executable, "-m", "gale.lab.clients.server", "--name", node.name, *ports]
+            server = [sys.executable, "-m", "gale_lab.clients.server", "--name", node.name, *ports]
             stack.callback(stack.enter_context(subprocess.Popen(lab.command(node.name, server))).kill)
         yield
 

@@ -18,16 +18,16 @@ from typing import Any
 
 import click
 
-from bench.about import about
 from bench.check_costs import cores_between, tables
 from bench.control import DISK
 from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.node_simulator import address_of
+from e2e.tools.about import about
 from gale.errors import GaleError
-from gale.lab import processes, view
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT
+from gale_lab import processes, view
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import NODE_HTTP_PORT
 
 NODES = 1_000
 TIMEOUT_S = 5

@@ -20,10 +20,10 @@ from statistics import median
 from bench.forwarder_lab import nginx_head, wait_listening
 from e2e.tools.wrk import parse
 from gale.errors import HostError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import Instance
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import Instance
 
 LB = "lb-0"
 GALE, HAPROXY, DIRECT = "gale", "HAProxy", "direct"

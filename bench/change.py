@@ -11,21 +11,21 @@ import click
 from rich.console import Console
 
 from bench import packages
-from bench.about import about
 from bench.contestants import versions
 from bench.proxies import PORT, Proxies
 from bench.records import Record, Records
-from bench.scenarios import HOLDER_DIES, LOAD_BALANCER, Scenario, Setup, scenarios, wait_recovered
+from bench.scenarios import Scenario, Setup, scenarios, wait_recovered
 from bench.traffic import aims_table, table
+from e2e.tools.about import about
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import Broken
 from gale.errors import GaleError, LabError
-from gale.lab.clients.feed import TrafficFeed
-from gale.lab.clients.request_stats import RequestCounts, sum_of
-from gale.lab.cluster import Lab
-from gale.lab.faults import Faults
-from gale.lab.options import LabOptions
-from gale.lab.topology import endpoint
+from gale_lab.clients.feed import TrafficFeed
+from gale_lab.clients.request_stats import RequestCounts, sum_of
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+from gale_lab.topology import endpoint
 
 ROUNDS, WINDOW_S = 2, 5.0
 RATE, CONCURRENCY, KEPT = 200.0, 64, 60
@@ -64,7 +64,7 @@ def aims() -> list[Aim]:
     Clients may lose only a dead node's own connections, and the requests that are sent before its checks time out.
     """
     all_aims = []
-    for scenario in (*scenarios(), HOLDER_DIES):
+    for scenario in scenarios():
         for mode in MODES:
             contestant = f"gale {mode}"
             if scenario.dead:
@@ -141,28 +141,6 @@ def _wait_for_traffic(kept: Mapping[str, FlowFeed], load: TrafficFeed) -> None:
         time.sleep(0.02)
 
 
-def measure_floating(records: Records, rounds: int, progress: Callable[[str], None]) -> None:
-    """Measure the death of a floating address's holder, which HAProxy has no equivalent for.
-
-    Each round gets a new lab, so that the same load balancer holds the address at the start.
-    """
-    lab = Lab(PREFIX)
-    for number in range(rounds):
-        progress(f"round {number + 1} of {rounds}: {HOLDER_DIES.name}")
-        lab.down()
-        try:
-            lab.up(LabOptions(load_balancers=3, nodes=3, modes=MODES, floating=True, prefer=LOAD_BALANCER))
-            lab.wait_routing(within_s=30)
-            (at,) = lab.topology.endpoints
-            host = at.rpartition(":")[0]
-            endpoints = {f"gale {mode}": f"{host}:{lab.options.service(mode).port}" for mode in MODES}
-            setup = Setup(lab, Faults(lab), Proxies(lab))
-            for contestant, contestant_figures in run_scenario(setup, endpoints, HOLDER_DIES).items():
-                records.add(HOLDER_DIES.name, contestant, contestant_figures)
-        finally:
-            lab.down()
-
-
 def measure(records: Records, rounds: int, wanted: str, progress: Callable[[str], None]) -> None:
     """Measure the scenarios whose names start with `wanted`, with gale and HAProxy side by side."""
     lab = Lab(PREFIX)
@@ -199,8 +177,6 @@ def main(quick: bool, rounds: int, only: str, file: Path | None) -> None:
     try:
         packages.install()
         measure(records, 1 if quick else rounds, only, console.print)
-        if HOLDER_DIES.name.startswith(only):
-            measure_floating(records, 1 if quick else rounds, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     results = records.all()

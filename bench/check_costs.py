@@ -17,10 +17,10 @@ from bench.large_lab import NODE_PORT, SimulatedNodes, Usage, large_lab, let_nod
 from bench.node_simulator import address_of, name_of
 from gale.core.shared_config import HealthPolicy
 from gale.errors import LabError
-from gale.lab import processes, view
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import Instance
+from gale_lab import processes, view
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import Instance
 
 REMOVALS = {True: 2, False: 10}  # The key is `quick`.
 QUIET_NODES = {True: 50, False: 1_000}

@@ -11,7 +11,9 @@ import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from ipaddress import ip_network
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -35,6 +37,7 @@ from bench.packet_rig import (
 from gale.config.lb import ConnectionLogKeys
 from gale.core.connection_log import Query, decoded_batch, stored_batches
 from gale.core.state import ClusterState
+from gale.dataplane.directory_map import stored_options
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords
@@ -48,7 +51,7 @@ BURST_S = 0.5
 """Connections are sent in bursts this far apart, because each test run of an XDP program first waits for the kernel."""
 FIN = 0x01
 TCP, UDP = Family(4, "tcp"), Family(4, "udp")
-PACKETS = 20_000
+PACKETS, MANY_FLOWS = 20_000, 1 << 14
 DIRECTIONS = {"established": "to the node", "back to the client": "to the client"}
 FLOOD_FLOWS, FLOOD_PACKETS = 1 << 14, 100_000
 
@@ -70,24 +73,31 @@ def recorder(rig: Rig) -> Iterator[tuple[ConnectionLog, Path]]:
 
 def set_logged(rig: Rig, logged: bool) -> None:
     listeners = rig.map["directory"].Leaf.from_buffer(rig.map["directory"].mmap()).listeners
-    for number in rig.maps.directory.entries:
-        listeners[number].options = ListenerOption.LOGGED if logged else 0
+    options = ListenerOption.LOGGED if logged else ListenerOption(0)
+    for number, entry in rig.maps.directory.entries.items():
+        listeners[number].options = stored_options(replace(entry, options=options))
 
 
-def packet_costs(rig: Rig, rounds: int) -> Figures:
-    """Time the packets of one established flow, while its listener's option is switched on and off."""
-    packet.fill(rig, TCP, 1)
+def packet_costs(rig: Rig, flows: int, rounds: int) -> Figures:
+    """Time the packets of established flows, while their listener's option is switched on and off."""
+    set_logged(rig, True)
+    packet.fill(rig, TCP, flows)
     figures = Figures()
-    for case in (candidate for candidate in packet.cases("l4", TCP, [1]) if candidate.name in DIRECTIONS):
+    for case in (candidate for candidate in packet.cases("l4", TCP, [flows]) if candidate.name in DIRECTIONS):
         timings = {logged: packet.Timing(rig, PACKETS) for logged in (True, False)}
         for _ in range(rounds):
             for logged, timing in timings.items():
                 set_logged(rig, logged)
+                timing.warm_up(case)
                 timing.once(case)
-        for logged, timing in timings.items():
-            name = f"ns for a packet {DIRECTIONS[case.name]}, {'with' if logged else 'without'} the log"
-            figures[name] = median(whole - floor for whole, floor in timing.runs[case])
+        with_log, without = ([whole - floor for whole, floor in timing.runs[case]] for timing in timings.values())
+        name = f"a packet {DIRECTIONS[case.name]}, {flows:,} flow{'s' * (flows > 1)}"
+        figures[f"ns for {name}, with the log"] = median(with_log)
+        figures[f"ns for {name}, without the log"] = median(without)
+        figures[f"logged over plain for {name}"] = round(median(map(truediv, with_log, without)), 2)
     rig.map["logged_flows"].clear()
+    counters = rig.map["byte_counters"].mmap()
+    counters[:] = bytes(len(counters))
     return figures
 
 
@@ -119,7 +129,7 @@ async def settle(log: ConnectionLog, expected: int) -> None:
     """Run the recorder until it has accounted for this many connections, or for a minute."""
     end_s = time.monotonic() + 60
     while log.counts["written"] + log.counts["dropped"] < expected and time.monotonic() < end_s:
-        log.step(ClusterState())
+        log.advance(ClusterState())
         await asyncio.sleep(STEP_S)
 
 
@@ -133,7 +143,7 @@ async def steady_rate(rig: Rig, seconds: int) -> Figures:
             before_s = time.thread_time()
             send_connections(rig, first, per_burst)
             cpu_s += time.thread_time() - before_s  # Forwarding is not the recorder's work.
-            log.step(ClusterState())
+            log.advance(ClusterState())
             await asyncio.sleep(max(0.0, began_s + (first + per_burst) / RATE - time.monotonic()))
         sending_s = time.monotonic() - began_s
         await settle(log, total)
@@ -168,7 +178,7 @@ async def overload(seconds: int) -> Figures:
         began_s = time.monotonic()
         while time.monotonic() < began_s + seconds:
             rig.run(case.program, case.target, case.frame, case.first, 0, FLOOD_PACKETS)
-            log.step(ClusterState())
+            log.advance(ClusterState())
             await asyncio.sleep(STEP_S / 10)
         opened = rig.counters()["opened"]
         rig.forget_flows()
@@ -188,7 +198,8 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     rig = Rig("l4", packet.CAPACITY, log=True)
-    figures = packet_costs(rig, 10 if options.quick else 100)
+    rounds = 10 if options.quick else 100
+    figures = packet_costs(rig, 1, rounds) | packet_costs(rig, MANY_FLOWS, rounds)
     figures |= asyncio.run(steady_rate(rig, 3 if options.quick else 10))
     figures |= asyncio.run(overload(1 if options.quick else 5))
     text = json.dumps({"results": figures}, indent=1)

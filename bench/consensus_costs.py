@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench.replica_cluster import ReplicaCluster, addresses, replica_cluster
 from gale.net.certificates import issue, make_ca, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
 
 Figures = dict[str, float]
 

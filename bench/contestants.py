@@ -6,17 +6,26 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
-from bench.forwarder_lab import FORWARDER, ForwarderLab, nginx_head, wait_listening
+from bench.forwarder_lab import FORWARDER, ForwarderLab, wait_listening
 from gale.errors import HostError
-from gale.lab import processes
-from gale.lab.options import iperf_ports
-from gale.lab.topology import NODE_HTTP_PORT
+from gale_lab import processes
+from gale_lab.options import iperf_ports
+from gale_lab.topology import NODE_HTTP_PORT
 
 WEB_PORT, BULK_PORT = 8080, 5201
 CONNECTIONS_MAX = 4_000
 TABLE = "gale_bench"
+NFTABLES, NO_FLOWTABLE = "nftables with a flowtable", "nftables without a flowtable"
+FLOWTABLE = """\
+    flowtable established {
+        hook ingress priority 0; devices = { public, private };
+    }
+    chain bypass {
+        type filter hook forward priority filter;
+        ip protocol tcp flow add @established
+    }
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +33,7 @@ class Target:
     """A Target says where clients reach a contestant.
 
     Each contestant forwards requests to all nodes (`web`), and bulk transfers to a single node (`bulk`). If `web` has
-    several addresses, the clients alternate between them. Each contestant is configured for speed, as its documentation
-    recommends.
+    several addresses, the clients alternate between them.
     """
 
     contestant: str
@@ -80,6 +88,16 @@ def haproxy(testbed: ForwarderLab) -> Iterator[list[Target]]:
         yield [_forwarder_target(testbed, "HAProxy")]
 
 
+HAPROXY_DEFAULTS = """\
+defaults
+    mode tcp
+    balance roundrobin
+    option splice-auto
+    timeout connect 5s
+    timeout client 60s
+    timeout server 60s"""
+
+
 def haproxy_text(testbed: ForwarderLab) -> str:
     """Return the configuration of HAProxy as a TCP proxy with one thread."""
     nodes = "\n".join(f"    server {node.name} {node.private}:{NODE_HTTP_PORT}" for node in testbed.nodes)
@@ -87,13 +105,7 @@ def haproxy_text(testbed: ForwarderLab) -> str:
 global
     nbthread 1
     maxconn {CONNECTIONS_MAX}
-defaults
-    mode tcp
-    balance roundrobin
-    option splice-auto
-    timeout connect 5s
-    timeout client 60s
-    timeout server 60s
+{HAPROXY_DEFAULTS}
 listen web
     bind {testbed.address}:{WEB_PORT} backlog 4096
 {nodes}
@@ -104,50 +116,45 @@ listen bulk
 
 
 @contextmanager
-def nginx(testbed: ForwarderLab) -> Iterator[list[Target]]:
-    file = testbed.lab.store.config("nginx").with_suffix(".conf")
-    file.write_text(nginx_text(testbed))
-    with _program(testbed, ["nginx", "-c", str(file)]):
-        yield [_forwarder_target(testbed, "nginx")]
-
-
-def nginx_text(testbed: ForwarderLab) -> str:
-    """Return the configuration of nginx. It loads the stream module itself, as the distribution's file is not used."""
-    nodes = " ".join(f"server {node.private}:{NODE_HTTP_PORT};" for node in testbed.nodes)
-    return (
-        f"load_module {stream_module()}; {nginx_head(testbed.lab, testbed.forwarder)} stream {{"
-        f" upstream web {{ {nodes} }} server {{ listen {testbed.address}:{WEB_PORT} backlog=4096; proxy_pass web; }}"
-        f" server {{ listen {testbed.address}:{BULK_PORT};"
-        f" proxy_pass {testbed.bulk_node.private}:{_iperf_port(testbed)}; }} }}\n"
-    )
-
-
-def stream_module() -> Path:
-    return Path("/usr/lib/nginx/modules/ngx_stream_module.so")
-
-
-@contextmanager
 def nftables(testbed: ForwarderLab) -> Iterator[list[Target]]:
+    """Use NAT in nftables. The contestant's name says whether the kernel could give it a flowtable."""
+    flowtable = has_flowtables(testbed)
     with _routing(testbed):
-        _nft(testbed, nftables_text(testbed))
+        _nft(testbed, nftables_text(testbed, flowtable))
         try:
-            yield [_forwarder_target(testbed, "nftables")]
+            yield [_forwarder_target(testbed, NFTABLES if flowtable else NO_FLOWTABLE)]
         finally:
             _nft(testbed, f"delete table ip {TABLE}")
 
 
-def nftables_text(testbed: ForwarderLab) -> str:
+def nftables_text(testbed: ForwarderLab, flowtable: bool) -> str:
+    """Return rules that rewrite the destination and the source, as gale does in mode l4."""
     addresses = ", ".join(f"{number} : {node.private}" for number, node in enumerate(testbed.nodes))
     web = f"numgen inc mod {len(testbed.nodes)} map {{ {addresses} }} : {NODE_HTTP_PORT}"
     return f"""\
 table ip {TABLE} {{
-    chain there {{
+    chain destination {{
         type nat hook prerouting priority dstnat;
         ip daddr {testbed.address} tcp dport {WEB_PORT} dnat to {web}
         ip daddr {testbed.address} tcp dport {BULK_PORT} dnat to {testbed.bulk_node.private}:{_iperf_port(testbed)}
     }}
-}}
+    chain source {{
+        type nat hook postrouting priority srcnat;
+        ct status dnat snat to {testbed.forwarder.private}
+    }}
+{FLOWTABLE if flowtable else ""}}}
 """
+
+
+def has_flowtables(testbed: ForwarderLab) -> bool:
+    """Return whether the kernel accepts a flowtable, which needs CONFIG_NF_FLOW_TABLE."""
+    try:
+        testbed.run(FORWARDER, ["nft", "--check", "-f", "-"], f"table ip {TABLE} {{\n{FLOWTABLE}}}\n")
+    except HostError as error:
+        if "Could not process rule" not in str(error):  # Only this error comes from the kernel.
+            raise
+        return False
+    return True
 
 
 @contextmanager
@@ -158,7 +165,7 @@ def none(testbed: ForwarderLab) -> Iterator[list[Target]]:
         yield [Target("none", web, (str(testbed.bulk_node.private), _iperf_port(testbed)))]
 
 
-CONTESTANTS = {"gale": gale, "HAProxy": haproxy, "nginx": nginx, "nftables": nftables, "none": none}
+CONTESTANTS = {"gale": gale, "HAProxy": haproxy, "nftables": nftables, "none": none}
 
 
 def _forwarder_target(testbed: ForwarderLab, contestant: str) -> Target:
@@ -207,6 +214,7 @@ def versions() -> dict[str, str]:
     """Return the versions of the programs that are measured or that generate load."""
     commands = {
         "haproxy": ["haproxy", "-v"],
+        "keepalived": ["keepalived", "--version"],
         "nginx": ["nginx", "-v"],
         "nftables": ["nft", "--version"],
         "wrk": ["wrk", "-v"],

@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.table import Table
 
 from bench import check_costs, consensus_costs
-from bench.about import about
 from bench.check_costs import MANY_CASE
 from bench.consensus_costs import Figures
+from e2e.tools.about import about
 from gale.errors import GaleError
 
 DISK = Path("/var/tmp/gale-bench")

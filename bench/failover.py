@@ -1,98 +1,139 @@
-"""Measures how long open connections stall when a floating address moves, with the same faults as the tests."""
+"""Measures what clients notice when a load balancer dies, restarts or is upgraded, with gale and with HAProxy.
 
-import json
+Both run as a cluster of three with a floating address (clusters.py), one after the other.
+"""
+
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import click
 
-from e2e.faults.floating import ctl, holder, is_leader, under_flows, wait_for_holder
-from e2e.faults.helpers import others
+from bench import packages
+from bench.clusters import GALE, HAPROXY, Cluster, GaleCluster, HAProxyCluster, stopped_lab
+from bench.figures import report
+from e2e.tools.clients import keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
 
 FLOWS = {True: 100, False: 1_000}  # The key is `quick`.
 DEATHS = {True: 1, False: 3}
+RATE = 50  # This many new connections are opened per second.
 WATCHED_S = 2.0
-FOLLOWER_DIES, LEADER_DIES = "the holder's machine dies", "the same when it was the leader too"
-WAIT, BROKEN = "longest wait, s", "broken connections"
+DIES = "the active machine dies"
+LEADER_DIES = "the same when it is Raft's leader too"
+CRASHES = "its program crashes and is started again"
+RESTARTS = "its program is restarted"
+UPGRADED = "all three are upgraded in turn"
+MOVED = "an operator moves the address"
+UNPLUGGED = "its public cable is pulled"
+TWO_DIE = "two of the three machines die"
+EVENTS = DIES, LEADER_DIES, CRASHES, RESTARTS, UPGRADED, MOVED, UNPLUGGED, TWO_DIE
+BROKEN, PAUSE, FAILED = "connections lost, %", "pause, s", "failed new connections"
+
+Figures = dict[str, float]
 
 
-def move(lab: Lab, to: str) -> None:
-    """Move the floating address to a load balancer, and wait until it holds it."""
-    address = lab.topology.endpoints[0].partition(":")[0]
-
-    def missing() -> str | None:
-        ctl(lab, to, "address", "move", address, str(lab.topology.instance(to).private))
-        return None if holder(lab) == to else f"{to} to hold the address"
-
-    until(missing, within_s=30)
+def column(product: str, figure: str) -> str:
+    return f"{product}: {figure}"
 
 
-def holding(lab: Lab, as_leader: bool) -> str:
-    """Make the leader, or else a follower, hold the floating address, and return its name."""
-    first = wait_for_holder(lab)
-    name = next(candidate for candidate in (first, *others(lab, first)) if is_leader(lab, candidate) == as_leader)
-    if name != first:
-        move(lab, name)
-    return name
+def watch(lab: Lab, count: int, event: Callable[[], None]) -> Figures:
+    """Cause an event while `count` connections send requests and new ones open, and return what the clients noticed.
+
+    The pause is the longest time that a request on an open connection waited, whether for its response or for a reset.
+    A connection that gets neither within ten seconds counts as lost, and has no pause.
+    """
+    (at,) = lab.topology.endpoints
+    with (
+        keep_flows(lab, at, count, interval_s=0.2, answer_within_s=10) as flows,
+        lab.traffic(rate=RATE, concurrency=4 * RATE, interval_s=0.05) as traffic,
+    ):
+        until(lambda: None if flows.last and flows.last.alive == count else "all flows to be open", within_s=30)
+        until(lambda: None if traffic.between(0).ok else "a new connection", within_s=30)
+        began_s = time.monotonic()
+        event()
+        time.sleep(WATCHED_S)
+        ended_s = time.monotonic()
+        until(lambda: None if flows.has_round_since(ended_s) else "one more round of requests", within_s=30)
+        until(lambda: None if traffic.between(ended_s).ok else "a new connection after the event", within_s=30)
+    assert traffic.final
+    return {
+        BROKEN: 100 * len(flows.broken) / count,
+        PAUSE: max(round_.longest_s for round_ in flows.rounds if round_.ended_s > began_s),
+        FAILED: traffic.final.total.failed,
+    }
 
 
-def measure(lab: Lab, quick: bool) -> Iterator[tuple[str, float, int]]:
-    """Cause each event under open connections, and yield its name, the longest stall and the broken connections."""
-    faults = HostFaults(lab)
+def measure(cluster: Cluster, quick: bool) -> Iterator[tuple[str, Figures]]:
+    """Cause each event on a complete cluster. The upgrade comes first, because gale starts as its previous release."""
+    faults = HostFaults(cluster.lab)
     dead: list[str] = []
 
-    def kill(*names: str, machine: bool = True) -> None:
+    def lose(*names: str) -> None:
         for name in names:
-            if machine:
-                faults.isolate(name)
-            lab.kill(name)
-            dead.append(name)
+            faults.isolate(name)
+        for name in names:
+            cluster.kill(name)
+        dead.extend(names)
 
-    events: list[tuple[str, Callable[[str], None]]] = [
-        ("an operator moves the address", lambda name: move(lab, others(lab, name)[0])),
-        ("the holder's gale-lb is killed, and its machine forwards", lambda name: kill(name, machine=False)),
-        ("the holder's public cable is pulled", lambda name: faults.unplug(name, "public")),
-        *[(FOLLOWER_DIES, kill), (LEADER_DIES, kill)] * DEATHS[quick],
-        ("two of three load balancers die", lambda name: kill(name, others(lab, name)[0])),
-    ]
-    for event, cause in events:
-        faults.repair()
-        while dead:
-            lab.start(dead.pop())
-        lab.wait_routing(60)
-        name = holding(lab, as_leader=event == LEADER_DIES)
-        with under_flows(lab, FLOWS[quick], answer_within_s=20) as scene:
-            cause(name)
-            time.sleep(WATCHED_S)
-        yield event, scene.longest_s(), scene.broken
+    causes: dict[str, Callable[[str], None]] = {
+        UPGRADED: cluster.upgrade,
+        RESTARTS: cluster.restart,
+        CRASHES: cluster.crash,
+        MOVED: cluster.hand_over,
+        UNPLUGGED: lambda name: faults.unplug(name, "public"),
+        TWO_DIE: lambda name: lose(name, cluster.others(name)[0]),
+        DIES: lose,
+    }
+    if isinstance(cluster, GaleCluster):
+        causes[LEADER_DIES] = lose
+    for event, cause in causes.items():
+        for _ in range(DEATHS[quick] if cause is lose else 1):
+            active = cluster.start_all()
+            if isinstance(cluster, GaleCluster) and cause is lose:
+                active = choose_holder(cluster, active, as_leader=event == LEADER_DIES)
+            yield event, watch(cluster.lab, FLOWS[quick], partial(cause, active))
+            while dead:
+                cluster.remove(dead.pop())
+            faults.repair()
+
+
+def choose_holder(cluster: GaleCluster, active: str, as_leader: bool) -> str:
+    """Make the leader, or else a follower, hold the floating address, and return its name."""
+    leader = cluster.leader()
+    if (active == leader) == as_leader:
+        return active
+    cluster.move(leader if as_leader else cluster.others(leader)[0])
+    return cluster.wait_ready()
+
+
+def worst_figures(quick: bool) -> dict[str, Figures]:
+    """Return a row for each event, with the worst of its tries in each column."""
+    rows: dict[str, Figures] = {event: {} for event in EVENTS}
+
+    def add(product: str, cluster: Cluster) -> None:
+        for event, figures in measure(cluster, quick):
+            click.echo(f"{product}: {event}: {figures}")
+            for label, value in figures.items():
+                name = column(product, label)
+                rows[event][name] = max(value, rows[event].get(name, value))
+
+    with stopped_lab("gale-failover") as lab, (gale := GaleCluster(lab)).previous_release():
+        add(GALE, gale)
+    with stopped_lab("gale-failover") as lab:
+        add(HAPROXY, HAProxyCluster(lab))
+    return rows
 
 
 @click.command(help=__doc__)
 @click.option("--quick", is_flag=True, help="Cause each event once, with 100 connections.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(quick: bool, file: Path | None) -> None:
-    results: dict[str, dict[str, float]] = {}
-    lab = Lab("gale-failover")
-    lab.down()
-    try:
-        lab.up(LabOptions(nodes=2, floating=True, checks_timeout="5s"))
-        for event, wait_s, broken in measure(lab, quick):
-            print(f"{event}: {wait_s:.2f} s, {broken} broken", flush=True)
-            row = results.get(event, {WAIT: 0, BROKEN: 0, "tries": 0})
-            results[event] = {
-                WAIT: max(row[WAIT], round(wait_s, 2)),
-                BROKEN: row[BROKEN] + broken,
-                "tries": row["tries"] + 1,
-            }
-    finally:
-        lab.down()
-    if file:
-        file.write_text(json.dumps({"results": results}, indent=1) + "\n")
+    packages.install()
+    report([worst_figures(quick)], file, rounds=0)
 
 
 if __name__ == "__main__":

@@ -15,11 +15,11 @@ from bench.scenarios import LOAD_BALANCER, NODE, Setup, drain, undrain, wait_rec
 from e2e.tools.clients import keep_flows
 from e2e.tools.listed_nodes import edit
 from e2e.waiting import until
-from gale.lab.clients.request_stats import bucket
-from gale.lab.cluster import Lab
-from gale.lab.faults import Faults
-from gale.lab.options import LabOptions
-from gale.lab.topology import endpoint
+from gale_lab.clients.request_stats import bucket
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+from gale_lab.topology import endpoint
 
 CONNECTIONS, RATE = 10_000, 500
 CLIENTS = 400  # There are so many that clients which are waiting do not hold the others back.

@@ -17,16 +17,16 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from bench.about import ROOT
 from bench.figures import report
+from e2e.tools.about import ROOT
 from gale.dataplane.programs.builds import all_builds
 from gale.errors import LabError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import CLIENTS_PORT
 from gale.linux.bpf import program_cache, shipped
 from gale.linux.bpf.package_build import compile_into
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import CLIENTS_PORT
 
 AIM_S = 2
 ROUNDS = 3

@@ -9,15 +9,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from gale.errors import HostError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.options import IPERF, IPERF_NODE, LabOptions
-from gale.lab.processes import namespace_command
-from gale.lab.topology import NODE_HTTP_PORT, Instance
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.options import IPERF, IPERF_NODE, LabOptions
+from gale_lab.processes import namespace_command
+from gale_lab.topology import NODE_HTTP_PORT, Instance
 
 LOAD_CORE, FORWARDER_CORE = 0, 1
 FORWARDER = "lb-0"
-MODES = ("l4", "l2", "l3")
+SINGLE = LabOptions(load_balancers=1, modes=("l4", "l2", "l3"), iperf=True)
 WITHIN_S = 10.0
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
@@ -53,18 +53,17 @@ class ForwarderLab:
     def bulk_port(self, mode: str) -> int:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
-    def tune_links(self, nice: int = 0, realtime: bool = False) -> None:
+    def tune_links(self, realtime: bool = False) -> None:
         """Configure the forwarder's links as `forwarder_lab` describes. Repeat it after attaching or detaching a
         program. With `realtime`, their receive work preempts every process at once, as a card's interrupts would.
         """
-        # The client's frames have complete checksums, and the switch must not compute them again.
         switch = self.lab.topology.switch_namespace
-        _run(namespace_command(switch, ["ethtool", "-K", f"{FORWARDER}-pub", "tx", "on"]), "")
-        for interface in ("public", "private"):
-            _pin_receive_work(self.forwarder.namespace, interface, FORWARDER_CORE, nice, realtime)
-            _pin_receive_work(
-                self.lab.topology.switch_namespace, f"{FORWARDER}-{interface[:3]}", LOAD_CORE, nice, realtime
-            )
+        for lb in self.lab.topology.lbs:
+            # The client's frames have complete checksums, and the switch must not compute them again.
+            _run(namespace_command(switch, ["ethtool", "-K", f"{lb.name}-pub", "tx", "on"]), "")
+            for interface in ("public", "private"):
+                _pin_receive_work(lb.namespace, interface, FORWARDER_CORE, realtime)
+                _pin_receive_work(switch, f"{lb.name}-{interface[:3]}", LOAD_CORE, realtime)
 
     def pin(self, name: str = FORWARDER) -> None:
         """Pin the programs of a load balancer to the forwarder's core."""
@@ -73,7 +72,7 @@ class ForwarderLab:
 
 
 @contextmanager
-def forwarder_lab(prefix: str = "gale-traffic", modes: tuple[str, ...] = MODES) -> Iterator[ForwarderLab]:
+def forwarder_lab(prefix: str = "gale-traffic", options: LabOptions = SINGLE) -> Iterator[ForwarderLab]:
     """Run the lab, with nginx on its nodes. Raises HostError unless cores 0 and 1 are available.
 
       client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
@@ -83,7 +82,7 @@ def forwarder_lab(prefix: str = "gale-traffic", modes: tuple[str, ...] = MODES) 
     instead, and that thread can be pinned to a core. So both ends of the forwarder's two links use NAPI threads.
 
     Like real links, they carry frames no larger than the MTU: no end has TSO, and each may merge what it receives
-    (GRO).
+    (GRO). If the lab has several load balancers, they all share the forwarder's core.
     """
     allowed_cores = os.sched_getaffinity(0)
     if not {LOAD_CORE, FORWARDER_CORE} <= allowed_cores:
@@ -94,7 +93,7 @@ def forwarder_lab(prefix: str = "gale-traffic", modes: tuple[str, ...] = MODES) 
     lab.down()
     os.sched_setaffinity(0, {LOAD_CORE})  # Every process that is started from here inherits this.
     try:
-        lab.up(LabOptions(load_balancers=1, modes=modes, iperf=True))
+        lab.up(options)
         lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
         testbed = ForwarderLab(lab)
         for node in testbed.nodes:
@@ -148,7 +147,7 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
         time.sleep(0.02)
 
 
-def _pin_receive_work(namespace: str, interface: str, core: int, nice: int, realtime: bool) -> None:
+def _pin_receive_work(namespace: str, interface: str, core: int, realtime: bool) -> None:
     """Make one core process everything that an interface receives. Raises HostError if the kernel cannot do that."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
@@ -163,7 +162,6 @@ def _pin_receive_work(namespace: str, interface: str, core: int, nice: int, real
         raise HostError(f"{interface} in {namespace}: no NAPI thread has started; Linux 5.12 or newer is needed")
     for pid in threads:
         os.sched_setaffinity(pid, {core})
-        os.setpriority(os.PRIO_PROCESS, pid, nice)
         if realtime:
             os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(1))
 

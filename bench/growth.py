@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean, median, stdev
 from typing import Any
 
 ROOT = Path(__file__).parent.parent
@@ -43,7 +43,7 @@ QUIET = "established, after a quiet second"
 USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """This many batches of this many flows leave only one entry in fifty of the return table unused."""
 _STRIDES = {"flows": 32, "returns": 64}
-"""These are the sizes of the tables' entries in bytes. An entry's last eight bytes are its `word` (bpf/flow.h)."""
+"""These are the sizes of the tables' entries in bytes. An entry's last eight bytes are its `word` (flow.h)."""
 _STAMP, _FLAGS = range(4), 5
 """These are the positions of the timestamp and of the flags within that word."""
 _ENDED = bytes(flags | 8 if flags & 1 else flags for flags in range(256))
@@ -92,13 +92,14 @@ class Ratio:
         return f"{line}, TOO MUCH" if self.too_much else line
 
 
-def compare_minima(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
-    """Compare the fastest runs of both revisions, since other work on the machine can only add time.
+def compare_pairs(case: str, then: Sequence[Run], now: Sequence[Run]) -> Growth:
+    """Compare by the median difference between runs that followed each other, and so met the same load.
 
-    Both have the same floor, because it is the same program.
+    Both revisions have the same floor, because it is the same program.
     """
-    floor = min(floor for _, floor in (*then, *now))
-    return Growth(case, min(whole for whole, _ in now) - floor, min(whole for whole, _ in then) - floor)
+    then_ns = median(whole for whole, _ in then) - median(floor for _, floor in (*then, *now))
+    added_ns = median(after - before for (before, _), (after, _) in zip(then, now, strict=True))
+    return Growth(case, round(then_ns + added_ns), round(then_ns))
 
 
 def compare_loads(case: str, loads: Sequence[tuple[float, float]]) -> Ratio:
@@ -127,7 +128,8 @@ def make_loadable(tree: Path) -> None:
     The new value affects no map and no packet.
     """
     header = tree / "bpf" / "parse.h"
-    header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))
+    if header.exists():  # Later versions keep it in a folder, and need no change.
+        header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))
 
 
 def _git(*arguments: str) -> bytes:
@@ -177,7 +179,7 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> l
                     for _ in range(rounds):
                         for side, side_runs in zip(sides, both, strict=True):
                             side_runs.append(side.call("run", case))
-    return [compare_minima(case, *both) for case, both in runs.items()]
+    return [compare_pairs(case, *both) for case, both in runs.items()]
 
 
 def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS, server_name: str = "") -> list[Ratio]:

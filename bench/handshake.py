@@ -13,12 +13,14 @@ from statistics import median
 
 import click
 
-from bench import connections, contestants, handshake_lab, handshake_packets, packages
-from bench.about import about
+from bench import contestants, handshake_lab, handshake_packets, packages
 from bench.forwarder_lab import ForwarderLab, forwarder_lab
 from bench.handshake_lab import FLOODED_PORTS, HAPROXY, NAMED, PLAIN, WEB_PORTS
+from bench.honest_clients import client_hello
+from bench.minimal_endpoints import minimal_connection_us, prepare
+from e2e.tools.about import about
 from gale.errors import GaleError
-from gale.lab.clients.server import raise_open_files
+from gale_lab.clients.server import raise_open_files
 
 CONNECTION_AIM, NAMED_PACKET_AIM, OTHER_PACKET_AIM = 0.25, 1.25, 1.03
 """These are the highest ratios that meet the aims."""
@@ -73,7 +75,7 @@ def connection_rows(testbed: ForwarderLab, effort: Effort) -> Iterator[tuple[str
         port, turn = ports[contestant], sum(map(len, taken_us.values()))
         handshake_lab.real_connection_us(testbed, port, 0.5)  # Both programs still have work to do after their start.
         taken_us["Linux sockets", contestant].append(handshake_lab.real_connection_us(testbed, port, 1))
-        taken_us["minimal endpoints", contestant].append(handshake_lab.minimal_connection_us(testbed, port, turn))
+        taken_us["minimal endpoints", contestant].append(minimal_connection_us(testbed, port, turn, client_hello()))
 
     for _ in range(effort.rounds):
         with handshake_lab.gale(testbed):
@@ -125,7 +127,7 @@ def measure(parts: tuple[str, ...], effort: Effort) -> list[Table]:
     with forwarder_lab("gale-handshake") as testbed:
         handshake_lab.add_services(testbed)
         contestants.detach_gale(testbed)
-        connections.prepare(testbed)
+        prepare(testbed)
         if "connections" in parts:
             costs = dict(connection_rows(testbed, effort)) | costs
         return [costs, *(flood_rows(testbed, effort) if "floods" in parts else ())]

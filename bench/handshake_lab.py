@@ -12,15 +12,13 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
 from bench import contestants
-from bench.connections import CPU, new_connections
-from bench.contestants import Target
 from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, ForwarderLab, wait_listening
 from bench.honest_clients import SERVER_NAME, HonestClients, client_hello
 from bench.load_generators import cpu_sample
 from e2e.tools.losses import set_losses
 from gale.errors import HostError
-from gale.lab import netns, processes
-from gale.lab.topology import NODE_HTTP_PORT
+from gale_lab import netns, processes
+from gale_lab.topology import NODE_HTTP_PORT
 
 NAMED, PLAIN, HAPROXY = "gale, by name", "gale, plain l4", "HAProxy, by name"
 SETTINGS = ("off", "auto", "always")
@@ -126,12 +124,6 @@ def real_connection_us(testbed: ForwarderLab, port: int, seconds: float) -> floa
     except OSError as error:
         raise HostError(f"a connection to port {port} has failed, so there is no figure: {error}") from error
     return 1e6 * cpu_sample().busy_s(before) / answered
-
-
-def minimal_connection_us(testbed: ForwarderLab, port: int, turn: int) -> float:
-    """Return the forwarder's CPU time for a connection between the minimal endpoints, which keep it busy."""
-    target = Target(f"port {port}", (f"{testbed.address}:{port}",), ("", 0))
-    return new_connections(testbed, target, turn, client_hello())[CPU]
 
 
 @contextmanager

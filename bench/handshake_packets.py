@@ -72,7 +72,7 @@ def open_named_flows(rig: Rig, family: Family, flows: int) -> None:
     rig.store_flows(TO_CLIENT, fast_frames(family, rig.reply_sources(family, clients), (SOURCES[family.ip], 0)))
 
 
-def _stamped(case: packet.Case) -> packet.Case:
+def stamped(case: packet.Case) -> packet.Case:
     """Give a case a frame with timestamps, which gale has to translate. Each packet gets its flow's ports later."""
     version = case.family.ip
     if case.first == TO_NODE:
@@ -119,7 +119,7 @@ def named_beside_plain(loads: int, many: int) -> dict[str, list[tuple[float, flo
                 if case.name in DIRECTIONS:
                     label = f"{DIRECTIONS[case.name]}, IPv{version}, {flows:,} flow{'s' * (flows > 1)}"
                     rounds = range(3 if flows == 1 else 15)
-                    pairs.setdefault(label, []).extend(_by_turns(turns, rigs, _stamped(case)) for _ in rounds)
+                    pairs.setdefault(label, []).extend(_by_turns(turns, rigs, stamped(case)) for _ in rounds)
     return pairs
 
 

@@ -1,47 +1,52 @@
-"""Builds the table of figures in README.md, with the conditions under which each was measured."""
+"""Builds the table in README.md, which repeats the main figures of the manual for the recommended cluster."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from bench.connections import FLOODS, RATE, sent_label, served_label
+from bench import cpu, failover, idle
+from bench.clusters import CLUSTERS
 from bench.tables import TRIAL, grid, short
-from bench.traffic import LIMIT_CASE
 
-CONTESTANTS = ("gale l4", "HAProxy", "nftables")
-TRAFFIC = {
-    ("requests, kept", "requests"): "requests/s between wrk and nginx, on open connections",
-    ("requests, one per request", "requests"): "new connections/s between wrk and nginx",
-    ("bulk from the node, 1 stream", "throughput"): "download over one TCP connection, Gbit/s",
-    (LIMIT_CASE, "requests"): "requests/s between minimal clients and servers, on open connections",
-    (LIMIT_CASE, "forwarder's CPU"): "the load balancer's CPU time for each of those requests, µs",
+PARTS = ("failover", "cpu", "idle")
+EVENTS = {
+    "**connections lost, and the longest pause,** when the active machine dies": (failover.DIES, failover.LEADER_DIES),
+    "when its program crashes": (failover.CRASHES,),
+    "when its program is restarted (HAProxy: a seamless reload)": (failover.RESTARTS,),
+    "when all three are upgraded (HAProxy: a seamless reload)": (failover.UPGRADED,),
+    "when the address is moved, as before a reboot": (failover.MOVED,),
 }
-"""TRAFFIC maps a case and a metric to the label of its row in README.md."""
+"""EVENTS maps the label of a row to the events of bench/failover.py that it shows the worst of."""
+COSTS = {
+    "**CPU time of all three machines** for a request on an open connection": ("requests, kept", "µs"),
+    "for a new connection with one request": ("requests, one per request", "µs"),
+    "for an upload": ("bulk to the node, 1 stream", "ms per GB"),
+}
+"""COSTS maps the label of a row to its case in bench/cpu.py, and its unit."""
+IDLE = "**an idle load balancer:** share of a core, and memory including the kernel's tables"
 
 
 def headline(results: Mapping[str, Any]) -> str:
-    """Return the table, followed by the version of gale that was measured."""
-    medians = {
-        (record["contestant"], record["case"], record["metric"]): record["median"]
-        for record in results["traffic"]["results"]
-    }
-    rows = {
-        label: {contestant: medians[contestant, *key] for contestant in CONTESTANTS} for key, label in TRAFFIC.items()
-    }
-    if "connections" in results:
-        connections = results["connections"]["results"]
-        rows["new connections/s between minimal clients and servers"] = connections[RATE]
-        sent = [connections[sent_label(max(FLOODS))][contestant] for contestant in CONTESTANTS]
-        rates = " to ".join(dict.fromkeys(map(short, (min(sent), max(sent)))))
-        rows[f"clients served at the first try during a flood of {rates} forged SYNs/s, %"] = connections[
-            served_label(max(FLOODS))
-        ]
-    text = grid(
-        ["on one core, with three servers and virtual links", *CONTESTANTS],
-        ([label, *(short(row[contestant], label) for contestant in CONTESTANTS)] for label, row in rows.items()),
-    )
-    abouts = [results[part]["about"] for part in ("traffic", "connections") if part in results]
+    """Return the table. Its corner names the version of gale that was measured."""
+    events, costs, idle_costs = (results[part]["results"] for part in PARTS)
+    rows = []
+    for label, names in EVENTS.items():
+        rows.append([label, *(_harm([events[name] for name in names], product) for product in CLUSTERS)])
+    for label, (case, unit) in COSTS.items():
+        rows.append([label, *(f"{short(float(costs[cpu.CASES[case]][product]))} {unit}" for product in CLUSTERS)])
+    rows.append([IDLE, *(_idle_cost(idle_costs[idle.CLUSTER_ROWS[product]]) for product in CLUSTERS)])
+    abouts = [results[part]["about"] for part in PARTS]
     versions = " and ".join(sorted({about["version"] for about in abouts}))
-    text += f"\nThese figures were measured on version {versions}.\n"
-    if any(about.get("trial") for about in abouts):
-        text += f"\n{TRIAL}\n"
-    return text
+    text = grid([f"version {versions}, on one virtual machine", "gale", "HAProxy with keepalived"], rows)
+    return f"{text}\n{TRIAL}\n" if any(about.get("trial") for about in abouts) else text
+
+
+def _idle_cost(machine: Mapping[str, float]) -> str:
+    return f"{short(float(machine[idle.CPU]))} %, {short(float(machine[idle.RESIDENT] + machine[idle.MAPS]))} MB"
+
+
+def _harm(events: Sequence[Mapping[str, float]], product: str) -> str:
+    broken, pause_s = (
+        max(event.get(failover.column(product, figure), 0) for event in events)
+        for figure in (failover.BROKEN, failover.PAUSE)
+    )
+    return f"{short(float(broken), failover.BROKEN)} % lost, {short(float(pause_s))} s"

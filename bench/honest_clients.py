@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache, partial
 
 from bench.forwarder_lab import ForwarderLab
-from gale.lab import netns
+from gale_lab import netns
 
 SERVER_NAME = "shop.example.com"
 BACKLOG = 511  # This is the default of nginx, Apache and Redis.

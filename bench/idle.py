@@ -1,9 +1,9 @@
 """Measures what a load balancer costs while no client uses it: wake-ups, CPU time and memory.
 
-A single gale-lb with the README's configuration runs beside release 0.4.0, and beside HAProxy with the same checks of
-two servers. A bare Python process with gale's libraries and those checks shows the floor (bare_daemon.py). Then both
-versions run as three load balancers with a floating address. The contestants run side by side, and only their own CPU
-time counts, so other work on the machine matters little.
+The recommended cluster runs beside HAProxy with keepalived (clusters.py). A single gale-lb with one service runs beside
+HAProxy with the same checks of two servers, and a bare Python process with gale's libraries and those checks shows its
+floor (bare_daemon.py). All run side by side, and only their own CPU time counts, so other work on the machine matters
+little. At the end, the cluster also serves to measure the CPU time of `gale-ctl status`.
 """
 
 import re
@@ -11,45 +11,50 @@ import statistics
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import click
 
-from bench.about import ROOT
+from bench import packages
 from bench.check_costs import start_bare_daemon
+from bench.clusters import GALE, HAPROXY, WITHIN_S, Cluster, GaleCluster, HAProxyCluster, stopped_lab
+from bench.ctl_costs import status_costs
 from bench.figures import report
-from bench.growth import tree_of
 from bench.kernel_maps import map_bytes
-from bench.large_lab import pid_of, usage, wait
+from bench.large_lab import TICKS_PER_S, usage, wait
 from gale.core.checks.tally import usual_interval_s
 from gale.core.shared_config import HealthPolicy
 from gale.errors import LabError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT, Instance
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import NODE_HTTP_PORT, Instance
 
-RELEASE, RELEASE_COMMIT = "gale 0.4.0", "3a514f4"
+CLUSTER_ROWS = {GALE: "gale, mean of three", HAPROXY: "HAProxy with keepalived, mean of three"}
+BUSIEST, CLUSTER_AIM = "gale, the busiest of three", "aim for each of three"
+ALONE, SINGLE_AIM = "gale, alone", "aim for gale alone"
 FLOOR = "floor: Python with gale's libraries and the two checks"
 WAKE_UPS, CPU, RESIDENT, MAPS = "wake-ups/s", "CPU, % of a core", "resident, MB", "BPF maps, MB"
-AIMS = {WAKE_UPS: 20, CPU: 0.5, RESIDENT: 70, MAPS: 100}  # These are for a single gale-lb.
+AIMS: dict[str, dict[str, float]] = {
+    CLUSTER_AIM: {CPU: 1.5},
+    SINGLE_AIM: {WAKE_UPS: 20, CPU: 0.5, RESIDENT: 70, MAPS: 100},
+}
 SETTLE_S = {True: 5.0, False: 30.0}  # The key is `quick`.
 MEASURED_S = {True: 10.0, False: 60.0}  # A full run includes the work that is done once a minute.
-WITHIN_S = 180.0
-SINGLE = LabOptions(load_balancers=3, members=1, nodes=2, agentless=True, one_arm=True)
-"""This lab only provides three machines and two servers. The benchmark starts the contestants itself."""
-CLUSTER = LabOptions(
-    nodes=2, agentless=True, floating=True, checks_timeout=f"{HealthPolicy().checks_timeout_ms}ms", hook=""
-)
+SINGLE = LabOptions(load_balancers=2, members=1, nodes=2, agentless=True, one_arm=True)
+"""This lab only provides two machines and two servers. The benchmark starts the contestants itself."""
 
 Rows = dict[str, dict[str, float]]
 
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """An Activity is what all threads of a process have done until the monotonic time `at_s`."""
+    """An Activity is what all threads of a process have done until the monotonic time `at_s`.
+
+    The CPU time includes that of its children that have exited, such as keepalived's checks.
+    """
 
     at_s: float
     cpu_s: float
@@ -63,7 +68,9 @@ def activity(pid: int) -> Activity:
             status = (thread / "status").read_text()
             sleeps[thread.name] = int(re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE)[0])
     cpu_clock = ~pid << 3 | 2  # This is what clock_getcpuclockid(3) returns. /proc counts only in ticks of 10 ms.
-    return Activity(time.monotonic(), time.clock_gettime(cpu_clock), sleeps)
+    children_ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
+    cpu_s = time.clock_gettime(cpu_clock) + sum(map(int, children_ticks)) / TICKS_PER_S
+    return Activity(time.monotonic(), cpu_s, sleeps)
 
 
 def costs(pid: int, before: Activity) -> dict[str, float]:
@@ -77,34 +84,25 @@ def costs(pid: int, before: Activity) -> dict[str, float]:
     }
 
 
-def measure(contestants: Mapping[str, Sequence[int]], quick: bool) -> Rows:
-    """Watch the contestants' processes at the same time. One that has several processes gets their mean."""
-    time.sleep(SETTLE_S[quick])
-    before = {pid: activity(pid) for pids in contestants.values() for pid in pids}
+def measure(machines: Mapping[str, Sequence[int]], quick: bool) -> Rows:
+    """Watch the processes of all machines at the same time, and return the sum for each machine."""
+    before = {pid: activity(pid) for pids in machines.values() for pid in pids}
     time.sleep(MEASURED_S[quick])
     spent = {pid: costs(pid, then) for pid, then in before.items()}
     return {
-        name: {figure: statistics.mean(spent[pid][figure] for pid in pids) for figure in AIMS}
-        for name, pids in contestants.items()
+        name: {figure: sum(spent[pid][figure] for pid in pids) for figure in (WAKE_UPS, CPU, RESIDENT, MAPS)}
+        for name, pids in machines.items()
     }
 
 
-@contextmanager
-def stopped_lab(prefix: str, options: LabOptions) -> Iterator[Lab]:
-    """Build a lab, and kill its load balancers before they have changed anything."""
-    lab = Lab(prefix)
-    lab.down()
-    try:
-        lab.up(options)
-        for lb in lab.topology.lbs[: options.members]:
-            lab.kill(lb.name)
-        yield lab
-    finally:
-        lab.down()
+def daemons(cluster: Cluster, name: str) -> list[int]:
+    """Return the pids of a machine's lasting processes, without a check of keepalived's that happens to run."""
+    programs = cluster.programs(name)
+    return [process.pid for process in processes.wait_gone(programs, 0.3)]
 
 
-def start_gale(lab: Lab, machine: Instance, tree: Path) -> int:
-    """Start the gale-lb of a source tree with the README's configuration, and return its pid."""
+def start_gale(lab: Lab, machine: Instance) -> int:
+    """Start a gale-lb with one service, and return its pid."""
     state, file = lab.store.state(machine.name), lab.store.config(machine.name)
     nodes = "".join(f'[[node]]\naddress = "{node.private}"\n' for node in lab.topology.node_instances)
     file.write_text(
@@ -112,7 +110,7 @@ def start_gale(lab: Lab, machine: Instance, tree: Path) -> int:
         f'[state]\ndirectory = "{state}"\n[api]\nsocket = "{state}.sock"\n'
     )
     command = [sys.executable, "-P", "-m", "gale.cli.lb", "--config", str(file)]
-    return processes.spawn(machine.namespace, command, lab.store.log(machine.name), {"PYTHONPATH": str(tree)}).pid
+    return processes.spawn(machine.namespace, command, lab.store.log(machine.name)).pid
 
 
 def start_haproxy(lab: Lab, machine: Instance) -> int:
@@ -130,72 +128,62 @@ def start_haproxy(lab: Lab, machine: Instance) -> int:
     return processes.spawn(machine.namespace, ["haproxy", "-db", "-f", str(file)], lab.store.log(machine.name)).pid
 
 
-def wait_for_reply(lab: Lab, machine: Instance) -> None:
-    """Wait until a client gets a server's reply through this machine."""
-    request = ["curl", "--silent", "--max-time", "0.5", f"http://{machine.private}:{NODE_HTTP_PORT}/"]
-
-    def missing() -> str | None:
-        replied = "node-" in lab.run("client", request).stdout
-        return None if replied else f"{machine.name} does not forward: {lab.log(machine.name)}"
-
-    wait(missing, WITHIN_S, pause_s=0.5)
+def wait_for_reply(lab: Lab, at: str) -> None:
+    """Wait until a client gets a server's reply from this address and port."""
+    request = ["curl", "--silent", "--noproxy", "*", "--max-time", "0.5", f"http://{at}/"]
+    wait(lambda: None if "node-" in lab.run("client", request).stdout else f"{at} does not answer", WITHIN_S, 0.5)
 
 
-def single(trees: Mapping[str, Path], quick: bool) -> Rows:
-    with stopped_lab("gale-idle", SINGLE) as lab:
-        proxy, *machines = lab.topology.lbs
-        pids = {name: [start_gale(lab, lb, tree)] for (name, tree), lb in zip(trees.items(), machines, strict=True)}
-        pids["HAProxy"] = [start_haproxy(lab, proxy)]
-        for machine in lab.topology.lbs:
-            wait_for_reply(lab, machine)
-        servers = [f"{node.private}:{NODE_HTTP_PORT}" for node in lab.topology.node_instances]
-        bare = start_bare_daemon(lab, proxy, "--interval", str(usual_interval_s(HealthPolicy())), *servers)
-        rows = measure(pids | {FLOOR: [bare.pid]}, quick)
-        if not processes.alive(bare):
-            raise LabError(f"the bare daemon has exited: {lab.log(proxy.name)}")
-        for machine in lab.topology.lbs:  # A contestant that has stopped working would look cheap.
-            wait_for_reply(lab, machine)
-    return rows
+def start_single(lab: Lab) -> dict[str, list[int]]:
+    """Start the contestants that run alone, and return their pids."""
+    proxy, machine = lab.topology.lbs
+    servers = [f"{node.private}:{NODE_HTTP_PORT}" for node in lab.topology.node_instances]
+    bare = start_bare_daemon(lab, proxy, "--interval", str(usual_interval_s(HealthPolicy())), *servers)
+    return {ALONE: [start_gale(lab, machine)], "HAProxy, alone": [start_haproxy(lab, proxy)], FLOOR: [bare.pid]}
 
 
-def clusters(trees: Mapping[str, Path], quick: bool) -> Rows:
-    with ExitStack() as stack:
-        labs = {}
-        for number, (name, tree) in enumerate(trees.items()):
-            labs[name] = lab = stack.enter_context(stopped_lab(f"gale-idle{number}", CLUSTER))
-            with lab.edit_record() as record:
-                record.environments.update({lb.name: {"PYTHONPATH": str(tree)} for lb in lab.topology.lbs})
-            for lb in lab.topology.lbs:
-                lab.start(lb.name)
-            lab.wait_routing(WITHIN_S)
-        pids = {
-            f"{name}, each of three with a floating address": [pid_of(lab, lb.name) for lb in lab.topology.lbs]
-            for name, lab in labs.items()
+def mean(rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    return {figure: statistics.mean(row[figure] for row in rows) for figure in rows[0]}
+
+
+def parts(quick: bool) -> Iterator[Rows]:
+    with (
+        stopped_lab("gale-idle", SINGLE) as single_lab,
+        stopped_lab("gale-idle0") as gale_lab,
+        stopped_lab("gale-idle1") as haproxy_lab,
+    ):
+        clusters = {GALE: GaleCluster(gale_lab), HAPROXY: HAProxyCluster(haproxy_lab)}
+        for cluster in clusters.values():
+            cluster.start_all()
+        alone = start_single(single_lab)
+        endpoints = [(single_lab, f"{lb.private}:{NODE_HTTP_PORT}") for lb in single_lab.topology.lbs]
+        endpoints += [(lab, lab.topology.endpoints[0]) for lab in (gale_lab, haproxy_lab)]
+        for lab, at in endpoints:
+            wait_for_reply(lab, at)
+        time.sleep(SETTLE_S[quick])
+        machines = {
+            f"{product} {name}": daemons(cluster, name)
+            for product, cluster in clusters.items()
+            for name in cluster.names
         }
-        rows = measure(pids, quick)
-        for lab in labs.values():
-            lab.wait_routing(WITHIN_S)
-    return rows
-
-
-def parts(cases: Sequence[str], quick: bool) -> Iterator[Rows]:
-    with tree_of(RELEASE_COMMIT) as release:
-        trees = {"gale": ROOT, RELEASE: release}
-        if "single" in cases:
-            rows = single(trees, quick)
-            yield {"aim for gale": AIMS, **rows}
-            for figure, aim in AIMS.items():
-                click.echo(f"{figure}: at most {aim:g}, {'reached' if rows['gale'][figure] <= aim else 'MISSED'}")
-        if "cluster" in cases:
-            yield clusters(trees, quick)
+        rows = measure(machines | alone, quick)
+        for lab, at in endpoints:  # A contestant that has stopped working would look cheap.
+            wait_for_reply(lab, at)
+        if not all(processes.alive(processes.child(pid)) for pids in (machines | alone).values() for pid in pids):
+            raise LabError("a contestant has exited")
+        three = {product: [rows[f"{product} {name}"] for name in clusters[product].names] for product in clusters}
+        yield {label: mean(three[product]) for product, label in CLUSTER_ROWS.items()}
+        yield {BUSIEST: max(three[GALE], key=lambda row: row[CPU]), CLUSTER_AIM: AIMS[CLUSTER_AIM]}
+        yield {**{name: rows[name] for name in alone}, SINGLE_AIM: AIMS[SINGLE_AIM]}
+        yield status_costs(gale_lab, quick)
 
 
 @click.command(help=__doc__)
 @click.option("--quick", is_flag=True, help="Measure for ten seconds instead of a minute.")
-@click.option("--case", "cases", multiple=True, type=click.Choice(["single", "cluster"]), help="Run only this case.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
-def main(quick: bool, cases: tuple[str, ...], file: Path | None) -> None:
-    report(parts(cases or ("single", "cluster"), quick), file)
+def main(quick: bool, file: Path | None) -> None:
+    packages.install()
+    report(parts(quick), file)
 
 
 if __name__ == "__main__":

@@ -14,17 +14,17 @@ from pathlib import Path
 
 import click
 
-from bench.about import ROOT
 from bench.agentless import services
 from bench.control import DISK
 from bench.figures import report
 from bench.growth import tree_of
 from bench.large_lab import large_lab, usage, wait
 from bench.node_simulator import address_of
+from e2e.tools.about import ROOT
 from gale.errors import LabError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 BASELINE = "b15b232"
 THIS, RELEASE = "gale", "gale 0.3.0"

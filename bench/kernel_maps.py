@@ -8,6 +8,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
+from gale.linux.bpf.by_id import program_by_id, program_name
 from gale.linux.bpf.syscall import OBJ_GET_INFO_BY_FD, bpf
 
 MAP_LOOKUP = 1
@@ -21,7 +22,7 @@ class NodeTable:
     """A NodeTable is the map `nodes` of the gale-lb that runs as `pid`. It must be closed."""
 
     def __init__(self, pid: int) -> None:
-        self._fd = _map_of(pid, b"nodes")
+        self._fd = map_of(pid, b"nodes")
         self._value = ctypes.create_string_buffer(NODE_BYTES)
 
     def address(self, number: int) -> str:
@@ -45,7 +46,7 @@ class NodeTable:
 
 def held_since_ns(pid: int, number: int = 1) -> int:
     """Return when this gale-lb last acquired the lease of a floating address, or 0 if it never did."""
-    descriptor = _map_of(pid, b"leases")
+    descriptor = map_of(pid, b"leases")
     key = ctypes.c_uint32(number)
     lease = (ctypes.c_uint64 * 2)()  # This is a struct lease.
     try:
@@ -71,7 +72,7 @@ def _open_maps(pid: int) -> dict[int, int]:
     return sizes
 
 
-def _map_of(pid: int, name: bytes) -> int:
+def map_of(pid: int, name: bytes) -> int:
     """Open the newest map with this name that a process holds. A replaced map stays open for another minute."""
     for number in sorted(_open_maps(pid), reverse=True):
         with suppress(FileNotFoundError):
@@ -82,3 +83,12 @@ def _map_of(pid: int, name: bytes) -> int:
                 return descriptor
             os.close(descriptor)
     raise LookupError(f"process {pid} holds no map {name.decode()}")
+
+
+def program_of(pid: int, name: str) -> int:
+    """Open the newest program with this name that a process holds."""
+    numbers = set[int]()
+    for entry in Path(f"/proc/{pid}/fdinfo").iterdir():
+        with suppress(FileNotFoundError):
+            numbers.update(map(int, re.findall(r"^prog_id:\s+(\d+)", entry.read_text(), re.MULTILINE)))
+    return program_by_id(max(number for number in numbers if program_name(number) == name))

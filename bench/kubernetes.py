@@ -17,7 +17,7 @@ from bench.kernel_maps import held_since_ns
 from bench.large_lab import pid_of
 from e2e.kubernetes.cluster import LBS, Cluster, broken, running_cluster, wait_for
 from e2e.kubernetes.control_plane import not_installed
-from gale.lab.faults import Faults
+from gale_lab.faults import Faults
 
 SERVICES, QUIET_S, FLOATING = 250, 10, 4
 Figures = Iterator[tuple[str, float]]

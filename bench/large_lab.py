@@ -16,12 +16,12 @@ from typing import Any
 from pyroute2.iproute.linux import IPRoute
 
 from gale.errors import LabError
-from gale.lab import netns
-from gale.lab.clients.feed import Feed
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.store import Store
-from gale.lab.topology import OPERATOR_ADDRESS, Instance
+from gale_lab import netns
+from gale_lab.clients.feed import Feed
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.store import Store
+from gale_lab.topology import OPERATOR_ADDRESS, Instance
 
 SIMULATED_NETWORK = "10.78.0.0/16"
 NODE_PORT = 7070

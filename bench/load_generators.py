@@ -15,6 +15,7 @@ from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab
 from gale.errors import HostError
 
 THREADS, CONNECTIONS = 3, 24
+CPU = "forwarder's CPU"
 SCRIPT = Path(__file__).with_name("requests.lua")
 STAT = Path("/proc/stat")
 KINDS: dict[str, list[str]] = {"kept": [], "one per request": ["-H", "Connection: close"]}
@@ -92,7 +93,7 @@ def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
         "p50": ("ms", wrk["p50_us"] / 1000),
         "p99": ("ms", wrk["p99_us"] / 1000),
         "p99.9": ("ms", wrk["p999_us"] / 1000),
-        "forwarder's CPU": ("µs per request", busy_s * 1e6 / wrk["requests"]),
+        CPU: ("µs per request", busy_s * 1e6 / wrk["requests"]),
     }
 
 
@@ -110,7 +111,7 @@ def bulk_figures(report: Mapping[str, Any], busy_s: float) -> Figures:
     received = report["end"]["sum_received"]
     return {
         "throughput": ("Gbit/s", received["bits_per_second"] / 1e9),
-        "forwarder's CPU": ("ms per GB", busy_s * 1e12 / received["bytes"]),
+        CPU: ("ms per GB", busy_s * 1e12 / received["bytes"]),
     }
 
 

@@ -1,13 +1,15 @@
 """Measures what many services cost a packet. Run `python -m bench.lookup` as root.
 
 The same open flows alternate between three setups: a single service with 10 members, one of 1,000 such services, and
-all 1,000 at once. A quarter of the services use port 443. The members are separate ports on ten machines.
+all 1,000 at once. A quarter of the services use port 443. The members are separate ports on ten machines. The ratios
+are medians over the rounds.
 """
 
 import os
 import socket
 import struct
 from dataclasses import replace
+from statistics import median
 
 from bench import packet
 from bench.packet_rig import (
@@ -70,15 +72,15 @@ def prepared(mode: str, services: int, used: int) -> packet.Timing:
 
 def main() -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    print(f"{'ns over the floor, the least seen':<34}{'one service':>14}{'one of 1,000':>14}{'all 1,000':>14}")
+    print(f"{'ns above an empty program':<34}{'one service':>14}{'one of 1,000':>14}{'all 1,000':>14}")
     for mode in ("l2", "l3", "l4"):
         timings = [prepared(mode, *counts) for counts in ((1, 1), (SERVICES, 1), (SERVICES, SERVICES))]
         for case in packet.cases(mode, FAMILY, [FLOWS])[:2]:
             for timing in timings * ROUNDS:
                 timing.once(case)
-            floor = min(floor for timing in timings for _, floor in timing.runs[case])
-            figures = (min(whole for whole, _ in timing.runs[case]) - floor for timing in timings)
-            print(f"{mode} {case.name:<31}", *(f"{ns:>13}" for ns in figures))
+            single, *many = ([max(whole - floor, 1) for whole, floor in timing.runs[case]] for timing in timings)
+            ratios = (median(ns / base for ns, base in zip(runs, single, strict=True)) for runs in many)
+            print(f"{mode} {case.name:<31}{median(single):>14.0f}", *(f"{ratio:>7.2f} times" for ratio in ratios))
 
 
 if __name__ == "__main__":

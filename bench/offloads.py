@@ -1,4 +1,4 @@
-"""Measures the contestants over veths with their usual offloads, as between containers. bench/traffic.py runs this.
+"""Measures bulk transfers over veths with their usual offloads, as between containers. bench/traffic.py runs this.
 
 On such links a segment can have 64 KiB, and the core that sends it does all the work up to the receiver's socket. The
 forwarder's share cannot be separated, so the figures are the CPU time of all programs on both cores.
@@ -8,13 +8,14 @@ import json
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 from bench.contestants import CONTESTANTS, Target, Turn, detach_gale, gale
-from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
-from bench.load_generators import DIRECTIONS, KINDS, Figures, bulk, cpu_sample, requests
+from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, LOAD_CORE, SINGLE, ForwarderLab, forwarder_lab
+from bench.load_generators import DIRECTIONS, Figures, bulk, cpu_sample
 from bench.records import Records
-from gale.lab.processes import namespace_command
+from gale_lab.processes import namespace_command
 
 PREFIX = "with offloads: "
 UPLOAD = f"{PREFIX}bulk to the node"
@@ -27,7 +28,7 @@ class OffloadedLab(ForwarderLab):
 
     in_xdp = False
 
-    def tune_links(self, nice: int = 0) -> None:
+    def tune_links(self, realtime: bool = False) -> None:
         switch = self.lab.topology.switch_namespace
         self.run("client", ["ethtool", "-K", "public", "tx", "on"])
         for port, needs_checksums in ((f"{FORWARDER}-pub", self.in_xdp), (f"{FORWARDER}-pri", False)):
@@ -61,26 +62,15 @@ def turns(names: list[str]) -> Iterator[Callable[[OffloadedLab], Turn]]:
             yield CONTESTANTS[name]
 
 
-def with_all_cpu(measurement: Callable[..., Figures], testbed: ForwarderLab, target: Target, seconds: int) -> Figures:
-    """Return a measurement's rate, and the CPU time of both cores for each request or gigabyte."""
+def transfer(testbed: ForwarderLab, target: Target, seconds: int, direction: str) -> Figures:
+    """Return the throughput of one stream, and the CPU time of both cores for each gigabyte."""
     before = {core: cpu_sample(core) for core in (LOAD_CORE, FORWARDER_CORE)}
-    figures = measurement(testbed, target, seconds)
+    throughput = bulk(testbed, target, seconds, direction=direction)["throughput"]
     busy_s = sum(cpu_sample(core).busy_s(sample) for core, sample in before.items())
-    if "requests" in figures:
-        return {
-            "requests": figures["requests"],
-            CPU: ("µs per request", 1e6 * busy_s / seconds / figures["requests"][1]),
-        }
-    return {"throughput": figures["throughput"], CPU: ("s per GB", 8 * busy_s / seconds / figures["throughput"][1])}
+    return {"throughput": throughput, CPU: ("s per GB", 8 * busy_s / seconds / throughput[1])}
 
 
-CASES = {
-    **{
-        f"{PREFIX}bulk {direction}": partial(with_all_cpu, partial(bulk, direction=direction))
-        for direction in DIRECTIONS
-    },
-    **{f"{PREFIX}requests, {kind}": partial(with_all_cpu, partial(requests, kind=kind)) for kind in KINDS},
-}
+CASES = {f"{PREFIX}bulk {direction}": partial(transfer, direction=direction) for direction in DIRECTIONS}
 
 
 def measure(
@@ -91,7 +81,7 @@ def measure(
     if not chosen:
         return
     # With mode l3 the nodes would run XDP, which has every contestant's segments cut up at the last link.
-    with forwarder_lab("gale-offloads", modes=("l4",)) as plain:
+    with forwarder_lab("gale-offloads", replace(SINGLE, modes=("l4",))) as plain:
         testbed = OffloadedLab(plain.lab)
         detach_gale(testbed)
         for number in range(rounds):

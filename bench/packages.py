@@ -9,13 +9,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from bench.contestants import stream_module
 from gale.errors import HostError
 
 PACKAGES = {
     "haproxy": "haproxy",
+    "keepalived": "keepalived",
     "nginx": "nginx-light",
-    str(stream_module()): "libnginx-mod-stream",
     "nft": "nftables",
     "wrk": "wrk",
     "iperf3": "iperf3",
@@ -32,11 +31,7 @@ NO_SERVICES = Path("/usr/sbin/policy-rc.d")
 def missing() -> list[str]:
     """Return the packages whose programs are not installed."""
     path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-    return [
-        package
-        for program, package in PACKAGES.items()
-        if not (Path(program).exists() if program.startswith("/") else shutil.which(program, path=path))
-    ]
+    return [package for program, package in PACKAGES.items() if not shutil.which(program, path=path)]
 
 
 def install() -> None:

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from bench import tables
-from bench.about import RESULTS, ROOT
 from bench.headline import headline
-from bench.sizing import agentless, sizing
+from bench.sizing import agentless, sizing, sizing_aims
+from e2e.tools.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
 FAILOVER = ROOT / "docs/HIGH-AVAILABILITY.md"
@@ -23,7 +23,9 @@ Results = Mapping[str, Any]
 SUMMARIES: dict[str, Callable[[Results], str]] = {
     "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
+    "traffic_aims": lambda results: tables.aims(results["traffic"]["aims"]),
     "sizing": sizing,
+    "sizing_aims": sizing_aims,
 }
 TABLES: dict[str, Callable[[Any], str]] = {
     "packet": tables.packets,
@@ -31,6 +33,7 @@ TABLES: dict[str, Callable[[Any], str]] = {
     "change": tables.change,
     "control": tables.control,
     "spread": tables.spread,
+    "idle": tables.idle,
     "agentless": agentless,
     "connection_log": lambda figures: tables.by_row({name: {"measured": value} for name, value in figures.items()}),
 }

@@ -5,9 +5,9 @@ import time
 
 from bench.forwarder_lab import WITHIN_S
 from gale.errors import HostError
-from gale.lab import processes
-from gale.lab.cluster import Lab
-from gale.lab.topology import endpoint
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.topology import endpoint
 
 PORT = 8090
 CHECKS, CHECKS_INTERVAL_MS = 3, 333
@@ -19,8 +19,7 @@ class Proxies:
 
     HAProxy listens on the load balancers' virtual addresses, on a port of its own. It connects to the nodes' port of
     the l2 service, because on the l4 port its connections would compete with gale's flows for source ports. It checks
-    nodes as often as gale does, and also needs three checks. Nodes are drained through its runtime API, and a reload
-    starts a new process that takes over the listeners.
+    nodes as often as gale does, and also needs three checks. Nodes are drained through its runtime API.
     """
 
     def __init__(self, lab: Lab, balance: str = "roundrobin", interval_ms: int = CHECKS_INTERVAL_MS) -> None:
@@ -28,14 +27,13 @@ class Proxies:
         self._balance = balance
         self._interval_ms = interval_ms
         self._running: dict[str, processes.Process] = {}
-        self._old: list[processes.Process] = []
 
-    def start(self, name: str, *more: str) -> None:
-        """Start HAProxy on a load balancer, with `more` arguments, and wait until its runtime API responds."""
+    def start(self, name: str) -> None:
+        """Start HAProxy on a load balancer, and wait until its runtime API responds."""
         lab = self._lab
         file = lab.store.config(f"{name}-haproxy").with_suffix(".cfg")
         file.write_text(self._configuration(name))
-        command = ["haproxy", "-db", "-f", str(file), *more]
+        command = ["haproxy", "-db", "-f", str(file)]
         namespace = lab.topology.instance(name).namespace
         self._running[name] = processes.spawn(namespace, command, lab.store.log(f"{name}-haproxy"))
         deadline = time.monotonic() + WITHIN_S
@@ -43,19 +41,6 @@ class Proxies:
             if time.monotonic() > deadline:
                 raise HostError(f"haproxy on {name} does not answer: see {lab.store.log(f'{name}-haproxy')}")
             time.sleep(0.02)
-
-    def kill(self, name: str) -> None:
-        processes.kill([self._running.pop(name)])
-
-    def reload(self, name: str) -> None:
-        before = self._running[name]
-        self._old.append(before)
-        self.start(name, "-x", self._socket(name), "-sf", str(before.pid))
-
-    def end_old(self) -> None:
-        """Kill the processes that reloads have left running for their open connections."""
-        processes.kill(self._old)
-        self._old = []
 
     def set_drain(self, node: str, on: bool) -> None:
         for name in self._running:
@@ -77,14 +62,10 @@ class Proxies:
         return [line[1] for line in lines if len(line) > 17 and line[1].startswith("node-") and line[17] != "UP"]
 
     def _is_ready(self, name: str) -> bool:
-        """Return whether the runtime API is served by the most recently started process, and not by a previous one."""
         try:
-            return f"Pid: {self._pid(name)}\n" in self._runtime_command(name, "show info")
+            return bool(self._runtime_command(name, "show info"))
         except OSError:
             return False
-
-    def _pid(self, name: str) -> int:
-        return self._running[name].pid
 
     def _runtime_command(self, name: str, command: str) -> str:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as runtime:
@@ -109,7 +90,7 @@ class Proxies:
 global
     nbthread 1
     maxconn {CONNECTIONS_MAX}
-    stats socket {self._socket(name)} mode 600 level admin expose-fd listeners
+    stats socket {self._socket(name)} mode 600 level admin
 defaults
     mode tcp
     balance {self._balance}

@@ -8,6 +8,7 @@ import json
 import os
 import signal
 from collections import defaultdict
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -17,10 +18,11 @@ from bench.contestants import Target, detach_gale
 from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, ForwarderLab, forwarder_lab, nginx_head, wait_listening
 from bench.load_generators import KINDS, requests
 from bench.packet_rig import Family, Rig
+from gale.dataplane.directory_map import stored_options
 from gale.dataplane.settings import ListenerOption
 from gale.errors import HostError
-from gale.lab import processes
-from gale.lab.topology import Instance
+from gale_lab import processes
+from gale_lab.topology import Instance
 
 WITH, WITHOUT, HAPROXY = "gale", "gale without the header", "HAProxy"
 # The nodes use these ports too, so that HAProxy's connections collide with no flow of gale.
@@ -42,8 +44,9 @@ def packet_costs(rounds: int) -> Table:
         timings = {name: packet.Timing(rig, PACKETS) for name in (WITH, WITHOUT)}
         for _ in range(rounds):
             for name, timing in timings.items():
-                for number in rig.maps.directory.entries:
-                    listeners[number].options = ListenerOption.PROXY_PROTOCOL if name == WITH else 0
+                options = ListenerOption.PROXY_PROTOCOL if name == WITH else ListenerOption.NONE
+                for number, entry in rig.maps.directory.entries.items():
+                    listeners[number].options = stored_options(replace(entry, options=options))
                 timing.once(case)
         table[f"ns for a packet {DIRECTIONS[case.name]}, after the handshake"] = {
             name: median(whole - floor for whole, floor in timing.runs[case]) for name, timing in timings.items()

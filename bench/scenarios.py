@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from bench.proxies import Proxies
 from gale.errors import HostError
-from gale.lab.cluster import Lab
-from gale.lab.faults import Faults
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 
 NODE, LOAD_BALANCER, NEXT = "node-2", "lb-0", "lb-1"
 ROUTES_MOVE_S = 0.3
@@ -57,17 +57,8 @@ def scenarios() -> list[Scenario]:
         ),
         Scenario("a node is added", _start_node, lambda setup: None, before=_stop_node),
         Scenario("a node is drained", drain, undrain),
-        Scenario("the load balancer's program dies and starts again", _kill_program, lambda setup: None),
-        Scenario("the load balancer's program is restarted", _restart, lambda setup: setup.proxies.end_old()),
         Scenario("the load balancer's machine dies", _lose_machine, lambda setup: setup.faults.repair()),
     ]
-
-
-HOLDER_DIES = Scenario(
-    "the machine that holds the floating address dies",
-    lambda setup: setup.faults.isolate(LOAD_BALANCER),
-    lambda setup: setup.faults.repair(),
-)
 
 
 def wait_recovered(setup: Setup) -> None:
@@ -99,20 +90,6 @@ def _node_command(setup: Setup, command: str) -> None:
     done = setup.lab.run(LOAD_BALANCER, [sys.executable, "-P", "-m", "gale.cli.ctl", "node", command, NODE])
     if done.returncode:
         raise HostError(f"gale-ctl node {command} {NODE}: {done.stderr.strip()}")
-
-
-def _kill_program(setup: Setup) -> None:
-    setup.lab.kill(LOAD_BALANCER)
-    setup.proxies.kill(LOAD_BALANCER)
-    time.sleep(RESTART_S)
-    setup.proxies.start(LOAD_BALANCER)
-    setup.lab.start(LOAD_BALANCER)
-
-
-def _restart(setup: Setup) -> None:
-    setup.proxies.reload(LOAD_BALANCER)
-    setup.lab.stop(LOAD_BALANCER)
-    setup.lab.start(LOAD_BALANCER)
 
 
 def _lose_machine(setup: Setup) -> None:

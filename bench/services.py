@@ -24,13 +24,13 @@ from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, usage, wait
 from e2e.tools.clients import keep_flows
 from gale.errors import LabError
-from gale.lab import netns
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import CLIENTS_PORT, NODE_HTTP_PORT
 from gale.rpc.client import in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+from gale_lab import netns
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import CLIENTS_PORT, NODE_HTTP_PORT
 
 ROUNDS = {True: 5, False: 30}  # The key is `quick`.
 CHANGES = {True: 100, False: 1_000}
@@ -54,7 +54,7 @@ def apis(lab: Lab) -> Iterator[dict[str, ManagementServiceStub]]:
 
 
 def apply(api: ManagementServiceStub, services: list[dict[str, Any]]) -> None:
-    """Replace the benchmark's services. The call is retried while there is no leader, as docs/REFERENCE.md advises."""
+    """Replace the benchmark's services. The call is retried while there is no leader."""
     request = pb.ApplyConfigRequest(owner="bench", prune=True, tables=json.dumps({"service": services}))
 
     def missing() -> str | None:

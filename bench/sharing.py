@@ -10,8 +10,8 @@ import statistics
 import time
 from pathlib import Path
 
-from bench.about import about
 from bench.packet_rig import FAMILIES, Family, Rig
+from e2e.tools.about import about
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.lb.floating.flow_sender import PeerQueue
 from gale.rpc.flow_messages import flow_batch, flows_from_batch

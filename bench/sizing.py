@@ -45,7 +45,13 @@ def sizing(results: Mapping[str, Any]) -> str:
     origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
     labels = list(MANY_FIGURES.values())
     table = grid(labels, (list(map(short, row, labels)) for row in rows))
-    return f"{table}\n{_verdict(many)}{_floor(many)}\n\n{origins}\n"
+    return f"{table}\n{origins}\n"
+
+
+def sizing_aims(results: Mapping[str, Any]) -> str:
+    """Return the paragraph that compares the last row of that table with its aims."""
+    many = results["control"]["results"][MANY_CASE]
+    return f"{_verdict(many)}{_floor(many)}\n"
 
 
 def _verdict(many: Mapping[str, float]) -> str:

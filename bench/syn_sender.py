@@ -11,11 +11,12 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Iterator
 from functools import cache
-from itertools import chain, islice
+from itertools import chain, count, islice
 
-from bench.flood import forged_syns
-from bench.frames import checksum
+from e2e.faults.flood import SYN, Forger
+from gale.dataplane.packets import checksum
 
 BURST = 32
 DISTINCT = 1 << 17
@@ -24,6 +25,20 @@ FRAME_BYTES = 54
 _IOVEC = struct.Struct("PN")
 _MESSAGE = struct.Struct("PIPNPNi4xI4x")  # This is a struct mmsghdr.
 _SOL_PACKET, _PACKET_QDISC_BYPASS = 263, 20
+PORTS = range(1024, 65_535)
+_PORTS_AND_SEQUENCE = struct.Struct("!HHI")
+
+
+def forged_syns(host: str, port: int, seed: int) -> Iterator[bytes]:
+    """Yield SYNs that all differ. Source port and sequence number have a constant sum, so the checksum is reused."""
+    forger = Forger(host, port, seed)
+    for number in count():
+        packet = forger.segment(forger.source()[0], 0, SYN)
+        head = packet[:20]
+        sequence = int.from_bytes(packet[24:28], "big")
+        tail = packet[28:]
+        for source_port in PORTS[number % 1000 :: 1000]:
+            yield head + _PORTS_AND_SEQUENCE.pack(source_port, port, (sequence - source_port) % 0xFFFF) + tail
 
 
 def frames(macs: bytes, host: str, ports: list[int]) -> bytes:

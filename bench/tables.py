@@ -1,4 +1,4 @@
-"""Formats the results in bench/results/ as the Markdown tables of docs/PERFORMANCE.md. It does no I/O."""
+"""Formats the results in bench/results/ as the Markdown tables of the documents. It does no I/O."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -7,8 +7,8 @@ from typing import Any
 
 from bench import offloads
 from bench.control import target
+from bench.load_generators import CPU
 from bench.packet import FLOWS, MODES, RANDOM_READ, REFERENCE_READ, SHUFFLED, SHUFFLED_FLOWS, compare_shuffled
-from bench.traffic import OFFLOAD_AIM
 
 Figure = Mapping[str, Any]
 
@@ -26,25 +26,15 @@ PACKETS = (
     ("l4", "no service", "l4, to no service"),
 )
 WITH_OFFLOADS = {
-    (offloads.PREFIX + case, metric): label
-    for case, rate, labels in (
-        ("bulk to the node", "throughput", ("upload, Gbit/s", "CPU, s per GB")),
-        ("bulk from the node", "throughput", ("download, Gbit/s", "CPU, s per GB")),
-        ("requests, kept", "requests", ("wrk: requests/s", "CPU, µs each")),
-        ("requests, one per request", "requests", ("wrk: new connections/s", "CPU, µs each")),
-    )
-    for metric, label in zip((rate, offloads.CPU), labels, strict=True)
+    (f"{offloads.PREFIX}bulk {direction}", metric): f"{name}, {unit}"
+    for direction, name in (("to the node", "upload"), ("from the node", "download"))
+    for metric, unit in (("throughput", "Gbit/s"), (offloads.CPU, "s of CPU time per GB"))
 }
 TRAFFIC = {
-    ("requests, as many as the forwarder can", "requests"): "minimal: requests/s",
-    ("requests, as many as the forwarder can", "forwarder's CPU"): "CPU, µs each",
-    ("requests, kept", "requests"): "wrk: requests/s",
-    ("requests, kept", "forwarder's CPU"): "CPU, µs each",
-    ("requests, kept", "p99"): "p99, ms",
-    ("requests, one per request", "requests"): "wrk: new connections/s",
-    ("requests, one per request", "forwarder's CPU"): "CPU, µs each",
-    ("bulk to the node, 1 stream", "throughput"): "upload, Gbit/s",
-    ("bulk from the node, 1 stream", "throughput"): "download, Gbit/s",
+    ("requests, kept", CPU): "a request on an open connection, µs",
+    ("requests, one per request", CPU): "a new connection with one request, µs",
+    ("bulk to the node, 1 stream", CPU): "an upload, ms per GB",
+    ("bulk from the node, 1 stream", CPU): "a download, ms per GB",
 }
 CHANGE = {"failed requests": "failed requests", "broken connections of living nodes": "broken connections"}
 CONTROL = {
@@ -116,22 +106,22 @@ def packets(figures: Sequence[Figure]) -> str:
 def traffic(figures: Sequence[Figure]) -> str:
     """Return a table of medians, with a row for each contestant and a column for each measurement."""
     offloaded = [record for record in figures if record["case"].startswith(offloads.PREFIX)]
-    table = _by_contestant([record for record in figures if record not in offloaded], "", TRAFFIC)
-    if not offloaded:
-        return table
-    table += "\n" + _by_contestant(offloaded, "veths with offloads; CPU time of all programs", WITH_OFFLOADS)
-    costs = {
-        record["contestant"]: record["median"]
-        for record in offloaded
-        if (record["case"], record["metric"]) == (OFFLOAD_AIM.case, OFFLOAD_AIM.metric)
-    }
-    if not {OFFLOAD_AIM.contestant, OFFLOAD_AIM.other} <= costs.keys():
-        return table
-    ratio = costs[OFFLOAD_AIM.contestant] / costs[OFFLOAD_AIM.other]
-    verdict = "reaches" if ratio <= OFFLOAD_AIM.bound else "misses"
-    return (
-        f"{table}\nWith offloads, an upload costs {ratio:.2f} times as much CPU time as with nftables, which {verdict}"
-        f" the aim of {OFFLOAD_AIM.bound:g}.\n"
+    table = _by_contestant([record for record in figures if record not in offloaded], "CPU time for", TRAFFIC)
+    return f"{table}\n{_by_contestant(offloaded, 'veths with offloads', WITH_OFFLOADS)}" if offloaded else table
+
+
+def aims(verdicts: Sequence[Figure]) -> str:
+    """Return the stored verdicts. Their ratios were taken round by round, which the medians of a table cannot show."""
+    return grid(
+        ["case", "ratio", "median", "range", "aim, at most", "result"],
+        (
+            [
+                *(verdict["case"], verdict["aim"], f"{verdict['median']:.2f}"),
+                *(f"{verdict['low']:.2f} to {verdict['high']:.2f}", f"{verdict['at most']:g}"),
+                "met" if verdict["held"] else "MISSED",
+            ]
+            for verdict in verdicts
+        ),
     )
 
 
@@ -144,6 +134,12 @@ def _by_contestant(figures: Sequence[Figure], corner: str, columns: Mapping[tupl
             for name in dict.fromkeys(record["contestant"] for record in figures)
         ),
     )
+
+
+def idle(figures: Mapping[str, Figure]) -> str:
+    """Return one table for the daemons and one for gale-ctl, whose rows have other columns."""
+    commands = {name: row for name, row in figures.items() if name.startswith("gale-ctl")}
+    return by_row([{name: row for name, row in figures.items() if name not in commands}, commands])
 
 
 def change(figures: Sequence[Figure]) -> str:

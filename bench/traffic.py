@@ -11,32 +11,26 @@ from rich.console import Console
 from rich.table import Table
 
 from bench import offloads, packages
-from bench.about import about
-from bench.contestants import CONTESTANTS, Target, detach_gale, versions
+from bench.contestants import CONTESTANTS, NFTABLES, NO_FLOWTABLE, Target, detach_gale, versions
 from bench.forwarder_lab import ForwarderLab, forwarder_lab
-from bench.load_generators import Figures, Measurement, client_cases
-from bench.minimal_endpoints import minimal_requests, supports_minimal_endpoints
-from bench.records import Record, Records, rounded, spread
+from bench.load_generators import CPU, Figures, Measurement, client_cases
+from bench.records import Record, Records, spread
+from e2e.tools.about import about
 from gale.errors import GaleError, HostError
 
-ROUNDS, SECONDS = 7, 1
+ROUNDS, SECONDS = 5, 1
 PAUSE_S = 2.0
-LIMIT_CASE = "requests, as many as the forwarder can"
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """An Aim is a target for the ratio of `contestant` to `other`.
-
-    `bound` is a minimum, or a maximum if `least` is false.
-    """
+    """An Aim is the highest acceptable median of the ratios of `contestant` to `other`, taken round by round."""
 
     case: str
     metric: str
     contestant: str
     other: str
-    bound: float
-    least: bool = True
+    most: float
 
     def evaluate(self, records: Records) -> Record | None:
         """Compare the results with this aim. Return None if the metric was not measured."""
@@ -44,30 +38,16 @@ class Aim:
         if not ratios:
             return None
         figures = spread(ratios)
-        is_met = figures["median"] >= self.bound if self.least else figures["median"] <= self.bound
         name = f"{self.metric}: {self.contestant} over {self.other}"
-        bound = {"at least" if self.least else "at most": rounded(self.bound)}
-        return {"case": self.case, "aim": name, **bound, **figures, "held": is_met}
-
-
-OFFLOAD_AIM = Aim(offloads.UPLOAD, offloads.CPU, offloads.GALE, "nftables", 1.0, least=False)
-
-
-def cases() -> dict[str, Measurement]:
-    """Return the measurements by name, in the order in which they run."""
-    return {**client_cases(), LIMIT_CASE: minimal_requests}
+        return {"case": self.case, "aim": name, "at most": self.most, **figures, "held": figures["median"] <= self.most}
 
 
 def aims() -> list[Aim]:
-    all_aims = []
-    for name in cases():
-        if name.startswith("requests"):
-            all_aims.append(Aim(name, "requests", "gale l4", "none", 0.9))
-            all_aims.append(Aim(name, "requests", "gale l4", "HAProxy", 2))
-            all_aims.append(Aim(name, "forwarder's CPU", "gale l4", "HAProxy", 0.25, least=False))
-        else:
-            all_aims.append(Aim(name, "throughput", "gale l4", "none", 0.9))
-    return all_aims
+    """Return the aims. All are about CPU time, because the clients and servers limit the rates."""
+    return [
+        *(Aim(case, CPU, "gale l4", "HAProxy", 0.25) for case in client_cases() if case.startswith("requests")),
+        *(Aim(offloads.UPLOAD, offloads.CPU, offloads.GALE, other, 1.0) for other in (NFTABLES, NO_FLOWTABLE)),
+    ]
 
 
 def measure(
@@ -78,7 +58,7 @@ def measure(
     All contestants run in the same lab (forwarder_lab.py), one after another in every round, so that changes in the
     machine's speed affect them all alike. Aims are ratios, which are computed for each round.
     """
-    chosen = {case: measurement for case, measurement in cases().items() if case.startswith(wanted)}
+    chosen = {case: measurement for case, measurement in client_cases().items() if case.startswith(wanted)}
     if not chosen:
         return
     with forwarder_lab() as testbed:
@@ -90,8 +70,6 @@ def measure(
                     testbed.tune_links()
                     for target in rotated(contestants, number):
                         for case, measurement in chosen.items():
-                            if case == LIMIT_CASE and not supports_minimal_endpoints(target.contestant):
-                                continue
                             records.add(
                                 case, target.contestant, _with_retry(measurement, progress)(testbed, target, seconds)
                             )
@@ -134,13 +112,12 @@ def table(records: Sequence[Record]) -> Table:
 def aims_table(verdicts: Sequence[Record]) -> Table:
     shown = Table("", "case", "aim", "bound", "median", "least and most", box=None)
     for verdict in verdicts:
-        bound = f"≥ {verdict['at least']:g}" if "at least" in verdict else f"≤ {verdict['at most']:g}"
         mark = "held" if verdict["held"] else "MISSED"
         shown.add_row(
             mark,
             verdict["case"],
             verdict["aim"],
-            bound,
+            f"≤ {verdict['at most']:g}",
             f"{verdict['median']:g}",
             f"{verdict['low']:g} to {verdict['high']:g}",
         )
@@ -164,7 +141,7 @@ def main(quick: bool, rounds: int, contestants: str, only: str, file: Path | Non
         offloads.measure(records, contestants.split(","), only, rounds, SECONDS, console.print)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    verdicts = [verdict for aim in (*aims(), OFFLOAD_AIM) if (verdict := aim.evaluate(records))]
+    verdicts = [verdict for aim in aims() if (verdict := aim.evaluate(records))]
     console.print(table(records.all()))
     console.print(aims_table(verdicts))
     if file:

@@ -17,14 +17,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from bench.about import about
 from bench.forwarder_lab import start_nginx
+from e2e.tools.about import about
 from gale.core.wireguard.peers import PeerChanges
 from gale.errors import HostError
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import NODE_HTTP_PORT, Segment, network
 from gale.linux.netlink.wireguard import GoDevice
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import NODE_HTTP_PORT, Segment, network
 
 OWN_SOURCE = "10.77.2.9"
 CONNECTIONS, TRIES = 32, 5

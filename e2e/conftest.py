@@ -11,8 +11,8 @@ import pytest
 from e2e.faults.results import Results
 from e2e.labs import Labs, checkout_prefix
 from e2e.tools.faults import HostFaults
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 from tests import machine
 
 RESULTS = pytest.StashKey[Results]()

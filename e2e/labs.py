@@ -8,9 +8,9 @@ from pathlib import Path
 from e2e.faults import helpers
 from e2e.waiting import until
 from gale.errors import LabError
-from gale.lab.clients.feed import StatusFeed
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.clients.feed import StatusFeed
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 from tests.timeouts import TIMEOUT_FACTOR
 
 log = logging.getLogger(__name__)

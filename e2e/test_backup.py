@@ -13,7 +13,7 @@ from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.cli.ctl import main
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = [pytest.mark.thorough("it installs load balancers again"), pytest.mark.discards]
 

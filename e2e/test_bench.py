@@ -1,10 +1,12 @@
-"""Runs the measurement of bench/traffic.py in its shortest form, and checks that its figures are plausible."""
+"""Runs measurements of bench/ in their shortest form, and checks that their figures are plausible."""
 
 import os
+from functools import partial
 
 import pytest
 
-from bench import contestants, load_generators, packages
+from bench import contestants, failover, load_generators, packages
+from bench.clusters import HAProxyCluster, stopped_lab
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
 from e2e.labs import checkout_prefix
 
@@ -39,3 +41,14 @@ def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
         assert 0 < per_request_us * 1e-6 * measured["requests"][1] < 1.3, (
             f"{contestant}: more than the forwarder's core"
         )
+
+
+def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
+    """The comparison must be fair to HAProxy, and must notice connections that are lost."""
+    with stopped_lab(checkout_prefix("gale-bench")) as lab:
+        cluster = HAProxyCluster(lab)
+        active = cluster.start_all()
+        reloaded, crashed = (
+            failover.watch(lab, 10, partial(event, active)) for event in (cluster.restart, cluster.crash)
+        )
+    assert (reloaded[failover.BROKEN], crashed[failover.BROKEN]) == (0, 100)

@@ -11,7 +11,7 @@ import pytest
 from e2e.labs import SITE, lenient_lab
 from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.discards
 

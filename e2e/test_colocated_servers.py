@@ -22,8 +22,8 @@ from e2e.labs import lenient_lab
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.dataplane.hairpin.pair import VethPair
-from gale.lab import netns, processes, view
-from gale.lab.cluster import Lab
+from gale_lab import netns, processes, view
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("labs of their own")
@@ -164,7 +164,7 @@ def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab)
         ctl(lab, f"service set named --port 81 --set proxy_protocol=true --set check={{tcp=80}}{keys}")
         stack.callback(ctl, lab, "service remove named")
         show = [sys.executable, "-m", "gale.cli.ctl", "service", "show", "named", "--server", lab.servers[0]]
-        until(lambda: None if lab.run("lb-0", show).stdout.count("routing") >= 3 else "three members", within_s=20)
+        until(lambda: None if lab.run("lb-0", show).stdout.count("  healthy  ") >= 3 else "three members", within_s=20)
         lab.wait_routing(STARTS_WITHIN_S)
         for address in lab.servers:  # The first service with the PROXY protocol needs new programs.
             until(partial(loading, lab, address), STARTS_WITHIN_S)

@@ -13,7 +13,7 @@ from e2e.labs import lenient_lab
 from e2e.test_flow_resets import SERVICE, Connection, connect_to_each, servers, set_service
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = [pytest.mark.thorough("a lab"), pytest.mark.lab(lenient_lab())]
 

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.labs import checkout_prefix
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 PREFIX = checkout_prefix("gale-demo")

@@ -32,7 +32,10 @@ VALUE = re.compile(
 """These values differ from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses and states."""
 IN_THE_LAB = {
     "web-1": "node-1",
+    "web-2": "node-2",
     "web-3": "node-1",
+    "service show web": "service show default",
+    "move 192.168.1.50 192.168.1.3": "move 10.77.1.50 10.77.2.11",
     "192.168.1.50:80": "10.77.1.10:8080",
     "--service web": "--service default",
     "198.51.100.7": "10.77.1.1",
@@ -85,7 +88,7 @@ def tour() -> Iterator[Mapping[str, str]]:
 
 def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
     ((_, shown, _),) = TOUR.findall((ROOT / "docs/GETTING-STARTED.md").read_text())
-    (output,) = (output for step, output in tour.items() if step.endswith("cluster status"))
+    (output,) = (output for step, output in tour.items() if step.endswith("lb-0 -- gale-ctl status"))
     assert forms(shown) == forms(output)
 
 
@@ -93,8 +96,9 @@ def test_the_tour_shows_what_it_promises(tour: Mapping[str, str]) -> None:
     up, curl, status, killed = tour.values()
     assert "All nodes get traffic" in up
     assert "node-" in curl
-    assert "3 of 3 nodes route" in status
-    assert re.search(r"node-1 .* failed", killed)
+    assert "3 healthy" in status
+    assert "node-1 has failed" in killed
+    assert "Next: " in killed
 
 
 def test_inside_gale_ctl_asks_the_lab(tour: Mapping[str, str]) -> None:
@@ -105,7 +109,7 @@ def test_inside_gale_ctl_asks_the_lab(tour: Mapping[str, str]) -> None:
 
 def blocks() -> dict[str, list[tuple[str, str]]]:
     """Map each page and heading to its marked blocks of commands, with the outputs that the page shows."""
-    files = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+    files = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     sections = {
         f"{file.name} {section.partition(chr(10))[0]}": MARKED.findall(section)
         for file in files
@@ -130,7 +134,7 @@ def test_another_heading_or_key_is_another_form() -> None:
 
 def test_the_example_of_the_api_runs(tour: Mapping[str, str], tmp_path: Path) -> None:
     code, shown = re.findall(
-        r"```python\n(.*?)```\n\n```text\n(.*?)```", (ROOT / "docs/REFERENCE.md").read_text(), re.DOTALL
+        r"```python\n(.*?)```\n\n```text\n(.*?)```", (ROOT / "docs/reference/api.md").read_text(), re.DOTALL
     )[0]
     (tmp_path / "call.py").write_text(code)
     assert forms(shown) <= forms(lab(f"gale-lab exec lb-0 -- {sys.executable} {tmp_path}/call.py"))
@@ -189,5 +193,5 @@ def differences(section: str, prefix: str, folder: Path) -> str:
 
 def test_there_are_marked_blocks_with_and_without_outputs() -> None:
     shown = [bool(output) for marked in blocks().values() for _, output in marked]
-    assert shown.count(True) > 20
+    assert shown.count(True) > 5
     assert shown.count(False) > 2

@@ -1,4 +1,4 @@
-"""Tests ECMP with the routing daemon configurations of docs/HIGH-AVAILABILITY.md.
+"""Tests ECMP with the routing daemon configurations in the manual.
 
 Every load balancer announces the same address, and a router spreads connections across them.
 """
@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import helpers
+from e2e.faults.floating import wait_for_standbys
 from e2e.labs import lenient_lab
 from e2e.tools.clients import keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.floating.assignment import SETTLED_MS
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = [
     pytest.mark.thorough("a lab of its own"),
@@ -27,7 +27,7 @@ pytestmark = [
 ]
 
 OPTIONS = lenient_lab(routed=True)
-PAGE = Path(__file__).parents[1] / "docs" / "HIGH-AVAILABILITY.md"
+PAGES = [Path(__file__).parents[1] / "docs" / name for name in ("HIGH-AVAILABILITY.md", "reference/failover.md")]
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client acts as the router here."""
@@ -49,7 +49,7 @@ def with_lab_addresses(text: str) -> str:
 
 
 def configurations(page: str) -> tuple[str, str, str]:
-    """Return the page's configurations: BIRD and FRR for a load balancer, and BIRD for the router."""
+    """Return the manual's configurations: BIRD and FRR for a load balancer, and BIRD for the router."""
     lb_config, routers = re.findall(r"```text\n(router id .*?)```", page, re.DOTALL)
     (frr,) = re.findall(r"```text\n(ip prefix-list .*?)```", page, re.DOTALL)
     return lb_config, frr, routers
@@ -71,7 +71,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
 @pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
-    bird, frr, routers = configurations(PAGE.read_text())
+    bird, frr, routers = configurations("".join(page.read_text() for page in PAGES))
     lb_config, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
     started: list[subprocess.Popen[bytes]] = []
     try:
@@ -113,10 +113,9 @@ def test_connections_survive_when_the_router_redistributes_them(
     # A load balancer that has lost its source address in a stall gets one again only after SETTLED_MS.
     until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S + SETTLED_MS / 1_000)
     until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
-    copies = sum(helpers.received_flows(lab)) + FLOWS * (len(LOAD_BALANCERS) - 1)
+    wait_for_standbys(lab)
     with keep_flows(lab, f"{SERVICE}:8080", FLOWS, interval_s=0.2) as flows:
         until(lambda: None if flows.last and flows.last.alive == FLOWS else "all flows to be open", STARTS_WITHIN_S)
-        until(lambda: None if sum(helpers.received_flows(lab)) >= copies else "copies of the flows", STARTS_WITHIN_S)
 
         faults.isolate("lb-1")  # This simulates the death of its machine.
         lab.kill("lb-1")

@@ -15,8 +15,8 @@ from e2e.labs import lenient_lab
 from e2e.tools.faults import HostFaults
 from e2e.tools.listed_nodes import edit, mismatch, status_page
 from e2e.waiting import until
-from gale.lab import netns
-from gale.lab.cluster import Lab
+from gale_lab import netns
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 OPTIONS = lenient_lab()

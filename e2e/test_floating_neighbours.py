@@ -12,8 +12,8 @@ from e2e.labs import SITE
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns
-from gale.lab.cluster import Lab
+from gale_lab import netns
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("further faults")

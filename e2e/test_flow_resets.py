@@ -19,9 +19,9 @@ from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns
-from gale.lab.cluster import Lab
 from gale.net import source_ports
+from gale_lab import netns
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("labs that other tests share")

@@ -17,9 +17,9 @@ from e2e.labs import UP_WITHIN_S, lenient_lab
 from e2e.tools.commands import assert_one_line_error, gale
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.floating.without_quorum import SILENT_MS
-from gale.lab import certificates
-from gale.lab.cluster import Lab
 from gale.lb.access import INSTALLATION
+from gale_lab import certificates
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
@@ -76,7 +76,7 @@ def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(l
     own = str(lab.topology.instance("lb-0").private)
     for server in ("127.0.0.1", own):
         assert_one_line_error(as_nobody(lab, "config", "export", server=server), "gale-ctl", "the local user nobody")
-    assert "2 of 2 nodes route" in as_nobody(lab, "cluster", "status").stdout
+    assert "2 healthy" in as_nobody(lab, "cluster", "status").stdout
     assert warnings(lab) == []
 
     (lab.store.state("lb-0") / INSTALLATION).unlink()  # An earlier release does not write this file.

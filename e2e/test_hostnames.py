@@ -16,12 +16,13 @@ from e2e.tools.dns_server import DnsServer, needs_dnsmasq
 from e2e.tools.listed_nodes import edit
 from e2e.waiting import until
 from gale.core.dns.tracking import Reply
-from gale.lab import netns
-from gale.lab.clients.feed import StatusFeed
-from gale.lab.cluster import Lab
 from gale.net import resolver
+from gale_lab import netns
+from gale_lab.clients.feed import StatusFeed
+from gale_lab.cluster import Lab
 
 LAB = lenient_lab(agentless=True, nodes=2, ipv6=True)
+BOTH = (4, 6)
 Stage = tuple[Lab, DnsServer]
 pytestmark = [pytest.mark.thorough("starts a lab and a DNS server"), needs_dnsmasq]
 
@@ -48,7 +49,7 @@ def watch(stage: Stage) -> Iterator[StatusFeed]:
         yield feed
 
 
-def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage) -> None:
     lab, dns = stage
     many = [f"10.9.{number // 200}.{1 + number % 200}" for number in range(600)]  # They do not fit into a datagram.
     dns.serve({"both.test": ["10.9.0.1", "10.9.0.2", "fd00::1"], "six.test": ["fd00::6"], "many.test": many})
@@ -56,21 +57,22 @@ def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage, monkeypatch: pyte
     async def look_up() -> None:
         names = resolver.Resolver(dns.environment)
         for name in ("both.test", "both.test.", "both", "alias.test"):
-            reply = await names.look_up(name)
+            reply = await names.look_up(name, BOTH)
             assert (reply.addresses, reply.error) == (("10.9.0.1", "10.9.0.2", "fd00::1"), "")
             assert reply.ttl_s == 2
-        assert (await names.look_up("six.test")).addresses == ("fd00::6",)
-        assert len((await names.look_up("many.test")).addresses) == resolver.RECORDS_MAX
-        assert await names.look_up("none.test") == Reply(error="DNS says that there is no such name", is_negative=True)
-        refused = await names.look_up("outside.invalid.")
+        assert (await names.look_up("six.test", BOTH)).addresses == ("fd00::6",)
+        assert len((await names.look_up("many.test", BOTH)).addresses) == resolver.RECORDS_MAX
+        assert await names.look_up("none.test", BOTH) == Reply(
+            error="DNS says that there is no such name", is_negative=True
+        )
+        refused = await names.look_up("outside.invalid.", BOTH)
         assert ("REFUSED" in refused.error, refused.is_negative) == (True, False)
         dns.hosts.write_text("nonsense\n10.9.9.1 other BOTH.test # 10.9.9.2\n\n fd00:0::2\tboth.test\n")
-        assert await names.look_up("both.test") == Reply(("10.9.9.1", "fd00::2"), resolver.HOSTS_TTL_S)
+        assert await names.look_up("both.test", BOTH) == Reply(("10.9.9.1", "fd00::2"), resolver.HOSTS_TTL_S)
         without_servers = resolver.Resolver({**dns.environment, "GALE_RESOLV_CONF": str(dns.hosts)})
-        assert (await without_servers.look_up("other")).addresses == ("10.9.9.1",)
-        assert "no valid nameserver" in (await without_servers.look_up("six.test")).error
+        assert (await without_servers.look_up("other", BOTH)).addresses == ("10.9.9.1",)
+        assert "(127.0.0.1: Connection refused)" in (await without_servers.look_up("six.test", BOTH)).error
 
-    monkeypatch.setattr(resolver, "QUERY_S", UP_WITHIN_S)
     netns.inside(lab.topology.instance("lb-0").namespace, lambda: asyncio.run(look_up()))
 
 

@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -20,11 +20,12 @@ from typing import Any
 
 import pytest
 
+from e2e.old_certificates import issued_300_days_ago
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.net.certificate_files import read_certificates
-from gale.net.certificates import Pair, recertify
+from gale.net.certificates import Pair
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
@@ -53,11 +54,14 @@ class Machine:
         mounts = "".join(f"mount --bind {self.root / place} /{place} && " for place in ("var/lib", "run", "etc"))
         return ["unshare", "--mount", "sh", "-c", f"{mounts}exec {shlex.join(command)}"]
 
+    def run(self, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
+        words = self._lab.command(self._name, self._inside(*command))
+        return subprocess.run(words, check=False, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+
     def ctl(self, line: str, code: int | None = 0) -> str:
         """Run gale-ctl with these arguments, check its exit code unless that is None, and return all that it prints."""
-        command = self._lab.command(self._name, self._inside(sys.executable, "-m", "gale.cli.ctl", *line.split()))
         for _ in range(ATTEMPTS):
-            done = subprocess.run(command, check=False, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+            done = self.run([sys.executable, "-m", "gale.cli.ctl", *line.split()])
             if code is None or not done.returncode or not BUSY.search(done.stderr):
                 break
         assert code in (None, done.returncode), f"{line}: {done.stdout}{done.stderr}"
@@ -70,11 +74,19 @@ class Machine:
         return None if isinstance(result, dict) and "error" in result else result
 
     def start(self, instructions: str) -> None:
-        """Start the daemon with the command that gale-ctl has printed."""
+        """Start the daemon with the command that gale-ctl has printed.
+
+        Linux divides CPU time among sessions. The daemon gets its own, so that it competes evenly with other labs.
+        """
         (line,) = re.findall(r"(?m)^  sudo (.*)$", instructions)
         with self.log.open("a") as log:
             command = self._lab.command(self._name, self._inside(*shlex.split(line)))
-            self._daemon = subprocess.Popen(command, stdout=log, stderr=log)
+            self._daemon = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+
+    def stop(self) -> None:
+        assert self._daemon
+        self._daemon.terminate()
+        assert self._daemon.wait(STARTS_WITHIN_S) == 0
 
     def kill(self) -> None:
         if self._daemon:
@@ -117,7 +129,7 @@ def create_token(machine: Machine, options: str = "") -> str:
 def age(certificate: Path, authority: Machine) -> bytes:
     """Replace a certificate by one that was issued 300 days ago, and return that."""
     ca = authority.tls("lb/ca.crt").read_bytes(), authority.tls("lb/ca.key").read_bytes()
-    old = recertify(Pair(*ca), read_certificates(certificate)[0], datetime.now(UTC) - timedelta(days=300))
+    old = issued_300_days_ago(Pair(*ca), certificate)
     certificate.with_name("old").write_bytes(old)
     certificate.with_name("old").replace(certificate)
     return old
@@ -135,8 +147,15 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     first.start(first.ctl(f"cluster init --address {address}"))
     assert "exists already" in first.ctl(f"cluster init --address {address}", code=1)
     token = create_token(first)
-    first.ctl(f"service set web --port 80 --node {servers[0]} --node {servers[1]}")
+    printed = first.ctl(f"service set web --port 80 --node {servers[0]} --node {servers[1]} --timeout 120")
+    assert "not applied yet" not in printed
+    assert "service web is ready" in printed
     until(lambda: None if answer() else first.log.read_text(), STARTS_WITHIN_S)
+    printed = first.ctl(f"service set closed --port 81 --node {servers[0]}")
+    assert "service closed does not serve clients yet" in printed
+    first.ctl("service remove closed")
+    assert "/etc/gale/lb.toml" in first.ctl("cluster reset --dry-run --yes")
+    assert (first.root / "etc/gale/lb.toml").exists()
 
     with lab.traffic([f"{address}:80"], rate=50, keep=True) as traffic, ThreadPoolExecutor() as pool:
         until(lambda: None if sum(total.ok for total in traffic.totals.values()) > 20 else "requests", within_s=10)

@@ -1,4 +1,4 @@
-"""Tests l2 nodes that are set up by hand as in docs/NODES.md, and gale-node together with active checks."""
+"""Tests l2 nodes that are set up by hand as in docs/reference/nodes.md, and gale-node together with active checks."""
 
 import json
 import os
@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
-NODES_PAGE = Path(__file__).parents[1] / "docs/NODES.md"
+NODES_PAGE = Path(__file__).parents[1] / "docs/reference/nodes.md"
 
 
 @pytest.mark.discards

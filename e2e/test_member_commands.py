@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from e2e import test_agentless, test_minimal_config
-from e2e.test_minimal_config import gale_lb, minimal_config, missing_routing, responding_node
+from e2e.test_minimal_config import gale_lb, missing_routing, responding_node
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("starts gale-ctl many times; tests/rpc/test_members.py has the quick form")
 
@@ -35,14 +35,25 @@ while True:
 for _ in sys.stdin:
     print(ask(), flush=True)
 """
+OLDER_FORM = """
+[public_interface]
+net_interface_public = "private"
+clients_port = 80
+
+[[node]]
+address = "{}"
+
+[[node]]
+address = "{}"
+"""
 LISTENS = (
     "import socket, sys; server = socket.create_server(('', 2222)); input(); print('up', flush=True); sys.stdin.read()"
 )
 
 
-def ctl(lab: Lab, name: str, line: str, code: int = 0) -> str:
+def ctl(lab: Lab, name: str, line: str, code: int | None = 0) -> str:
     result = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", *shlex.split(line)], timeout_s=120)
-    assert result.returncode == code, result.stdout + result.stderr
+    assert code in (None, result.returncode), result.stdout + result.stderr
     return result.stderr + result.stdout
 
 
@@ -63,7 +74,7 @@ def program(lab: Lab, name: str, *words: str) -> Iterator[Any]:
         yield ask
 
 
-def until_output_contains(lab: Lab, line: str, words: str, code: int = 0) -> None:
+def until_output_contains(lab: Lab, line: str, words: str, code: int | None = 0) -> None:
     """Repeat a command until its output has these words."""
     until(lambda: None if words in (output := ctl(lab, "lb-1", line, code)) else f"{words}: {output}", within_s=20)
 
@@ -77,9 +88,9 @@ def served_by(lab: Lab, *nodes: str) -> None:
 
 
 @pytest.mark.lab(test_minimal_config.OPTIONS)
-def test_members_of_the_minimal_configuration_are_drained_removed_and_added(lab: Lab, tmp_path: Path) -> None:
+def test_members_of_a_service_without_a_list_are_drained_removed_and_added(lab: Lab, tmp_path: Path) -> None:
     first, second = (str(node.private) for node in lab.topology.node_instances)
-    own, text = str(lab.topology.instance("lb-1").private), minimal_config(lab)
+    own, text = str(lab.topology.instance("lb-1").private), OLDER_FORM.format(first, second)
     with gale_lb(lab, "lb-1", tmp_path, text) as log:
         until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
         with program(lab, "client", KEEPS_CONNECTION, own, "node-0") as ask:
@@ -87,7 +98,7 @@ def test_members_of_the_minimal_configuration_are_drained_removed_and_added(lab:
             until_output_contains(lab, f"member drain default {first} --wait --within 500ms", "1 flows left", code=1)
             served_by(lab, "node-1")
             assert ask() == "node-0"
-            assert "drained in default" in ctl(lab, "lb-1", "status")
+            assert "1 draining" in ctl(lab, "lb-1", "status")
         assert "all flows have ended" in ctl(lab, "lb-1", f"member drain default {first} --wait --within 1m")
 
         # A reload of the edited file keeps what the command changed.
@@ -97,7 +108,7 @@ def test_members_of_the_minimal_configuration_are_drained_removed_and_added(lab:
         until_output_contains(lab, "config history", "weight 1 -> 2")
         served_by(lab, "node-1")
 
-        until_output_contains(lab, f"node remove {first}", f"node {first}: forgotten")
+        until_output_contains(lab, f"node remove {first}", f"node {first}: forgotten", code=None)
         assert [node["id"] for node in data(lab, "lb-1", "node list")] == [second]
         ctl(lab, "lb-1", f"member add default {first}")
         served_by(lab, "node-0", "node-1")

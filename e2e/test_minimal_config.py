@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 # lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
 OPTIONS = LabOptions(load_balancers=4, members=1, nodes=2, one_arm=True, agentless=True)
@@ -29,7 +29,7 @@ def minimal_config(lab: Lab) -> str:
     """Return the README's configuration, with the interface and the node addresses of this lab."""
     (text,) = re.findall(r"```toml\n(.*?)```", README.read_text(), re.DOTALL)
     nodes = iter([str(node.private) for node in lab.topology.node_instances])
-    text = re.sub(r'(?m)^address = ".*"$', lambda _: f'address = "{next(nodes)}"', text)
+    text = re.sub(r"10\.0\.0\.\d", lambda _: next(nodes), text)
     assert next(nodes, None) is None
     return text.replace('"eth0"', '"private"')
 
@@ -89,7 +89,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: P
 
 @pytest.mark.thorough("a lab of its own")
 def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
-    """As in docs/HIGH-AVAILABILITY.md, the first load balancer restarts with the list, and then the new ones start."""
+    """As in docs/reference/clusters.md, the first load balancer restarts with the list, and then the new ones start."""
     names = ["lb-1", "lb-2", "lb-3"]
     entries = ", ".join(f'{{ ip = "{lab.topology.instance(name).private}" }}' for name in names)
     alone = minimal_config(lab)

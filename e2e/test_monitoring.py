@@ -19,8 +19,8 @@ import yaml
 
 from e2e.tools.commands import gale
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -15,7 +15,7 @@ import pytest
 
 from e2e.tools.commands import assert_one_line_error, gale
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("many commands and restarts")
 
@@ -53,7 +53,9 @@ def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
 def test_status_and_node_list_print_readable_tables(lab: Lab) -> None:
     status = gale(lab, "lb-0", "ctl", "cluster", "status").stdout
     nodes = gale(lab, "lb-0", "ctl", "node", "list").stdout
-    assert "3 of 3 nodes route" in status
+    assert "3 healthy" in status
+    assert all(f" {lb.name} " in status for lb in lab.topology.lbs)
+    assert "to nodes by" in gale(lab, "lb-0", "ctl", "cluster", "status", "--details").stdout
     assert all(f"node-{i}" in nodes and f"10.77.2.{100 + i}" in nodes for i in range(3))
 
 
@@ -108,7 +110,7 @@ def test_drain_with_wait_returns_when_the_flows_have_ended_and_fails_no_request(
 
 def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     service = gale(lab, "lb-0", "ctl", "service", "show", "default").stdout
-    assert "3 of 3 route" in service
+    assert "3 healthy" in service
     for lb in lab.topology.lbs:
         assert f"{lb.address('public')}:8080/tcp" in service
     node = gale(lab, "lb-1", "ctl", "node", "show", "node-1").stdout
@@ -118,7 +120,7 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     diff = gale(lab, "lb-2", "ctl", "config", "diff")
     assert diff.returncode == 0
     assert "state.directory" in diff.stdout  # They share one machine, so each has its own directory.
-    assert "must agree" not in diff.stdout
+    assert " shared " not in diff.stdout
     shown = gale(lab, "lb-0", "ctl", "config", "show", "-o", "json").stdout
     assert {part["own"]["private_interface.net_interface_private"] for part in json.loads(shown)["load_balancers"]} == {
         "private"

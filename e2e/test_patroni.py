@@ -19,7 +19,7 @@ from e2e.tools.commands import gale
 from e2e.tools.listed_nodes import edit, mismatch, serving
 from e2e.waiting import until
 from gale.config.writing import to_toml
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 OPTIONS = lenient_lab(load_balancers=1, agentless=True)
 PROGRAMS = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
@@ -67,13 +67,15 @@ def imported_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
         "listen primary\nbind *:5000\ntimeout check 5s\noption httpchk\nhttp-check expect status 200\n"
         f"default-server inter 3s fall 3 rise 2 on-marked-down shutdown-sessions\n{servers}"
     )
-    keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["forwarding"]
-    return to_toml({"service": [{"name": "imported", "port": 5000, **keys}]})
+    keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["service"][0]
+    return to_toml({"service": [{**keys, "name": "imported"}]})
 
 
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
     nodes = {node.name: str(node.private) for node in lab.topology.node_instances}
     (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
+    for example, address in zip(("10.0.0.5", "10.0.0.6", "10.0.0.7"), nodes.values(), strict=True):
+        services = services.replace(example, address)
     services += imported_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:
@@ -99,7 +101,7 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         shutil.chown(folder, "postgres")
         for name in nodes:
             stack.enter_context(serving(lab, name, patroni(folder, name, nodes), tmp_path / f"{name}.log"))
-        edit(lab, lambda text: text + re.sub(r"db-(\d)", lambda match: f"node-{int(match[1]) - 1}", services))
+        edit(lab, lambda text: text + services)
         until(lambda: mismatch(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
         primary = ask(5432, "select host(inet_server_addr())")
         old, new, _ = sorted(nodes, key=lambda name: nodes[name] != primary)

@@ -18,7 +18,7 @@ from e2e.tools.commands import gale
 from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
 from e2e.waiting import until
 from gale.config.writing import to_toml
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 OPTIONS = lenient_lab(load_balancers=1, nodes=2, agentless=True)
 pytestmark = [
@@ -154,7 +154,7 @@ def redis_services(lab: Lab, file: Path, first: str, second: str) -> str:
     imported = []
     for port, text in ((6400, HAPROXY), (6401, UNUSUAL_HAPROXY)):
         file.write_text(text.replace("FIRST", first).replace("SECOND", second))
-        keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["forwarding"]
+        keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["service"][0]
         assert ("steps" in keys["check"]) == (text is UNUSUAL_HAPROXY)
         imported.append({**keys, "name": f"imported-{port}", "port": port, "nodes": [first, second]})
     return tables + replica + to_toml({"service": imported})
@@ -205,6 +205,14 @@ def test_checks_of_real_servers_and_a_switchover_of_redis(lab: Lab, tmp_path: Pa
         until(lambda: misrouted(second, first), within_s=30, pause_s=0.2)
         until(lambda: mismatch(redis("client", public, 6400, "set", "after", "2"), "OK"), within_s=10)
         until(lambda: mismatch(redis("client", public, 6402, "get", "after"), "2"), within_s=10, pause_s=0.2)
+
+        # The former primary returns as a primary, as it does after a restart. Whatever it were sent would be lost.
+        assert redis("node-0", first, 6379, "replicaof", "no", "one") == "OK"
+        until(lambda: None if "already is" in str(status_page(lab)["services"]) else "the rival", 30, 0.5)
+        until(lambda: None if "two primaries" in str(status_page(lab)) else "the problem", 10, 0.5)
+        assert [redis("client", public, 6379, "incr", "writes") for _ in range(20)] == [str(n + 1) for n in range(20)]
+        assert redis("node-1", second, 6379, "get", "writes") == "20"
+        assert redis("node-0", first, 6379, "replicaof", second, "6379") == "OK"
 
         def denied_logins() -> int:
             """Count the checks that went as far as a login. MariaDB would block a host whose checks stop earlier."""

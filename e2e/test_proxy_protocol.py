@@ -22,7 +22,7 @@ from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 from tests.packet.network import namespace
 
 pytestmark = [

@@ -11,7 +11,7 @@ import pytest
 
 from e2e.labs import lenient_lab
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("restarts of load balancers")
 
@@ -62,6 +62,13 @@ def test_edits_of_older_files_add_up_and_a_conflict_is_refused(lab: Lab) -> None
     assert (checked.returncode, checked.stdout, both in checked.stderr) == (2, "", True)
     reload(lab, "lb-2", both)
     edit(lab, "lb-2", '"5s"', '"3s"')
+
+    # A key that needs a restart fails the check of the running file, but not that of a copy, which Ansible makes.
+    edit(lab, "lb-2", "[public_interface]", "[public_interface]\narp_per_second = 77")
+    for path, code in ((file, 2), (shutil.copy(file, f"{file}.new"), 0)):
+        checked = gale(lab, "lb-2", "lb", "--config", path, "--check")
+        assert (checked.returncode, "arp_per_second" in checked.stdout + checked.stderr) == (code, True), checked
+    edit(lab, "lb-2", "\narp_per_second = 77", "")
 
     # One file is edited while its gale-lb is stopped. Another load balancer also loses its state directory.
     for name, old, new, words in (

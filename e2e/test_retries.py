@@ -1,5 +1,6 @@
 """Tests that dead servers cost no connection, and that least_connections fills a member that returns."""
 
+import json
 import sys
 import time
 from collections import Counter
@@ -7,14 +8,14 @@ from itertools import count
 
 import pytest
 
-from e2e.faults.floating import holder
+from e2e.faults.floating import holder, wait_for_standbys
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.faults import HostFaults
 from e2e.tools.listed_nodes import edit
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import endpoint
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import endpoint
 
 OPTIONS = LabOptions(load_balancers=1, ipv6=True, checks_timeout="5s", checks_before_routing=1)
 pytestmark = [pytest.mark.thorough("several faults in a row"), pytest.mark.discards]
@@ -44,7 +45,12 @@ def connect(lab: Lab) -> Counter[str]:
 
 def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
     def await_ejections(ejections: int) -> None:
-        until(lambda: None if (t := ctl(lab, "node", "show", "node-1")).count(" port 80: ") == ejections else t, 10)
+        def mismatch() -> str | None:
+            shown = ctl(lab, "node", "show", "node-1")
+            (avoided,) = (at["refusing"] for at in json.loads(shown)["load_balancers"])
+            return None if len(avoided) == ejections else shown
+
+        until(mismatch, 10)
 
     for action in ("reject with tcp reset", "drop", "reject with icmpx host-unreachable"):
         firewall(lab, "node-1", action)
@@ -71,11 +77,6 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
     assert connect(lab) == {"": 120}
 
 
-def received_flows(lab: Lab, name: str) -> float:
-    metrics = lab.run(name, ["curl", "--silent", "http://127.0.0.1:5556/metrics"]).stdout
-    return float(metrics.partition("\ngale_flows_heard_total ")[2].split()[0])
-
-
 def nodes_of(flows: FlowFeed) -> Counter[str]:
     now_s = time.monotonic()
     until(lambda: None if flows.has_round_since(now_s) else "a round of requests", within_s=20)
@@ -90,12 +91,9 @@ def test_balanced_flows_survive_their_holder_and_are_counted_by_the_next_one(lab
     ctl(lab, "node", "drain", "node-3")
     edit(lab, lambda text: text.replace("[forwarding]\n", '[forwarding]\nbalance = "least_connections"\n'))
     until(lambda: None if "least_connections" in ctl(lab, "service", "list") else lab.log("lb-0"), within_s=10)
+    wait_for_standbys(lab)
     with keep_flows(lab, at, 300) as first:
         nodes_of(first)
-        until(
-            lambda: None if sorted(received_flows(lab, lb.name) for lb in lab.topology.lbs)[1] >= 300 else "told flows",
-            10,
-        )
         ctl(lab, "node", "undrain", "node-3")
         faults.isolate(holder(lab))
         before = nodes_of(first)

@@ -17,9 +17,9 @@ from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.tools.listed_nodes import serving
 from e2e.waiting import until
-from gale.lab.cluster import Lab
 from gale.net.certificates import Pair, issue, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
+from gale_lab.cluster import Lab
 from tests.unit import replay
 
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]

@@ -20,7 +20,7 @@ from e2e.labs import Labs, lenient_lab
 from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.config.writing import to_toml
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 from tests import browser
 from tests.packet.network import namespace
 from tests.timeouts import WAIT_S

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 from tests.timeouts import TIMEOUT_FACTOR
 
 OPTIONS = LabOptions(1, 3, learning_time="5s")

@@ -13,18 +13,17 @@ import pytest
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.faults import helpers
+from e2e.faults.floating import wait_for_standbys
 from e2e.labs import SITE
 from e2e.tools.faults import HostFaults
-from e2e.waiting import until
-from gale.lab import netns
-from gale.lab.cluster import Lab
-from gale.lab.site import switch
+from gale_lab import netns
+from gale_lab.cluster import Lab
+from gale_lab.site import switch
 from tests.timeouts import WAIT_S
 
 OPTIONS = SITE
 CLIENTS = ("east", "west", "client")
 SIZE, WINDOW = 1 << 20, 1 << 15
-SYNCHRONISED_S = 1.0
 LAST_ACK_S = 0.3
 
 
@@ -48,11 +47,6 @@ def outcome(download: HTTPResponse) -> str:
         return repr(error)
 
 
-def missing_copies(lab: Lab, before: list[float], flows: int) -> str | None:
-    behind = sum(now - then < flows for now, then in zip(helpers.received_flows(lab), before, strict=True))
-    return "copies of the flows at all but the holder" if behind > 1 else None
-
-
 @contextmanager
 def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     """Start a download from each client in each mode and IP version, and check in the end that all are complete.
@@ -60,11 +54,9 @@ def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     The clients continue to read only when the yielded function is called.
     """
     cases = [(client, *cell) for client in CLIENTS for cell in MATRIX]
-    before = helpers.received_flows(lab)
+    wait_for_standbys(lab)
     with ExitStack() as stack:
         downloads = {case: stack.enter_context(closing(start_download(lab, *case))) for case in cases}
-        until(lambda: missing_copies(lab, before, sum("l4" in case for case in cases)), within_s=10)
-        time.sleep(SYNCHRONISED_S)  # The counter includes other flows, so it can reach its goal early.
         threads, ends = stack.enter_context(ThreadPoolExecutor(len(cases))), {}
         yield lambda: ends.update({case: threads.submit(outcome, download) for case, download in downloads.items()})
     assert {case: end.result() for case, end in ends.items()} == dict.fromkeys(cases, "whole")

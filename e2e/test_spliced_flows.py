@@ -2,15 +2,14 @@
 
 import socket
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 import pytest
 
-from bench.honest_clients import SERVER_NAME, client_hello
 from e2e.faults import helpers
+from e2e.faults.floating import wait_for_standbys
 from e2e.test_flow_resets import (
     COLOCATED,
     PORT,
@@ -19,7 +18,6 @@ from e2e.test_flow_resets import (
     accept_client,
     addresses,
     assert_ended,
-    assert_reset,
     connect_to_each,
     ctl,
     established,
@@ -27,11 +25,10 @@ from e2e.test_flow_resets import (
     servers,
     set_service,
 )
-from e2e.test_site import SYNCHRONISED_S, missing_copies
-from e2e.tools.commands import gale
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
+from tests.client_hello import client_hello
 from tests.packet.live import receive, send_both_directions
 from tests.timeouts import WAIT_S
 
@@ -40,6 +37,7 @@ pytestmark = pytest.mark.thorough("a lab that other tests share")
 OPTIONS = COLOCATED
 NODES = ["node-0"]
 NAMED, NAMED_PORT = "by-name", 7002
+SERVER_NAME = "shop.example.com"
 
 
 @contextmanager
@@ -51,7 +49,7 @@ def named_service(lab: Lab) -> Iterator[None]:
     try:
         yield
     finally:
-        gale(lab, "lb-0", "ctl", "service", "remove", NAMED, "--server", ",".join(lab.servers))
+        ctl(lab, f"service remove {NAMED}")
 
 
 def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitStack) -> list[Connection]:
@@ -62,10 +60,10 @@ def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
         with ExitStack() as ends, suppress(ConnectionRefusedError):
             client = ends.enter_context(open_socket(lab, "client", address))
             client.connect((address, NAMED_PORT))
-            client.sendall(client_hello())
+            client.sendall(client_hello(SERVER_NAME))
             node, server = accept_client(listening)
             ends.enter_context(server).settimeout(WAIT_S)
-            assert receive(server, len(client_hello())) == client_hello()
+            assert receive(server, len(client_hello(SERVER_NAME))) == client_hello(SERVER_NAME)
             made.append(Connection(node, client, server))
             stack.push(ends.pop_all())
             return None
@@ -108,30 +106,45 @@ def assert_transfers(connections: list[Connection]) -> None:
         assert send_both_directions(connection.client, connection.server, data) == (data, data)
 
 
+def test_clients_are_offered_what_the_server_has_and_a_tiny_window_is_reported(lab: Lab) -> None:
+    def segment_size(address: str) -> int:
+        with open_socket(lab, "client", address) as client:
+            client.connect((address, NAMED_PORT))
+            return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+
+    def is_reported() -> bool:
+        return "port 7001, whose connections gale splices, has a window of only" in str(ctl(lab, "cluster status"))
+
+    with servers(lab, NODES) as (listening,):
+        with named_service(lab):
+            wait_for_cookies(lab, NAMED, NAMED_PORT)
+            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_000)
+            until(lambda: None if max(map(segment_size, addresses(lab))) <= 1_000 else "large segments", WAIT_S)
+            assert not is_reported()
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+            until(lambda: None if is_reported() else "no warning", WAIT_S)
+        until(lambda: "the warning outlasts its service" if is_reported() else None, WAIT_S)
+
+
 def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: HostFaults) -> None:
     with ExitStack() as stack:
         stack.enter_context(named_service(lab))
         wait_for_cookies(lab, NAMED, NAMED_PORT)
         listening = stack.enter_context(servers(lab, NODES))
         set_service(lab, NODES, "--set syn_cookies=always")
-        before, cookies = helpers.received_flows(lab), cookies_sent(lab)
+        wait_for_standbys(lab)
+        cookies = cookies_sent(lab)
         connections = [*connect_to_each(lab, listening, stack), *connect_by_name(lab, listening, stack)]
         until(lambda: None if cookies_sent(lab) >= cookies + len(connections) else "too few cookies", WAIT_S)
         assert_transfers(connections)
         assert established(lab) == {connection.client.getsockname()[1] for connection in connections[:2]}
-        until(lambda: missing_copies(lab, before, len(connections)), WAIT_S)
-        time.sleep(SYNCHRONISED_S)
 
         holder = helpers.holder(lab)
         faults.block_replication(holder)
-        unreplicated = connect_by_name(lab, listening, stack)
+        connections += connect_by_name(lab, listening, stack)  # Only the kernel can replicate these.
         faults.isolate(holder)
         lab.kill(holder)
-        for connection in unreplicated:
-            connection.client.sendall(b"request")
         assert_transfers(connections)
-        for connection in unreplicated:
-            assert_reset(connection.client)
         assert helpers.holder(lab, other_than=holder)
 
         faults.repair()

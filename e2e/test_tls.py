@@ -11,11 +11,11 @@ import pytest
 from e2e.tools.commands import assert_one_line_error, gale
 from e2e.tools.handshakes import handshake
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import certificates
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
 from gale.net.certificates import issue, make_ca, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
+from gale_lab import certificates
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
@@ -46,7 +46,7 @@ def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
 
 
 def test_an_operator_is_known_by_the_certificate(lab: Lab) -> None:
-    assert "3 of 3 nodes route" in gale(lab, "lb-0", "ctl", "cluster", "status").stdout
+    assert "3 healthy" in gale(lab, "lb-0", "ctl", "cluster", "status").stdout
     bare = lab.run("lb-0", ["env", "-u", "GALE_CA", "-u", "GALE_CERT", "-u", "GALE_KEY", *ask()])
     assert_one_line_error(bare, "gale-ctl", "it closes the connection", codes=(3,))
 
@@ -57,7 +57,7 @@ def ask() -> list[str]:
 
 def unanswered(lab: Lab, name: str) -> str | None:
     result = gale(lab, name, "ctl", "cluster", "status")
-    return None if "3 of 3 nodes route" in result.stdout else f"an answer: {result.stderr or result.stdout}"
+    return None if "3 healthy" in result.stdout else f"an answer: {result.stderr or result.stdout}"
 
 
 @pytest.mark.discards

@@ -17,20 +17,39 @@ GaleError
 The command line prints the text on standard error and exits with the code.
 """
 
+from enum import StrEnum
+
+
+class ErrorKind(StrEnum):
+    """An ErrorKind tells code what has gone wrong, so that it never searches an error's text.
+
+    A load balancer sends the value with each refusal, so the values must not change.
+    """
+
+    OTHER = "other"
+    TRY_AGAIN = "try-again"  # The request has changed nothing, and the cause passes by itself.
+    REVOKED = "revoked"  # The caller's certificate is revoked.
+    CERTIFICATE = "certificate"  # One side does not accept the other's certificate for another reason.
+    NOT_LISTENING = "not-listening"  # The machine is up, but refuses the connection.
+
 
 class GaleError(Exception):
     """A GaleError is an expected failure, whose text is written for operators.
 
     The text is "summary: remedy". Pass the remedy separately if a caller needs the summary by itself, so that it does
-    not have to take the sentence apart.
+    not have to take the sentence apart. An error is `temporary` if the same request may succeed a moment later.
     """
 
     exit_code = 1
 
-    def __init__(self, summary: str = "", *, remedy: str = "") -> None:
+    def __init__(
+        self, summary: str = "", *, remedy: str = "", temporary: bool = False, kind: ErrorKind = ErrorKind.OTHER
+    ) -> None:
         super().__init__(f"{summary}: {remedy}" if remedy else summary)
         self.summary = summary
         self.remedy = remedy
+        self.kind = kind
+        self.temporary = temporary or kind is ErrorKind.TRY_AGAIN
 
 
 class ConfigError(GaleError):
@@ -58,8 +77,8 @@ class RemoteError(GaleError):
 class RefusedError(RemoteError):
     """The other process has understood the request and refused it. It has changed nothing."""
 
-    def __init__(self, reason: str, *, server: str = "") -> None:
-        super().__init__(f"{server}: {reason}" if server else reason)
+    def __init__(self, reason: str, *, server: str = "", kind: ErrorKind = ErrorKind.OTHER) -> None:
+        super().__init__(f"{server}: {reason}" if server else reason, kind=kind)
         self.reason = reason
 
 

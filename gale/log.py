@@ -33,6 +33,7 @@ def configure(level: str = "info", form: str = "text") -> None:
         cache_logger_on_first_use=True,
     )
     handler = logging.StreamHandler(sys.stderr)
+    handler.addFilter(_is_not_a_broken_connection)
     handler.addFilter(_LibraryRateLimit())
     library_processors: list[structlog.typing.Processor] = [*shared, structlog.processors.format_exc_info]
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=library_processors))
@@ -105,6 +106,15 @@ class LogRateLimiter:
         self._lines = self._suppressed = 0
         if suppressed:
             structlog.get_logger().warning(self._event, lines=suppressed)
+
+
+def _is_not_a_broken_connection(record: logging.LogRecord) -> bool:
+    """Return False for asyncio's report that nobody has read a future with the error of a connection.
+
+    A stream puts its error into several futures, and its owner reads only one. The owner has logged the error itself.
+    """
+    is_unread = record.name == "asyncio" and str(record.msg).startswith("Future exception was never retrieved")
+    return not (is_unread and record.exc_info and isinstance(record.exc_info[1], OSError))
 
 
 class _LibraryRateLimit(logging.Filter):

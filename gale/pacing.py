@@ -6,16 +6,21 @@ once. Two rules make a forgotten deadline or event harmless:
 - After an event, the loop keeps its full pace for ACTIVE_MS, which covers most of the event's consequences.
 - A rest never lasts beyond the next whole second of the monotonic clock, so no work is delayed by more than that.
 
-Periodic work is due at whole seconds too (`Period`), so that all of it shares one wake-up.
+Periodic work is due at whole seconds too (`Job` in gale/runner.py, and `Period`), so that it shares one wake-up.
 """
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 ACTIVE_MS = 2_000
 REST_MAX_MS = 1_000
 TIMER_ERROR_MS = 2  # The event loop's timers count whole milliseconds, and may fire this much too early.
+
+
+def until_multiple_s(period_s: float, now_s: float) -> float:
+    """Return the pause until the clock's next multiple of a period. Timers that use this share their wake-ups."""
+    early_s = TIMER_ERROR_MS / 1_000
+    return period_s - (now_s + early_s) % period_s + 2 * early_s
 
 
 class Pacer:
@@ -61,8 +66,11 @@ class Pacer:
 
     async def pause(self, pause_s: float) -> None:
         """Sleep for this long, or until `wake` is called."""
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._woken.wait(), pause_s)
+        timer = asyncio.get_running_loop().call_later(pause_s, self._woken.set)
+        try:
+            await self._woken.wait()
+        finally:
+            timer.cancel()
 
 
 class Period:

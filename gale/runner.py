@@ -13,22 +13,30 @@ three ways:
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
-from gale.errors import DataplaneError
+from gale.errors import GaleError
 
 SLICE_S = 0.004
 """A slice lasts this long, unless the caller has a budget of its own."""
 PAUSE_S = 0.003
 """Background work leaves the event loop alone for this long after each slice."""
+EXPECTED_ERRORS = GaleError, OSError
+"""These errors have a text for operators, and may pass by themselves. Any other error is a fault in the code."""
 
 T = TypeVar("T")
 
 WaitingSteps = Generator[float | None, None, T]
 """These are `Steps` that may also yield a number of seconds, if the work cannot continue before they have passed."""
+
+Run = WaitingSteps[object] | Coroutine[Any, Any, object] | None
+"""This is what is left to do of one run of a Job: steps, a coroutine, or nothing."""
+
+Interval = int | Callable[[int], int]
+"""This is a pause in milliseconds, or a function that computes it from the duration of the last run."""
 
 Seconds = Callable[[], float]
 """A monotonic clock is a function that returns a time in seconds."""
@@ -83,32 +91,45 @@ async def in_slices(items: Iterable[T], pause_s: float = 0.0) -> AsyncIterator[T
 
 
 class Job:
-    """A Job is a piece of background work that runs whenever it is requested, one run at a time.
+    """A Job is a piece of background work that runs periodically or on request, one run at a time.
 
-    `work` returns the steps of one run. Any number of requests that arrive before a run starts are served by that run,
-    and a request that arrives during a run causes another one. After `start`, the event loop drives the job, with a
-    pause of `pause_s` (by default PAUSE_S) after each slice. Otherwise its owner drives it by calling `advance`.
+    `work` starts one run. It either does all of it, or returns the rest as steps or as a coroutine. Any number of
+    requests that arrive before a run starts are served by that run, and a request that arrives during a run causes
+    another one. The owner drives the job by calling `advance`. After `start`, the event loop also serves requests and
+    continues unfinished steps, with a pause of `pause_s` (by default PAUSE_S) after each slice.
 
-    A DataplaneError or OSError ends the run and is kept in `error` until a run succeeds. If `retry_s` is given, the
-    job tries again after that time.
+    With `every_ms`, `advance` also starts a run at its first call, and when that long has passed since the end of the
+    last run. An interval of whole seconds is counted from the last whole second of the clock, when a resting loop wakes
+    anyway (gale/pacing.py). A shorter one is kept only while the loop does not rest, or after `keep_pace`.
+
+    An error ends the run and is kept in `error` until a run succeeds. If `retry_s` is given, the job tries again after
+    that time. `ended` is called with `error` after each run.
     """
 
     def __init__(
         self,
-        work: Callable[[], WaitingSteps[object]],
+        work: Callable[[], Run],
         *,
+        every_ms: Interval | None = None,
         slice_s: float | None = None,
         pause_s: float | None = None,
         retry_s: float | None = None,
+        ended: Callable[[str], None] = lambda error: None,
         clock: Seconds = time.monotonic,
     ) -> None:
         self._work = work
+        self._every_ms = every_ms
         self._slice_s = slice_s
         self._pause_s = pause_s
         self._retry_s = retry_s
+        self._ended = ended
         self._clock = clock
-        self._steps: WaitingSteps[object] | None = None  # the run that is in progress
-        self._due_s = math.inf  # when the next run starts
+        self._steps: WaitingSteps[object] | None = None  # the run that is in progress, if it consists of steps
+        self._task: asyncio.Task[object] | None = None  # the run that is in progress, if it is a coroutine
+        self._began_s = 0.0
+        self._due_s = math.inf  # when the next requested run starts
+        self._periodic_s = math.inf if every_ms is None else -math.inf  # when the next periodic run starts
+        self._keeps_pace_until_s = -math.inf
         self._resume_s = -math.inf  # when the pause after the last slice is over
         self._is_started = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -121,12 +142,20 @@ class Job:
     @property
     def is_running(self) -> bool:
         """Tell whether a run has started and not ended yet."""
-        return self._steps is not None
+        return self._steps is not None or self._task is not None
 
     @property
     def idle_ms(self) -> float:
         """Return how long an owner that drives the job can wait before it calls `advance` again."""
-        return 0 if self.is_running else 1_000 * (self._due_s - self._clock())
+        if self._steps is not None:
+            return 0
+        now_s = self._clock()
+        due_s = min(self._due_s, self._periodic_s) if now_s < self._keeps_pace_until_s else self._due_s
+        return 1_000 * (due_s - now_s)
+
+    def keep_pace(self, for_ms: int) -> None:
+        """For this long, do not let the owner rest beyond the start of the next periodic run."""
+        self._keeps_pace_until_s = self._clock() + for_ms / 1_000
 
     def request(self, after_s: float = 0.0) -> None:
         """Ask for a run that starts after this delay. An earlier request for a sooner run takes precedence."""
@@ -146,43 +175,73 @@ class Job:
     def stop(self) -> None:
         """Abandon the run in progress, forget all requests, and undo `start`."""
         steps, self._steps = self._steps, None
+        task, self._task = self._task, None
         self._is_started = False
         self._due_s = math.inf
         self._set_timer()
         if steps is not None:
             steps.close()
+        if task is not None:
+            task.cancel()
 
     def advance(self) -> bool:
         """Run one slice now if a run is in progress or due, and return whether that run is still unfinished.
 
-        An error of the work is recorded and also passed on to the caller.
+        An error of the work is recorded and also passed on to the caller, unless it happens in a coroutine.
         """
-        if not self.is_running and self._clock() < self._due_s:
-            return False
-        progress: Progress[object] = Progress(finished=True)  # An error ends the run too.
+        if self._task is not None:
+            return True
         try:
             if self._steps is None:
-                self._due_s = math.inf
-                self._steps = self._work()
-            progress = run_slice(self._steps, self._slice_s, self._clock)
-            if progress.finished:
-                self.error = ""
-        except (DataplaneError, OSError) as error:
-            self.error = str(error)
-            if self._retry_s is not None:
-                self.request(self._retry_s)
+                if (now_s := self._clock()) < min(self._due_s, self._periodic_s):
+                    return False
+                self._begin_run(now_s)
+            if self._steps is not None:
+                progress = run_slice(self._steps, self._slice_s, self._clock)
+                if not progress.finished:
+                    self._pause(progress.wait_s)
+                    return True
+        except Exception as error:
+            self._end_run(error)
             raise
-        finally:
-            self._end_slice(progress)
-        return not progress.finished
+        if self._task is None:
+            self._end_run(None)
+        return self.is_running
 
-    def _end_slice(self, progress: Progress[object]) -> None:
-        now_s = self._clock()
-        if progress.finished:
-            self._steps = None
-            self.ended_s = now_s
+    def _begin_run(self, now_s: float) -> None:
+        self._began_s, self._due_s = now_s, math.inf
+        run = self._work()
+        if isinstance(run, Coroutine):
+            self._task = asyncio.get_running_loop().create_task(run)
+            self._task.add_done_callback(self._on_task_done)
+        else:
+            self._steps = run
+
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if task is self._task:  # Otherwise the job was stopped.
+            error_before = self.error
+            self._end_run(error)
+            if isinstance(error, Exception) and not isinstance(error, EXPECTED_ERRORS) and self.error != error_before:
+                raise error  # The event loop logs it with its traceback.
+
+    def _end_run(self, error: BaseException | None) -> None:
+        self._steps = self._task = None
+        self.ended_s = self._clock()
+        self.error = "" if error is None else describe_error(error)
+        if self._every_ms is not None:
+            ended_ms, took_ms = round(1_000 * self.ended_s), round(1_000 * (self.ended_s - self._began_s))
+            every_ms = self._every_ms(took_ms) if callable(self._every_ms) else self._every_ms
+            from_ms = ended_ms if every_ms % 1_000 else ended_ms - ended_ms % 1_000
+            self._periodic_s = (from_ms + every_ms) / 1_000
+        if error is not None and self._retry_s is not None:
+            self.request(self._retry_s)
+        self._pause(0.0)
+        self._ended(self.error)
+
+    def _pause(self, wait_s: float) -> None:
         pause_s = PAUSE_S if self._pause_s is None else self._pause_s
-        self._resume_s = now_s + max(pause_s, progress.wait_s)
+        self._resume_s = self._clock() + max(pause_s, wait_s)
         self._set_timer()
 
     def _request_at(self, due_s: float) -> None:
@@ -198,15 +257,22 @@ class Job:
             self._timer = None
         next_s = self._resume_s if self.is_running else max(self._due_s, self._resume_s)
         self._loop = _running_loop()
-        if self._is_started and self._loop is not None and next_s < math.inf:
+        if self._is_started and self._loop is not None and self._task is None and next_s < math.inf:
             self._timer = self._loop.call_later(max(0.0, next_s - self._clock()), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        with suppress(DataplaneError, OSError):  # The owner finds it in `error`.
+        with suppress(*EXPECTED_ERRORS):  # The owner finds it in `error`.
             self.advance()
         if self._timer is None:  # The timer may have fired a moment before the run was due.
             self._set_timer()
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the text with which a failure of background work is shown to operators. It is never empty."""
+    if isinstance(error, EXPECTED_ERRORS):
+        return str(error) or type(error).__name__
+    return f"unexpected error {error!r}"
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

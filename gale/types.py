@@ -7,7 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from ipaddress import IPv4Network, IPv6Network
 
+from gale.core.checks.failed_members import Reasons
 from gale.core.conditions import Condition, not_ready_reasons, problems_by_code, warning_texts
+from gale.core.lost_majority import LogStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,16 @@ class ConsensusStatus:
     diverged: str = ""  # This says how its state differs from that of its peers.
     outdated: str = ""  # This repeats `disk` or `diverged` if other load balancers would serve clients better.
     replacements: int = 0  # This counts how often its state was replaced by the majority's since the start.
+    two_leaders: str = ""  # This says which load balancer leads beside its own leader.
+    birth: str = ""  # This is the name of its log.
+    last_entry: tuple[int, int] = (0, 0)  # These are the term and the index of the last entry in its log.
+    error: str = ""  # Its ticks have failed with this unexpected error within the last few seconds.
+    # These are its own host name, and those of the peers that it has met since its start.
+    host_names: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def log(self) -> LogStatus:
+        return LogStatus(self.birth, *self.last_entry, self.quorum, self.learner)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +58,16 @@ class NodeStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class Replication:
+    """A Replication says how current this load balancer's copies of another one's flows are."""
+
+    lag_ms: int  # It has received everything that the other one had sent this long ago.
+    delay_ms: int  # It has every flow that was established this long ago. This includes the wait for the next scan.
+    mirrored: bool  # New TCP connections arrive from the other one's kernel, before their clients can see them.
+    lost: int = 0  # This many of those messages did not arrive.
+
+
+@dataclass(frozen=True, slots=True)
 class SharingStatus:
     """The SharingStatus counts the flows that were synchronised with other load balancers since the start."""
 
@@ -54,6 +76,7 @@ class SharingStatus:
     not_adopted: int = 0  # These flows were received, but did not fit into the table.
     # For each peer, this counts the flows that still have to be sent to it.
     behind: Mapping[str, int] = field(default_factory=dict)
+    replication: Mapping[str, Replication] = field(default_factory=dict)  # This is by the peer that sends the flows.
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +100,8 @@ class LocalStatus:
     # For each service whose new flows get no reply, this is the likely cause.
     unanswered: Mapping[str, str] = field(default_factory=dict)
     flooded: tuple[str, ...] = ()  # These services are under a SYN flood, which gale answers with cookies.
-    # Outlier detection has ejected the members with these numbers, for these reasons.
-    refusing: tuple[tuple[int, str], ...] = ()
+    # Outlier detection has ejected these ports, each given as a node's number and a port, for these reasons.
+    refusing: tuple[tuple[tuple[int, int], str], ...] = ()
     repairs: int = 0  # This counts the differences that were repaired in the kernel.
     # For each interface that leads to nodes, this says whether packets reach it by XDP or by TC.
     node_interfaces: Mapping[str, str] = field(default_factory=dict)
@@ -107,6 +130,11 @@ class LocalStatus:
     def not_ready_reasons(self) -> tuple[str, ...]:
         """Return the reasons why /readyz fails. There are none while clients may use this load balancer."""
         return not_ready_reasons(self.conditions)
+
+    @property
+    def reasons(self) -> Reasons:
+        """Return why nodes and members are out of service, as gale/core/status/ takes it."""
+        return Reasons(self.not_serving, self.check_reasons, dict(self.refusing), frozenset(self.degraded))
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,8 +224,8 @@ class Explanation:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
-    """Reached describes the next hop towards one address of a node."""
+class NextHopStatus:
+    """NextHopStatus describes the next hop towards one address of a node."""
 
     address: str
     trouble: str = ""  # This says why the address cannot be reached. It is empty if it can.
@@ -261,9 +289,9 @@ class SharedFlows:
     strays: bytes = b""  # These are the pinned connections of l2 and l3, with SHARED_PINNED_SIZE bytes each.
     # These are the return routes of `entries`, with SHARED_ROUTE_SIZE bytes each. Version 0.3.0 sends none.
     ways: bytes = b""
-    # These are possible SYN cookies (bpf/syn_cookies.c) of SHARED_COOKIE_SIZE bytes. Versions before 0.5.0 send none.
+    # These are possible SYN cookies (syn_cookies.c) of SHARED_COOKIE_SIZE bytes. Versions before 0.5.0 send none.
     cookies: bytes = b""
-    # Each entry of a spliced connection has a struct splice (bpf/splice.h) of SHARED_SPLICE_SIZE bytes here.
+    # Each entry of a spliced connection has a struct splice (bpf/splice/splice.h) of SHARED_SPLICE_SIZE bytes here.
     splices: bytes = b""
 
     @property
@@ -283,6 +311,18 @@ class FlowSyncMessage:
 
     flows: SharedFlows
     complete: bool  # Every flow has been sent at least once.
+    # The remaining fields are None before version 0.6.0.
+    sent_ms: int | None = None  # This is the sender's monotonic clock.
+    scanned_ms: int | None = None  # By the same clock, all flows that were established at this time have been sent.
+    mirrored: int | None = None  # This is the serial number of the last message that its kernel has sent to this peer.
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorToken:
+    """A MirrorToken allows a peer's kernel to send new flows to this load balancer (bpf/failover/flow_mirror.c)."""
+
+    token: int = 0  # With 0, it sends none.
+    serial: int = 0  # Serial numbers up to this one have been used with the token.
 
 
 FlowCounts = Mapping[tuple[str, str, int | None, str], int]

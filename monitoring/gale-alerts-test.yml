@@ -253,7 +253,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: gale, instance: a, verdict: no_node }
             exp_annotations:
-              runbook: docs/TROUBLESHOOTING.md#dropped
+              runbook: docs/reference/verdicts.md#dropped
               summary: "a drops 20 packets a second as no_node"
               description: >-
                 That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means,

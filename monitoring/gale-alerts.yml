@@ -71,7 +71,7 @@ groups:
         for: 10s
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#flows-are-not-replicated
+          runbook: docs/reference/symptoms.md#flows-are-not-replicated
           summary: "The replication of flows to {{ $labels.peer }} is behind"
           description: >-
             If the holder of a floating address dies now, the connections that have not been replicated may break. This
@@ -92,7 +92,7 @@ groups:
         expr: gale_service_unanswered{cause!~"unconfirmed|silent_udp"} == 1
         labels: { severity: critical }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
+          runbook: docs/reference/symptoms.md#new-flows-get-no-answer
           summary: "New clients of {{ $labels.service }} get no answer through {{ $labels.instance }} ({{ $labels.cause }})"
           description: >-
             Run "gale-ctl cluster status", or read the log of gale-lb, to see the most likely cause.
@@ -101,7 +101,7 @@ groups:
         expr: gale_service_unanswered{cause=~"unconfirmed|silent_udp"} == 1
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
+          runbook: docs/reference/symptoms.md#new-flows-get-no-answer
           summary: "No new flow of {{ $labels.service }} seems to succeed through {{ $labels.instance }} ({{ $labels.cause }})"
           description: >-
             Port scans and forged packets look the same while the service has no real clients. Try the service from a
@@ -160,7 +160,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
+          runbook: docs/reference/symptoms.md#kernel-state-was-repaired
           summary: "The kernel of {{ $labels.instance }} does not have the committed state"
           description: >-
             This load balancer may be sending packets to nodes that are gone. The log of gale-lb says what the kernel
@@ -182,7 +182,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/OPERATING.md#a-replica-has-diverged
+          runbook: docs/reference/repairs.md#a-replica-has-diverged
           summary: "The state of {{ $labels.instance }} differs from that of other load balancers"
           description: >-
             It may be serving different services than they do, and it has not been able to recover by itself. Run
@@ -192,7 +192,7 @@ groups:
         expr: gale_trouble{part="replaced_state"} == 1
         labels: { severity: warning }
         annotations:
-          runbook: docs/OPERATING.md#a-replica-has-diverged
+          runbook: docs/reference/repairs.md#a-replica-has-diverged
           summary: "{{ $labels.instance }} had diverged, and has copied the state of the majority"
           description: >-
             Its former state may contain changes that the cluster has lost. Run "gale-ctl cluster status" to find the
@@ -203,7 +203,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-part-of-gale-lb-has-a-problem
+          runbook: docs/reference/problems.md
           summary: "gale-lb on {{ $labels.instance }} has a problem with {{ $labels.part }}"
           description: >-
             Run "gale-ctl cluster status", or read the log of gale-lb, to see the reason.
@@ -212,7 +212,7 @@ groups:
         expr: increase(gale_dataplane_mended_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
+          runbook: docs/reference/symptoms.md#kernel-state-was-repaired
           summary: "Another program has changed the BPF maps or programs on {{ $labels.instance }}"
           description: >-
             gale-lb has repaired them. Look for a person or program that uses bpftool or "ip link", for a network
@@ -223,7 +223,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
+          runbook: docs/reference/symptoms.md#a-load-balancer-is-ignored
           summary: "The configuration of {{ $labels.load_balancer }} differs from that of the cluster"
           description: >-
             Run "gale-ctl config diff" to see which keys differ.
@@ -233,7 +233,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
+          runbook: docs/reference/symptoms.md#a-load-balancer-is-ignored
           summary: "The other load balancers ignore {{ $labels.load_balancer }}"
           description: >-
             Its configuration differs, and enforce_single_configuration is on. Its health reports do not count, and it
@@ -249,7 +249,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/TROUBLESHOOTING.md#dropped
+          runbook: docs/reference/verdicts.md#dropped
           summary: '{{ $labels.instance }} drops {{ $value | printf "%.0f" }} packets a second as {{ $labels.verdict }}'
           description: >-
             That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means, and

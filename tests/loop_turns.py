@@ -41,6 +41,7 @@ async def run_job(job: runner.Job) -> None:
     """Request a run of a background job, and return when it has ended. Its errors are passed on."""
     while job.is_running:
         job.advance()
+        await asyncio.sleep(0)
     job.request()
     while job.advance():  # noqa: ASYNC110
         await asyncio.sleep(0)

@@ -7,7 +7,7 @@ import pytest
 
 from bench.growth import make_loadable
 
-COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232", "0.4.0": "3a514f4"}
+COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232", "0.4.0": "3a514f4", "0.5.0": "10c1a33e"}
 ROOT = Path(__file__).parents[1]
 
 

@@ -16,9 +16,6 @@ def sampled(names: Iterable[str]) -> list[object]:
     ]
 
 
-def first_half(batches: int) -> list[object]:
-    """Return the numbers of this many batches as test parameters, and mark the second half `exhaustive`."""
-    return [
-        pytest.param(number, marks=[pytest.mark.exhaustive] if 2 * number >= batches else [])
-        for number in range(batches)
-    ]
+def first_of(batches: int) -> list[object]:
+    """Return the numbers of this many batches as test parameters, and mark all but the first `exhaustive`."""
+    return [pytest.param(number, marks=[pytest.mark.exhaustive] if number else []) for number in range(batches)]

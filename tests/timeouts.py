@@ -5,6 +5,7 @@ Only a failing test waits for the whole time. Speed is measured in bench/ and by
 
 import asyncio
 import inspect
+import select
 import time
 from collections.abc import Callable
 
@@ -21,3 +22,10 @@ async def eventually(holds: Callable[[], object], what: str = "the condition") -
     while not (await held if inspect.isawaitable(held := holds()) else held):
         assert time.monotonic() < end_s, f"not within {WAIT_S:g} s: {what}"
         await asyncio.sleep(0.01)
+
+
+def is_readable(file, within_s: float = 0.0) -> bool:
+    """Wait until a socket or a pipe can be read. Unlike select(), this works with descriptors above 1,023."""
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    return bool(poll.poll(1_000 * within_s))

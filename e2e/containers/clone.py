@@ -32,3 +32,11 @@ def copy_clone(machine: Machine) -> Path:
     subprocess.run(copy, input=tracked_files(), cwd=ROOT, check=True)
     subprocess.run("git init --quiet && git add --all", shell=True, cwd=clone, check=True)
     return clone
+
+
+def copy_commit(commit: str, machine: Machine) -> Path:
+    """Create a git clone of an earlier commit at CLONE on the machine, and return its path on the host."""
+    clone = machine.root / CLONE[1:]
+    subprocess.run(["git", "clone", "--quiet", "--no-checkout", ROOT, clone], check=True)
+    subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone, check=True)
+    return clone

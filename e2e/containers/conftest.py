@@ -4,14 +4,17 @@ These tests take minutes, so they run only on request: `pytest e2e/containers --
 """
 
 import shutil
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from e2e.containers.base import CACHE_DIRECTORY, SUITES, inside, make_base
-from e2e.containers.clone import CLONE, copy_clone, digest
+from e2e.containers.clone import CLONE, copy_clone, copy_commit, digest
 from e2e.containers.doc_commands import GETTING_STARTED, blocks
 from e2e.containers.machines import Machine
+from tests.released import COMMITS
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -29,13 +32,25 @@ def package(suite: str) -> Path:
 
     The package is cached until one of its source files changes.
     """
-    folder = CACHE_DIRECTORY / "packages" / suite / digest()
+    (build,) = (block.text for block in blocks(GETTING_STARTED) if block.where == ("admin, in the clone",))
+    return _built(CACHE_DIRECTORY / "packages" / suite / digest(), suite, copy_clone, build)
+
+
+@pytest.fixture(scope="session")
+def released_package(suite: str) -> Path:
+    """Build the Debian package of the latest release, from the history of this clone."""
+    *_, commit = COMMITS.values()
+    folder = CACHE_DIRECTORY / "released" / suite / commit
+    return _built(folder, suite, partial(copy_commit, commit), "scripts/deb --no-lintian")
+
+
+def _built(folder: Path, suite: str, copy: Callable[[Machine], Path], build: str) -> Path:
+    """Return the package in a folder of the cache. If the folder is missing, first build it on a fresh machine."""
     if not folder.exists():
-        builder = Machine(f"{suite}-deb", 9, make_base(suite, "fresh"))
+        builder = Machine(f"{suite}-{folder.name}", 9, make_base(suite, "fresh"))
         builder.make()
         try:
-            clone = copy_clone(builder)
-            (build,) = (block.text for block in blocks(GETTING_STARTED) if block.where == ("admin, in the clone",))
+            clone = copy(builder)
             inside(builder.root, f"cd {CLONE}\n{build}")
             shutil.rmtree(folder.parent, ignore_errors=True)
             folder.mkdir(parents=True)

@@ -5,13 +5,14 @@ import shutil
 import signal
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from e2e.containers.base import CACHE_DIRECTORY
 from e2e.waiting import until
-from gale.lab import netns
+from gale_lab import netns
 
 NAMESPACE = "gale-machines"
 Networks = Mapping[str, tuple[str, str]]
@@ -299,3 +300,24 @@ class Machine:
         # The kernel is slow to notice that the other end of a veth pair is gone.
         for interface in self._networks:
             subprocess.run(in_network("ip", "link", "delete", self._port(interface)), check=False, capture_output=True)
+
+
+@contextmanager
+def alike_machines(
+    first: Machine, prepare: Callable[[Machine], object], numbers: Mapping[str, int], networks: Networks
+) -> Iterator[dict[str, Machine]]:
+    """Make and prepare the machine `first`, and boot the numbered ones from copies of its disk."""
+    made: dict[str, Machine] = {}
+    with network(networks), ThreadPoolExecutor() as pool:
+        try:
+            first.make()
+            prepare(first)
+            installed = first.as_base()
+            made |= {name: Machine(name, number, installed, networks) for name, number in numbers.items()}
+            for machine in made.values():
+                machine.make()
+            list(pool.map(Machine.boot, made.values()))
+            yield made
+        finally:
+            list(pool.map(Machine.destroy, made.values()))
+            first.destroy()

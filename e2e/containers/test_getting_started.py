@@ -10,8 +10,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
@@ -19,11 +17,11 @@ import pytest
 
 from e2e.containers.base import make_base
 from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
-from e2e.containers.machines import Machine, in_network, network
+from e2e.containers.machines import Machine, alike_machines, in_network
+from e2e.old_certificates import issued_300_days_ago
 from e2e.waiting import until
 from gale.files import write_durably
-from gale.net.certificate_files import read_certificates
-from gale.net.certificates import Pair, recertify
+from gale.net.certificates import Pair
 
 pytestmark = pytest.mark.timeout(5400)
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}
@@ -34,7 +32,7 @@ BUILT = "admin, in the clone"
 """By the fixture `package`."""
 WEB_SERVER = "hostname >/srv/index.html; systemd-run --quiet --unit=web python3 -m http.server 80 --directory /srv"
 SERVES_WITHIN_S = 90.0
-STATUS = "sudo gale-ctl cluster status\n"
+STATUS = "sudo gale-ctl status\n"
 ADDRESS = "203.0.113.20"
 VIDEO = '\n[[service]]\nname = "video"\nport = 80\nmode = "l3"\n'
 
@@ -42,27 +40,19 @@ VIDEO = '\n[[service]]\nname = "video"\nport = 80\nmode = "l3"\n'
 @pytest.fixture
 def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
     """What the page says to type on all is typed on one, whose disk the others begin with."""
+
+    def install(first: Machine) -> None:
+        shutil.copy(package, first.root / "root")
+        first.boot()
+        for block in blocks(GETTING_STARTED):
+            if block.where == ("all",):
+                typed(first, block.text)
+
     first = Machine(f"{suite}-all", 99, make_base(suite), NETWORKS)
-    made: dict[str, Machine] = {}
-    with network(NETWORKS), ThreadPoolExecutor() as pool:
-        try:
-            first.make()
-            shutil.copy(package, first.root / "root")
-            first.boot()
-            for block in blocks(GETTING_STARTED):
-                if block.where == ("all",):
-                    typed(first, block.text)
-            installed = first.as_base()
-            made |= {name: Machine(name, number, installed, NETWORKS) for name, number in NUMBERS.items()}
-            for machine in made.values():
-                machine.make()
-            list(pool.map(Machine.boot, made.values()))
-            for name in SERVERS:
-                made[name].run(WEB_SERVER)
-            yield made
-        finally:
-            list(pool.map(Machine.destroy, made.values()))
-            first.destroy()
+    with alike_machines(first, install, NUMBERS, NETWORKS) as made:
+        for name in SERVERS:
+            made[name].run(WEB_SERVER)
+        yield made
 
 
 def typed(machine: Machine, text: str) -> str:
@@ -151,7 +141,7 @@ def test_two_interfaces_with_direct_return_and_keepalived(
 def _lacking(machine: Machine) -> str | None:
     """Return the status if it is not what the page promises."""
     status = machine.run(f"{STATUS.strip()} 2>&1 || true")
-    return None if status.count("follower") == 2 and "2 of 2 nodes route" in status else status
+    return None if status.count(" follower") == 2 and "2 healthy" in status else status
 
 
 def _moves_with_its_holder(machines: dict[str, Machine], request: str) -> None:
@@ -168,7 +158,7 @@ def _renews_in_its_sandbox(machine: Machine, role: str, issuer: Machine) -> None
     """Give a daemon a certificate that is 300 days old, and wait until it has replaced it."""
     ca = Pair(*((issuer.root / "etc/gale/tls/lb" / name).read_bytes() for name in ("ca.crt", "ca.key")))
     certificate = machine.root / "etc/gale/tls" / role / "machine.crt"
-    old = recertify(ca, read_certificates(certificate)[0], datetime.now(UTC) - timedelta(days=300))
+    old = issued_300_days_ago(ca, certificate)
     write_durably(certificate, old, 0o644)
     until(lambda: f"a new {certificate}" if certificate.read_bytes() == old else None, SERVES_WITHIN_S)
 

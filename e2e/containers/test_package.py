@@ -53,7 +53,7 @@ users: [{name: gale, user: {token: none}}]
 SERVICE = (
     "systemctl stop service 2>/dev/null; systemctl reset-failed service 2>/dev/null;"
     " systemd-run --quiet --unit=service"
-    " /usr/lib/gale/bin/python3 -P -m gale.lab.clients.server --name node-0 --port 80"
+    " /usr/lib/gale/bin/python3 -P -m gale_lab.clients.server --name node-0 --port 80"
 )
 
 
@@ -152,8 +152,8 @@ def test_a_reload_takes_what_can_be_taken_and_names_the_rest(lb: Machine) -> Non
     lb.run("systemctl reload gale-lb")
     until(partial(unsaid, lb, '"configuration reloaded" changed='), 10)
     lb.write("/etc/gale/lb.toml", LB_TOML.replace("5555", "5557"))
-    lb.run("systemctl reload gale-lb")
-    until(partial(unsaid, lb, 'only a restart changes these" keys=private_interface.api_port'), 10)
+    assert "refused" in lb.run("systemctl reload gale-lb || echo refused")
+    until(partial(unsaid, lb, "which cannot change private_interface.api_port: restart it"), 10)
     lb.write("/etc/gale/lb.toml", LB_TOML.replace("= 5555", "= none"))
     refused = lb.run("systemctl reload gale-lb || echo refused", check=False)
     assert "refused" in refused

@@ -4,14 +4,13 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from e2e.containers.base import ROOT, inside, make_base
-from e2e.containers.machines import Machine, in_network, network
+from e2e.containers.machines import Machine, alike_machines, in_network
 from e2e.waiting import until
 
 pytestmark = pytest.mark.timeout(3600)
@@ -25,24 +24,16 @@ SERVES_WITHIN_S = 90.0
 def machines(suite: str, tmp_path: Path) -> Iterator[dict[str, Machine]]:
     """Provide machines that have the last commit from pipx, and neither BCC, nor the units, nor the user `gale`."""
     subprocess.run(["git", "clone", "--quiet", ROOT, tmp_path], check=True)
+
+    def install(first: Machine) -> None:
+        build = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", first.root / "root"]
+        subprocess.run([*build, tmp_path], check=True)
+        pipx = "apt-get update -q && apt-get install -y -q --no-install-recommends pipx"
+        inside(first.root, f"{pipx} && pipx install /root/gale-*.whl")
+
     first = Machine(f"{suite}-pipx", 99, make_base(suite, "fresh"), NETWORKS)
-    made: dict[str, Machine] = {}
-    with network(NETWORKS), ThreadPoolExecutor() as pool:
-        try:
-            first.make()
-            build = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", first.root / "root"]
-            subprocess.run([*build, tmp_path], check=True)
-            pipx = "apt-get update -q && apt-get install -y -q --no-install-recommends pipx"
-            inside(first.root, f"{pipx} && pipx install /root/gale-*.whl")
-            installed = first.as_base()
-            made |= {name: Machine(name, number, installed, NETWORKS) for name, number in NUMBERS.items()}
-            for machine in made.values():
-                machine.make()
-            list(pool.map(Machine.boot, made.values()))
-            yield made
-        finally:
-            list(pool.map(Machine.destroy, made.values()))
-            first.destroy()
+    with alike_machines(first, install, NUMBERS, NETWORKS) as made:
+        yield made
 
 
 def ctl(machine: Machine, arguments: str) -> str:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import IPERF
-from gale.lab.topology import InstanceRole, endpoint
+from gale_lab.cluster import Lab
+from gale_lab.options import IPERF
+from gale_lab.topology import InstanceRole, endpoint
 
 STREAMS = 10
 MODES = ("l2", "l3", "l4")

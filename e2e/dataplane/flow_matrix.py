@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, endpoint_of
 from e2e.tools.clients import FlowFeed
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 FlowMatrix = dict[tuple[str, int], FlowFeed]
 

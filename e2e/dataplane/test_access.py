@@ -16,9 +16,9 @@ from e2e.faults.startup import start
 from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns, processes
-from gale.lab.cluster import Lab
-from gale.lab.topology import CLIENTS_PORT
+from gale_lab import netns, processes
+from gale_lab.cluster import Lab
+from gale_lab.topology import CLIENTS_PORT
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")

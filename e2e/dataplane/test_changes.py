@@ -5,6 +5,7 @@ The node of each flow is known, so the tests can tell the flows that may break f
 
 import time
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -16,8 +17,8 @@ from e2e.labs import lenient_lab
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
-from gale.lab import view
-from gale.lab.cluster import Lab
+from gale_lab import netns, view
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
@@ -26,6 +27,13 @@ OPTIONS = lenient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=Tru
 LEARNING_S = 3.2  # This is slightly longer than LabOptions.learning_time.
 REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # The programs are compiled while the test's load is running.
+
+
+@pytest.fixture(autouse=True)
+def without_time_wait(lab: Lab) -> None:
+    """A node would not reset a moved flow if it had the same ports in TIME-WAIT from an earlier test's request."""
+    for node in lab.topology.node_instances:
+        netns.inside(node.namespace, lambda: Path("/proc/sys/net/ipv4/tcp_max_tw_buckets").write_text("0"))
 
 
 def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:

@@ -20,8 +20,8 @@ from scapy.utils import wrpcap
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, MODES
 from e2e.labs import lenient_lab
 from e2e.waiting import until
-from gale.lab import netns
-from gale.lab.cluster import Lab
+from gale_lab import netns
+from gale_lab.cluster import Lab
 from tests.timeouts import TIMEOUT_FACTOR
 
 OPTIONS = lenient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
@@ -94,8 +94,9 @@ def serving(lab: Lab) -> Lab:
 
 
 def missing(lab: Lab) -> str | None:
-    listed = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "list"]).stdout
-    return None if listed.count("3 of 3 route") == 3 * len(MODES) else listed or "no answer"
+    """Count the members that have slots. Between two tests no server listens, so some may be ejected."""
+    listed = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "list", "-o", "json"]).stdout
+    return None if listed.count('"routing": 3,') == 3 * len(MODES) else listed or "no answer"
 
 
 @contextmanager

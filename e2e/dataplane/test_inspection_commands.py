@@ -15,8 +15,8 @@ from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.labs import lenient_lab
 from e2e.waiting import until
 from gale.dataplane.programs.pins import Pins
-from gale.lab import netns
-from gale.lab.cluster import Lab
+from gale_lab import netns
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("a lab of its own")

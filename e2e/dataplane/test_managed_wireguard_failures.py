@@ -1,5 +1,6 @@
 """Tests gale's WireGuard network when nodes change addresses, the quorum is lost, or a load balancer loses state."""
 
+import json
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -48,6 +49,12 @@ def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | N
     return None if host in hosts(wireguard_lab, lb) else f"{lb} sends nothing to {host}"
 
 
+def remaining_quorum(wireguard_lab: WireguardLab, lb: str) -> str | None:
+    """Return None once a load balancer knows that it has no quorum."""
+    _, output, _ = wireguard_lab.run(lb, wireguard_lab.program("ctl", "cluster", "status", "-o", "json"))
+    return None if json.loads(output).get("quorum") is False else f"{lb} reports {output}"
+
+
 def count_failures(wireguard_lab: WireguardLab) -> int:
     """Count how often the cluster's events mention a failed node."""
     return wireguard_lab.ctl("lb-0", "events", "--last", "0", "-o", "json").count('"failed"')
@@ -83,8 +90,10 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
         download.wait_for_progress()
         for lb in LBS[1:]:
             cluster.kill(lb)
+        # A leader that has not noticed the loss yet accepts an entry, and commits it when the others are back.
+        until(lambda: remaining_quorum(cluster, "lb-0"), within_s=5)
         for words in (["invite", "node-9"], ["expel", "node-0"], ["rekey", "node-0"]):
-            code, output, errors = cluster.run("lb-0", cluster.program("ctl", "node", *words))
+            code, output, errors = cluster.run("lb-0", cluster.program("ctl", "node", *words, "--timeout", "4"))
             assert (code, output) == (1, "")
             assert "there is no leader" in errors or "there is no quorum" in errors
         assert cluster.peers("lb-0") == before
@@ -98,7 +107,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
 
 
 def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
-    """The test follows the procedure in docs/NETWORKS.md."""
+    """The test follows the procedure in docs/reference/networks.md."""
     lost, others = "lb-2", LBS[:2]
     old = cluster.key(lost)
     cluster.kill(lost)

@@ -5,7 +5,7 @@ import pytest
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
 from e2e.labs import lenient_lab
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 CARRIED, TUNNEL = 1400, 20
 TRANSFER = 100_000

@@ -6,9 +6,9 @@ from e2e.dataplane.clients import MATRIX, endpoint_of, nodes
 from e2e.faults import helpers
 from e2e.labs import lenient_lab
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.clients.feed import StatusFeed, TrafficFeed
-from gale.lab.cluster import Lab
 from gale.node.drain import NO_NEW_FLOWS
+from gale_lab.clients.feed import StatusFeed, TrafficFeed
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -12,8 +12,8 @@ from e2e.faults.startup import start
 from e2e.labs import lenient_lab
 from e2e.tools.commands import gale
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
-from gale.lab.topology import NODE_HTTP_PORT
+from gale_lab.cluster import Lab
+from gale_lab.topology import NODE_HTTP_PORT
 
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
 

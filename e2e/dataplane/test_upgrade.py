@@ -1,7 +1,6 @@
 """Upgrades machines from each release one at a time, and downgrades one again, under load."""
 
 import os
-import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -15,9 +14,8 @@ from e2e.faults import helpers
 from e2e.faults.startup import start
 from e2e.labs import UP_WITHIN_S, Labs, checkout_prefix, lenient_lab
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.clients.feed import StatusFeed, python
-from gale.lab.clients.traffic import __file__ as client_file
-from gale.lab.cluster import Lab
+from gale_lab.clients.feed import StatusFeed, python
+from gale_lab.cluster import Lab
 from tests import released
 
 pytestmark = pytest.mark.thorough("compiles the releases")
@@ -32,9 +30,6 @@ RELEASED = "0.2.0"
 def release(tmp_path: Path, request: pytest.FixtureRequest) -> str:
     """Return a PYTHONPATH that makes the lab run the programs of a release, by default the first one."""
     released.unpack(tmp_path, getattr(request, "param", RELEASED))
-    shutil.copytree(
-        Path(client_file).parent, tmp_path / "gale" / "lab" / "clients", dirs_exist_ok=True
-    )  # The nodes' web server comes from the current version.
     return os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
@@ -105,9 +100,8 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
             until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
     for traffic in (single, kept):
         assert traffic.final is not None
-        assert traffic.final.total.failed == 0, {
-            endpoint_of: t.failures for endpoint_of, t in traffic.final.endpoints.items()
-        }
+        failures = [(endpoint, counts.listed) for endpoint, counts in traffic.final.endpoints.items() if counts.failed]
+        assert traffic.final.total.failed == 0, str(failures)
     for lb in lab.topology.lbs:
         assert "found no room" not in lab.log(lb.name)
 

@@ -10,9 +10,9 @@ from e2e.dataplane.clients import endpoint_of
 from e2e.labs import lenient_lab
 from e2e.tools.wiretap import wiretap
 from e2e.waiting import until
-from gale.lab.clients.feed import TrafficFeed
-from gale.lab.cluster import Lab
-from gale.lab.topology import endpoint
+from gale_lab.clients.feed import TrafficFeed
+from gale_lab.cluster import Lab
+from gale_lab.topology import endpoint
 
 OPTIONS = lenient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
 MATRIX = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]

@@ -14,8 +14,9 @@ from e2e.tools.arp import ArpReplies, sending_arp_requests
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import ANSWER_TIMEOUT_S
 from e2e.waiting import until
-from gale.lab.clients.feed import TrafficFeed
-from gale.lab.cluster import Lab
+from gale.core.floating.flow_sharing import NEVER_MS
+from gale_lab.clients.feed import TrafficFeed
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 RATE = 50  # This many new connections are opened per second.
@@ -24,7 +25,7 @@ RATE = 50  # This many new connections are opened per second.
 def ctl(lab: Lab, name: str, *words: str) -> object:
     """Run gale-ctl on a load balancer, and return its JSON output, or None if it printed nothing."""
     command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    result = subprocess.run(command, env=None, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    result = subprocess.run(command, env=lab.environment, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert result.returncode in (0, 1, 3), result.stderr
     return json.loads(result.stdout) if result.stdout else None
 
@@ -74,25 +75,23 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
         until(lambda: None if flows.has_round_since(went_on_s) else "a round more", within_s=30)
 
 
-@contextmanager
-def under_replicated_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S) -> Iterator[FailoverLoad]:
-    """Work like `under_flows`, but first wait until every load balancer has the connections.
+def wait_for_standbys(lab: Lab) -> None:
+    """Wait until every running load balancer has joined the replication. Call it before connections are opened."""
 
-    gale promises to keep only those. It rebuilds the others if it can, and resets them otherwise.
-    """
-    with under_flows(lab, count, answer_within_s) as load:
-        until(lambda: missing_replication(lab), within_s=30)
-        load.began_s = time.monotonic()
-        yield load
-
-
-def missing_replication(lab: Lab) -> str | None:
-    """Return None once the holder reports that all other load balancers are up to date with its flows."""
-    addresses = ctl(lab, helpers.others(lab)[-1], "address", "list")
-    behind = addresses[0]["behind"] if isinstance(addresses, list) else {}
-    if len(behind) == len(lab.servers) - 1 and not any(behind.values()):
+    def missing() -> str | None:
+        running = helpers.others(lab)
+        addresses = ctl(lab, running[-1], "address", "list")
+        if not isinstance(addresses, list):
+            return "an answer"
+        for address in addresses:
+            joined = [
+                copy for copy in address["replication"].values() if copy["mirrored"] and copy["lag_ms"] < NEVER_MS
+            ]
+            if len(joined) < len(running) - 1:
+                return f"standbys for {address['address']}, which has {address['replication']}"
         return None
-    return f"the flows to be replicated; the others lack {behind}"
+
+    until(missing, within_s=30)
 
 
 def missing_new_holder(lab: Lab, name: str) -> str | None:
@@ -101,7 +100,9 @@ def missing_new_holder(lab: Lab, name: str) -> str | None:
 
 
 def wait_for_holder(lab: Lab) -> str:
+    """Return the holder, once the other load balancers stand by for it."""
     until(lambda: None if holder(lab) else "a holder", within_s=20)
+    wait_for_standbys(lab)
     return holder(lab)
 
 

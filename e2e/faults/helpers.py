@@ -19,10 +19,10 @@ from typing import Any
 from e2e.tools.clients import OperatorFeed, run_operators, run_wrk
 from e2e.waiting import until
 from gale.codec import raft_messages
-from gale.lab import netns, view
-from gale.lab.clients.feed import StatusFeed, TrafficFeed
-from gale.lab.cluster import Lab
-from gale.lab.topology import api_server
+from gale_lab import netns, view
+from gale_lab.clients.feed import StatusFeed, TrafficFeed
+from gale_lab.cluster import Lab
+from gale_lab.topology import api_server
 from tests.timeouts import WAIT_S
 
 RAFT_PORT = 9090
@@ -107,11 +107,6 @@ def metric(lab: Lab, name: str, series: str) -> float:
     """Return the value of one series in a load balancer's metrics."""
     page = lab.run(name, ["curl", "-s", f"http://{lab.topology.instance(name).private}:5556/metrics"]).stdout
     return float(re.findall(rf"(?m)^{re.escape(series)} (.*)", page)[0])
-
-
-def received_flows(lab: Lab) -> list[float]:
-    """Return how many flows each load balancer has received from the others."""
-    return [metric(lab, lb.name, "gale_flows_heard_total") for lb in lab.topology.lbs]
 
 
 def name_of(lab: Lab, private: str | None) -> str:

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from bench.about import RESULTS
 from e2e.faults.results import LATEST, Row
+from e2e.tools.about import RESULTS
 
 HEAD = """\
 # Faults

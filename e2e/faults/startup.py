@@ -1,7 +1,7 @@
 """Starts gale-lb in a lab and waits until it forwards."""
 
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 READY_WITHIN_S = 60.0
 

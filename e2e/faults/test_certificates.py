@@ -13,12 +13,12 @@ from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.handshakes import handshake
 from e2e.waiting import until
-from gale.lab import certificates, view
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.processes import namespace_command
 from gale.net.certificates import Pair, issue, make_ca, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
+from gale_lab import certificates, view
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.processes import namespace_command
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -17,8 +17,8 @@ from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.tools.operators import OperatorCall
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import view
-from gale.lab.cluster import Lab
+from gale_lab import view
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -17,21 +18,20 @@ from e2e.faults.floating import (
     is_leader,
     missing_new_holder,
     under_flows,
-    under_replicated_flows,
     wait_for_holder,
 )
 from e2e.faults.results import Results
 from e2e.labs import SITE
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 SETTLES_S = 3.0
-DERIVED = 'gale_packets_total{action="redirect",verdict="derived"}'
+MIRRORED = 'gale_packets_total{action="keep",verdict="flow_mirrored"}'
 DOWNLOAD = 200 << 20  # A download of this size takes seconds.
 
 
@@ -62,7 +62,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
     for _ in range(20 if long else 2):
         victim = wait_for_holder(lab)
         role_group = leading if is_leader(lab, victim) else following
-        with under_replicated_flows(lab, count) as load:
+        with under_flows(lab, count) as load:
             faults.isolate(victim)
             lab.kill(victim)
             until(partial(missing_new_holder, lab, victim), within_s=20)
@@ -77,30 +77,70 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
             check(results, role_loads, "the holder's machine dies", how, bound_s)
 
 
-def test_connections_that_were_not_replicated_continue_or_are_reset(
+def test_connections_continue_that_only_the_kernel_has_replicated(
     lab: Lab, faults: HostFaults, results: Results, count: int
 ) -> None:
     victim = wait_for_holder(lab)
     survivors = helpers.others(lab, victim)
 
-    def rebuilt() -> float:
-        return sum(helpers.metric(lab, name, DERIVED) for name in survivors)
+    def mirrored() -> float:
+        return sum(helpers.metric(lab, name, MIRRORED) for name in survivors)
 
-    before = rebuilt()
+    before = mirrored()
     faults.block_replication(victim)
     with under_flows(lab, count) as load:
         faults.isolate(victim)
         until(partial(missing_new_holder, lab, victim), within_s=20)
-    assert rebuilt() - before >= count, "the flows were replicated after all"
-    hung = sum(broken.kind != "reset" for broken in load.flows.broken)
+    assert mirrored() - before >= count
     crossed = load.flows.rounds[-1].crossed
     results.check(
         "failover",
-        f"the holder's machine dies: {count} connections that it has not replicated",
-        "most continue, and the others are reset; none gets another's data",
-        f"{load.broken - hung} were reset, {hung} hung; {crossed} responses went to the wrong client",
-        load.broken < count / 2 and not hung and not crossed,
+        f"the holder's machine dies: {count} connections that its gale-lb could not send",
+        "all continue; none gets another's data",
+        f"{load.broken} broke; {crossed} responses went to the wrong client",
+        not load.broken and not crossed,
     )
+
+
+def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
+    lab: Lab, faults: HostFaults, count: int
+) -> None:
+    victim = wait_for_holder(lab)
+    asked = helpers.others(lab, victim)[0]
+
+    def missing(mirrored: bool) -> str | None:
+        """Return None once both standbys are current, and report the kernel's messages as they should."""
+        copies = ctl(lab, asked, "address", "list")[0]["replication"].values()
+        is_warned = "would break the youngest connections" in json.dumps(ctl(lab, asked, "cluster", "status"))
+        reported = [(each["mirrored"], each["delay_ms"] < 1_000) for each in copies]
+        return None if reported == [(mirrored, True)] * 2 and is_warned != mirrored else f"{copies}, {is_warned}"
+
+    until(partial(missing, True), within_s=30)
+    faults.block_mirror(victim)
+    with under_flows(lab, count) as load:
+        until(partial(missing, False), within_s=30)
+        faults.isolate(victim)
+        until(partial(missing_new_holder, lab, victim), within_s=20)
+    assert not load.broken
+
+
+def test_an_address_does_not_move_to_a_load_balancer_that_lacks_its_flows(lab: Lab, faults: HostFaults) -> None:
+    name = wait_for_holder(lab)
+    target = helpers.others(lab, name)[0]
+    address, to = lab.topology.endpoints[0].partition(":")[0], str(lab.topology.instance(target).private)
+
+    def missing_lag() -> str | None:
+        copies = ctl(lab, target, "address", "list")[0]["replication"]
+        return None if copies[f"{to}:9090"]["lag_ms"] > 1_000 else f"{copies}"
+
+    faults.block_replication(name)
+    until(missing_lag, within_s=30)
+    refused = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", "address", "move", address, to])
+    assert (refused.returncode, holder(lab, name)) == (1, name)
+    assert "has not received the flows" in refused.stderr
+    faults.repair()
+    until(lambda: None if ctl(lab, name, "address", "move", address, to) else "the move", within_s=30)
+    assert holder(lab, name) == target
 
 
 @pytest.mark.long_form
@@ -130,14 +170,14 @@ def test_downloads_continue_when_the_machine_of_the_holder_dies(
 
 def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         lab.kill(name)
         time.sleep(SETTLES_S)
         lab.start(name)
         time.sleep(SETTLES_S)
     check(results, [load], "gale-lb of the holder is killed", f"{count} connections", 0.3)
     name = wait_for_holder(lab)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         faults.pause(name)
         time.sleep(SETTLES_S)
         faults.resume(name)
@@ -148,7 +188,7 @@ def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, r
 def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, count: int) -> None:
     """This is what happens in an upgrade."""
     wait_for_holder(lab)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         for lb in lab.topology.lbs:
             lab.stop(lb.name)
             lab.start(lb.name)
@@ -162,7 +202,7 @@ def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, resu
     lab.stop("lb-0")
     until(partial(missing_new_holder, lab, "lb-0"), within_s=20)
     lab.start("lb-0")
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100)
         time.sleep(SETTLES_S)
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
@@ -172,12 +212,12 @@ def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: 
     name = wait_for_holder(lab)
     (address,) = lab.topology.endpoints
     to = str(lab.topology.instance(helpers.others(lab, name)[0]).private)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         ctl(lab, name, "address", "move", address.partition(":")[0], to)
         time.sleep(SETTLES_S)
     check(results, [load], "the address is moved", f"{count} connections", 0.3)
     drained = wait_for_holder(lab)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         ctl(lab, drained, "cluster", "drain", str(lab.topology.instance(drained).private))
         assert holder(lab) != drained
         time.sleep(SETTLES_S)
@@ -192,7 +232,7 @@ def test_a_link_of_the_holder_is_unplugged(
     """Unplugging the private link also cuts off a leader, so the others must elect a new one first."""
     name = wait_for_holder(lab)
     elects = interface == "private" and is_leader(lab, name)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         faults.unplug(name, interface)
         until(
             lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
@@ -204,7 +244,7 @@ def test_a_link_of_the_holder_is_unplugged(
 
 def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         faults.partition([name], helpers.others(lab, name))
         until(
             lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
@@ -219,7 +259,7 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
     other = helpers.others(lab, name)[0]
     link = json.loads(lab.run(other, ["ip", "-json", "link", "show", "public"]).stdout)[0]
     neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
-    with under_replicated_flows(lab, count) as load:
+    with under_flows(lab, count) as load:
         lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
         time.sleep(SETTLES_S)
         lab.run("router-0", [*neighbour, "nud", "stale"])
@@ -230,7 +270,7 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
     """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
     name = wait_for_holder(lab)
     victims = [name, helpers.others(lab, name)[0]]
-    with under_replicated_flows(lab, count, answer_within_s=30) as load:
+    with under_flows(lab, count, answer_within_s=30) as load:
         for victim_name in victims:
             faults.isolate(victim_name)
             lab.kill(victim_name)

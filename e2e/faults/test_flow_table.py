@@ -20,10 +20,10 @@ from e2e.labs import lenient_lab
 from e2e.tools.clients import FlowFeed, keep_flows
 from e2e.tools.flows import Broken
 from e2e.waiting import until
-from gale.lab import netns
-from gale.lab.clients.feed import python
-from gale.lab.cluster import Lab
-from gale.lab.options import server_arguments
+from gale_lab import netns
+from gale_lab.clients.feed import python
+from gale_lab.cluster import Lab
+from gale_lab.options import server_arguments
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
@@ -132,7 +132,7 @@ def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Resul
 def more_servers(lab: Lab, count: int) -> Iterator[None]:
     """Start further servers on the node. They share the ports of its first server."""
     command = lab.command(
-        "node-0", python("gale.lab.clients.server", "--name", "node-0", *server_arguments(lab.options))
+        "node-0", python("gale_lab.clients.server", "--name", "node-0", *server_arguments(lab.options))
     )
     port = lab.options.service("l4").target_port
 

@@ -10,8 +10,8 @@ from e2e.faults.history import linearizable
 from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.clients.feed import StatusFeed
-from gale.lab.cluster import Lab
+from gale_lab.clients.feed import StatusFeed
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

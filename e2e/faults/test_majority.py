@@ -9,11 +9,11 @@ from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import view
-from gale.lab.clients.feed import StatusFeed, TrafficFeed
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import endpoint
+from gale_lab import view
+from gale_lab.clients.feed import StatusFeed, TrafficFeed
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import endpoint
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

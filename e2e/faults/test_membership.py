@@ -1,4 +1,4 @@
-"""Changes the list of load balancers under load, one at a time, as docs/HIGH-AVAILABILITY.md describes."""
+"""Changes the list of load balancers under load, one at a time, as docs/reference/clusters.md describes."""
 
 import time
 from collections.abc import Sequence
@@ -11,10 +11,10 @@ from e2e.faults.results import Results
 from e2e.labs import lenient_lab
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import view
-from gale.lab.clients.feed import StatusFeed
-from gale.lab.cluster import Lab
-from gale.lab.topology import api_server, endpoint
+from gale_lab import view
+from gale_lab.clients.feed import StatusFeed
+from gale_lab.cluster import Lab
+from gale_lab.topology import api_server, endpoint
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

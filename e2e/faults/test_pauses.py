@@ -9,7 +9,7 @@ from e2e.faults.results import Results
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import until
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -11,8 +11,8 @@ from e2e.faults.results import Results, as_text
 from e2e.tools.clients import run_operators
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
-from gale.lab.cluster import Lab
-from gale.lab.processes import namespace_command
+from gale_lab.cluster import Lab
+from gale_lab.processes import namespace_command
 from tests.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("repeated faults under load")

@@ -11,9 +11,9 @@ from e2e.tools import disks
 from e2e.tools.clients import run_operators
 from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.clients.feed import StatusFeed
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.clients.feed import StatusFeed
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

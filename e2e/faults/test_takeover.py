@@ -19,9 +19,9 @@ from e2e.faults.results import Results
 from e2e.faults.startup import start
 from e2e.tools.clients import keep_flows
 from e2e.waiting import until
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.topology import endpoint
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.topology import endpoint
 from tests.timeouts import WAIT_S
 
 OPTIONS = LabOptions(udp=True)

@@ -163,7 +163,11 @@ def test_edited_sources_and_damaged_programs_are_never_loaded(venv: Path, machin
     load = f"{venv}/bin/gale-lb --config /run/lb.toml --compile"
     assert "bcc" not in check(machine, venv / "bin")
     machine.run(load)
-    for path, complaint in (("bpf/flow.h", "bcc is missing"), ("bpf/nat.c", "bcc is missing"), ("compiled", "damaged")):
+    for path, complaint in (
+        ("bpf/flows/flow.h", "bcc is missing"),
+        ("bpf/nat/nat.c", "bcc is missing"),
+        ("compiled", "damaged"),
+    ):
         # The change is mounted over the original, because the other tests share this installation.
         change = "truncate --size=-9 /run/changed/*" if path == "compiled" else "echo >>/run/changed"
         machine.run(f"cp -r {installed / path} /run/changed; {change}; mount --bind /run/changed {installed / path}")
@@ -207,7 +211,7 @@ def test_the_shipped_programs_equal_those_compiled_from_the_sources(compiled: Pa
 
 
 def test_only_the_programs_for_aarch64_order_their_loads_with_atomic_operations(compiled: Path) -> None:
-    """x86-64 needs none to read a flow's state word (bpf/flow.h), so programs for it would be wrong on ARM."""
+    """x86-64 needs none to read a flow's state word (bpf/flows/flow.h), so programs for it would be wrong on ARM."""
     atomic_64_bits = 0xDB
     build = next(all_builds())
     counts = {}

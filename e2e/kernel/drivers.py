@@ -155,7 +155,7 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
 @contextmanager
 def node(network: GuestNetwork, work: Path) -> Iterator[None]:
     """Run a web server and gale-node in the node's namespace."""
-    server = [sys.executable, "-m", "gale.lab.clients.server", "--name", "node", "--port", str(PORT)]
+    server = [sys.executable, "-m", "gale_lab.clients.server", "--name", "node", "--port", str(PORT)]
     agent = [sys.executable, "-m", "gale.cli.node", "--config", str(work / "node.toml")]
     running = [network.start("node", command, work / "node.log") for command in (server, agent)]
     try:

@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from e2e.kernel.cards import CLIENT, GALE, MODES, NODE, PRIVATE, PUBLIC, VLAN, Card, Case, address
-from gale.lab import netns
 from gale.linux.bpf.syscall import load_program
 from gale.linux.netlink.attach import attach_filter, remove_filters
+from gale_lab import netns
 
 # These constants come from linux/if_tun.h.
 _TUNSETIFF = 0x400454CA

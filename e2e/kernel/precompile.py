@@ -28,8 +28,8 @@ def main() -> None:
         source_address6=None,
         listeners=listeners(config.shared.services, (own,), config.public_interface),
         slots=SLOTS,
-        flows=config.flows,
-        learning_s=config.learning_s,
+        flows=config.file.forwarding.flows,
+        learning_s=config.file.forwarding.learning_time / 1_000,
     )
     compile_ahead(settings)
 

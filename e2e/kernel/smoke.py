@@ -8,8 +8,8 @@ from functools import partial
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, endpoint_of
 from gale.errors import LabError
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
 
 OPTIONS = LabOptions(
     load_balancers=1, nodes=2, modes=("l4", "l2", "l3"), ipv6=True, udp=True, checks_timeout="10s", virtual=True

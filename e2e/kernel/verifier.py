@@ -67,7 +67,7 @@ def _most(results: Sequence[int | str]) -> str:
     return f"{max(results):,}" if results and all(isinstance(result, int) for result in results) else "refused"
 
 
-def shipped_cases(name: str) -> Iterator[tuple[str, Build]]:
+def shipped_cases(name: str, is_quick: bool) -> Iterator[tuple[str, Build]]:
     """Compile one of NAMES as for a package, and yield its builds for every processor, each with a label."""
     flags = [] if name == NODE else compile_time_constants(SETTINGS[name])
     wanted = [(text, cflags) for text, cflags in all_builds() if flags in (cflags, cflags[:-1])]
@@ -75,20 +75,20 @@ def shipped_cases(name: str) -> Iterator[tuple[str, Build]]:
         compile_into(Path(folder), wanted)
         for machine in ARCHITECTURES:
             for build in shipped_builds(name, Path(folder), machine):
-                if machine == platform.machine():
-                    yield name, build
-                else:
-                    first_loads = {load.program: load for load in reversed(build.loads)}
-                    yield f"{name}, {machine}", build._replace(loads=list(first_loads.values()))
+                is_native = machine == platform.machine()
+                first_loads = {load.program: load for load in reversed(build.loads)}
+                loads = build.loads if is_native and not is_quick else list(first_loads.values())
+                yield name if is_native else f"{name}, {machine}", build._replace(loads=loads)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kernels", type=Path, nargs="+", help="unpacked packages")
     parser.add_argument("--build", choices=NAMES, action="append", help="only this one")
+    parser.add_argument("--quick", action="store_true", help="load each program only with all switches on")
     options = parser.parse_args()
     names = options.build or NAMES
-    cases = [case for name in names for case in shipped_cases(name)]
+    cases = [case for name in names for case in shipped_cases(name, options.quick)]
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as guests:
         file = Path(folder, "builds")
         file.write_bytes(pickle.dumps(cases))

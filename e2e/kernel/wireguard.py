@@ -31,7 +31,7 @@ def main() -> None:
 
 def prepare() -> None:
     """Compile on the host what the slow guest needs: bytecode, and the BPF programs."""
-    subprocess.run([sys.executable, "-m", "compileall", "-q", "gale", "e2e", "tests"], check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "gale", "gale_lab", "e2e", "tests"], check=True)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "lb.toml"
         lab, key = WireguardLab("guest", Path(directory)), public_key(new_private_key())

@@ -16,13 +16,13 @@ import grpc
 from e2e.containers.doc_commands import blocks
 from e2e.kubernetes.control_plane import API_FLOATING, API_SERVER, CONTROL, NODES, PAUSE_S, ROOT, ControlPlane, Json
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.store import LabRecord
-from gale.lab.topology import Instance, InstanceRole, Topology
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
+from gale_lab import netns
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.store import LabRecord
+from gale_lab.topology import Instance, InstanceRole, Topology
 from tests.timeouts import WAIT_S
 
 PAGE = ROOT / "docs/KUBERNETES.md"
@@ -185,11 +185,11 @@ class Cluster(ControlPlane):
         return _name(wait_for(lambda: self.gale("GetLocalStatus").leader))
 
     def wait_shared(self) -> str:
-        """Wait until the holder of the page's pool has replicated its flows to both peers, and return its name."""
+        """Wait until both peers stand by for the holder of the page's pool, and return its name."""
 
         def holder() -> str:
             (pool,) = (address for address in self.gale("GetAddresses").addresses if SOURCE in address.source)
-            return pool.holder if [*pool.behind.values()] == [0, 0] else ""
+            return pool.holder if [copy.mirrored for copy in pool.replication.values()] == [True, True] else ""
 
         return _name(wait_for(holder))
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns, processes
-from gale.lab.cluster import Lab
+from gale_lab import netns, processes
+from gale_lab.cluster import Lab
 from tests.timeouts import WAIT_S
 
 ROOT = Path(__file__).parents[2]

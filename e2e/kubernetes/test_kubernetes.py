@@ -34,9 +34,9 @@ from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
 from gale.kubernetes.translate import ServiceLedger
-from gale.lab import netns, processes
-from gale.lab.faults import Faults
 from gale.rpc.client import Server, operator_link
+from gale_lab import netns, processes
+from gale_lab.faults import Faults
 from tests.timeouts import WAIT_S
 
 pytestmark = [

@@ -1,4 +1,4 @@
-"""Starts and observes the servers: server.py, real nginx, and real PostgreSQL."""
+"""Starts and observes the servers: server.py, and real nginx, Redis and PostgreSQL."""
 
 import shutil
 import socket
@@ -13,11 +13,11 @@ from e2e.parity import server
 from e2e.parity.server import ENDED, HEADER_PORT, PLAIN_PORT, WORKS, require
 from e2e.tools.listed_nodes import serving
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import processes
-from gale.lab.cluster import Lab
+from gale_lab import processes
+from gale_lab.cluster import Lab
 
 POSTGRESQL = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
-DATABASE_PORT = 5432
+DATABASE_PORT, REDIS_PORT = 5432, 6379
 FILE_BYTES = 64 << 20
 
 
@@ -74,6 +74,18 @@ class Nginx(Backend):
                 }}
             }}""")
         return ["nginx", "-p", str(self.folder), "-c", "nginx.conf", "-e", "stderr"]
+
+
+class WithRedis(Backend):
+    """A real Redis runs beside server.py, and answers the checks."""
+
+    def __init__(self, lab: Lab, machine: str, name: str, address: str, folder: Path) -> None:
+        super().__init__(lab, machine, name, address, folder)
+        command = ["redis-server", "--bind", address, "--dir", str(folder), "--save", "", "--protected-mode", "no"]
+        processes.spawn(lab.topology.instance(machine).namespace, command, folder / "redis")
+
+    def redis_cli(self, *words: str) -> list[str]:
+        return ["redis-cli", "-h", self.address, *words]
 
 
 def start_session(sock: socket.socket, reader: BinaryIO) -> None:

@@ -17,7 +17,7 @@ from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAPr
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import GALE, PEER, POLL_S, PRODUCTS, Trial
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import processes
+from gale_lab import processes
 from tests.timeouts import WAIT_S
 
 Event = Callable[[Trial], None]
@@ -68,6 +68,20 @@ def page_answers(status: int = 200, after_s: float = 0, for_s: float = FOREVER_S
         time.sleep(0 if for_s == FOREVER_S else for_s)
 
     return event
+
+
+def fill_redis(trial: Trial) -> None:
+    """Let one client lower the limit to itself, and stay."""
+    server = trial.server
+    (server.folder / "commands").write_text("config set maxclients 1\nblpop nothing 0\n")
+    client = ["sh", "-c", f'exec "$@" <{server.folder}/commands', "sh", *server.redis_cli()]
+    processes.spawn(server.lab.topology.instance(server.machine).namespace, client, server.folder / "client")
+    eventually(lambda: "OK" in (server.folder / "client").read_text(), "Redis to be full")
+
+
+def demote_redis(trial: Trial) -> None:
+    server = trial.server
+    assert server.run(*server.redis_cli("replicaof", server.address, "1")).strip() == "OK"
 
 
 def fail_and_recover(trial: Trial) -> None:

@@ -21,7 +21,7 @@ _BETTER_THAN = {
     SOME_FAIL: {ALL_SERVED},
 }
 """A connection that works is not better than one that has ended, because the operator may have wanted it to end."""
-MIGRATING = Path(__file__).parents[2] / "docs/MIGRATING.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/import.md"
 TABLE_HEAD = "| event | connections | HAProxy or nginx | gale | what to do |"
 
 
@@ -63,7 +63,7 @@ class Row:
 
 def documented_rows() -> list[Row]:
     """Read the table of differences. A row may name several events or kinds, with semicolons between them."""
-    lines = MIGRATING.read_text().partition(TABLE_HEAD)[2].partition("\n\n")[0].splitlines()[2:]
+    lines = PAGE.read_text().partition(TABLE_HEAD)[2].partition("\n\n")[0].splitlines()[2:]
     table = [[text.strip() for text in line.strip("|").split("|")] for line in lines]
     return [
         Row(event, kind, peer, gale)
@@ -78,9 +78,9 @@ def complaint(cell: Cell, peer: Outcome, gale: Outcome, rows: Iterable[Row]) -> 
     row = next((row for row in rows if row.covers(cell)), None)
     seen = f"{cell}: the peer: {peer}; gale: {gale}"
     if row is None:
-        return None if gale.is_as_good_as(peer) else f"{seen}. MIGRATING.md has no row for this difference"
+        return None if gale.is_as_good_as(peer) else f"{seen}. import.md has no row for this difference"
     if gale.is_as_good_as(peer):
-        return f"{seen}. MIGRATING.md has a row, but there is no difference"
+        return f"{seen}. import.md has a row, but there is no difference"
     if (row.peer, row.gale) != (str(peer), str(gale)):
-        return f"{seen}. MIGRATING.md says {row.peer!r} and {row.gale!r}"
+        return f"{seen}. import.md says {row.peer!r} and {row.gale!r}"
     return None

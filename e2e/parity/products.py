@@ -14,8 +14,8 @@ from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
 from e2e.tools.listed_nodes import edit
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import processes
-from gale.lab.cluster import Lab
+from gale_lab import processes
+from gale_lab.cluster import Lab
 
 PEER_MACHINE = "lb-3"
 """The lab has this machine beside gale's three, with the same two networks and without gale-lb."""
@@ -45,6 +45,7 @@ class Settings:
     header: str = "send-proxy-v2"  # This option of HAProxy sends the PROXY header.
     shared: bool = False  # The spare server is no backup, and shares the connections with the first one.
     named_server: str = ""  # Clients send SERVER_NAME, which leads to this server: "first" or "spare".
+    default_policy: bool = False  # gale runs without the `on_failure` that the import writes.
 
 
 @dataclass(frozen=True)
@@ -197,6 +198,7 @@ class Gale:
         self.lab, self.folder = lab, folder
         self.address = dict(lab.topology.lbs[0].serves)[4]
         self.files: list[Path] = []
+        self.with_default_policy: list[Allocation] = []
         self.imports = 0
         self._lock = threading.Lock()
         (folder / "keepalived.conf").write_text(
@@ -225,7 +227,7 @@ class Gale:
             return 10_000 + self.imports
 
     def _import(self) -> None:
-        # The first service is renamed to `default`, so it must not be a scenario's. Each import adds a port to it.
+        # Each import adds a port to this service, which shows when the import is in force.
         own = self.folder / "imports.cfg"
         binds = "".join(f"bind :{10_001 + number}\n" for number in range(self.imports))
         own.write_text(f"listen imports\nmode tcp\n{binds}server spare {SPARE_ADDRESS}:{PLAIN_PORT} check\n")
@@ -233,6 +235,10 @@ class Gale:
         imported = self.ctl("import", *files, "--source", self.lab.topology.sources[0])
         hook = f'hook = "{self.lab.options.hook}"\n'  # A reload cannot change it.
         imported = imported.replace("[public_interface]\n", f"[public_interface]\n{hook}", 1)
+        for allocation in self.with_default_policy:
+            policy = rf'(?ms)(^name = "{allocation.name}-\d"$.*?)^on_failure = \S+\n'
+            imported, count = re.subn(policy, r"\1", imported)
+            assert count == len(allocation.services), imported
         # As MIGRATING.md says, the operator lists the other load balancers. The lab also needs its own directories.
         machine = r"(?ms)^\[(?:load_balancer_quorum|state|api|web)\]\n.*?(?=^\[|\Z)"
         edit(self.lab, lambda text: re.sub(machine, "", imported) + "\n" + "".join(re.findall(machine, text)))
@@ -246,7 +252,7 @@ class Gale:
         listed = json.loads(self.ctl("address", "list", "--output", "json", codes=(0, 1)))
         others = [lb.private for lb in self.lab.topology.lbs[:3] if f"{lb.private}:" not in str(listed[0]["holder"])]
         self.ctl("address", "move", self.address, str(others[-1]))
-        until(lambda: None if (shown := addresses()).count("up to date") == 2 else shown, STARTS_WITHIN_S, 1)
+        until(lambda: None if (shown := addresses()).count("new TCP at once") == 2 else shown, STARTS_WITHIN_S, 1)
 
     def spare_is_not_ready(self) -> str | None:
         """Name the services in which the spare server is not healthy yet. Clients cannot see this for a backup."""

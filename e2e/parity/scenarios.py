@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from e2e.parity import events
-from e2e.parity.backends import Nginx
+from e2e.parity.backends import REDIS_PORT, Nginx, WithRedis
 from e2e.parity.connections import TCP_KINDS, Download, FileDownload, Flow, Greeted, Idle, Request, Transaction, Upload
 from e2e.parity.events import change, for_udp, page_answers
 from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, OTHER_PORT, REFUSED, SPARE, UNANSWERED
@@ -19,6 +19,12 @@ tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
 tcp-check expect rstring state=[0-9]00"""
 PORT_CHECK = Settings(page=False)
 REDIS_CHECK = Settings(page=False, lines="option redis-check", options=f"port {PAGE_PORT}")
+PRIMARY = r"""option tcp-check
+tcp-check send PING\r\n
+tcp-check expect string +PONG
+tcp-check send info\ replication\r\n
+tcp-check expect string role:master"""
+REDIS_PRIMARY = Settings(page=False, spare=False, lines=PRIMARY, options=f"port {REDIS_PORT}", default_policy=True)
 RESETTING = Settings(options=SHUTDOWN)
 ON_BACKUP = Settings(spare=False, other_port=True, last_backup=True, lines="http-check expect status 404")
 """Connections begin on a backup, because the regular server fails its check until the health page changes."""
@@ -58,6 +64,17 @@ SCENARIOS = [
     ),
     planned("failed tcp-check", page_answers(201), WORKS, SPARE, Settings(page=False, lines=DIALOGUE)),
     planned("failed redis-check", page_answers(503), WORKS, SPARE, REDIS_CHECK),
+    # gale's default must keep the first one's connections, and end those of the other two. HAProxy needs an option.
+    Scenario("full server", events.fill_redis, WORKS, REFUSED, REDIS_PRIMARY, server=WithRedis),
+    Scenario(
+        "demoted primary",
+        events.demote_redis,
+        ENDED,
+        REFUSED,
+        replace(REDIS_PRIMARY, options=f"port {REDIS_PORT} {SHUTDOWN}"),
+        server=WithRedis,
+    ),
+    Scenario("switchover by health page", page_answers(503), ENDED, SPARE, replace(RESETTING, default_policy=True)),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
     planned(

@@ -18,9 +18,9 @@ from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
 from e2e.tools.dns_server import DnsServer, needs_dnsmasq
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns
-from gale.lab.cluster import Lab
-from gale.lab.processes import run_command
+from gale_lab import netns
+from gale_lab.cluster import Lab
+from gale_lab.processes import run_command
 
 LAB = lenient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
 REPORT = Path(__file__).parents[2] / "build/parity"
@@ -30,8 +30,12 @@ pytestmark = [
     pytest.mark.timeout(900),
     needs_dnsmasq,
     pytest.mark.skipif(
-        not (POSTGRESQL and STREAM_MODULE.exists() and all(map(shutil.which, ("haproxy", "nginx", "nft")))),
-        reason="apt-get install haproxy nginx libnginx-mod-stream nftables postgresql",
+        not (
+            POSTGRESQL
+            and STREAM_MODULE.exists()
+            and all(map(shutil.which, ("haproxy", "nginx", "nft", "redis-server")))
+        ),
+        reason="apt-get install haproxy nginx libnginx-mod-stream nftables postgresql redis-server",
     ),
 ]
 

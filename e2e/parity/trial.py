@@ -14,8 +14,8 @@ from e2e.parity.products import DATABASE, HEADER, PLAIN, SERVER_NAME, Allocation
 from e2e.parity.server import ENDED, WORKS
 from e2e.tools.dns_server import DnsServer
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab.cluster import Lab
-from gale.lab.processes import run_command
+from gale_lab.cluster import Lab
+from gale_lab.processes import run_command
 from tests.client_hello import client_hello
 from tests.timeouts import WAIT_S
 
@@ -30,7 +30,7 @@ POLL_S = 1.0
 class Scenario:
     """A Scenario is an event and the peer's known reaction to it. It fails if the peer does something else."""
 
-    name: str  # The table of differences in MIGRATING.md uses this name.
+    name: str  # The table of differences in docs/reference/import.md uses this name.
     event: Callable[["Trial"], None]
     old: str  # The peer's clients see this in connections from before the event.
     new: str  # The peer's clients see this in new connections after the event.
@@ -75,6 +75,8 @@ class Trial:
             stage.dns.serve({self.allocation.hostname: [self.allocation.address]})
         self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.allocation, self.settings)
         self.gale.files.append(self.peer.to_import)
+        if self.settings.default_policy:
+            self.gale.with_default_policy.append(self.allocation)
 
     def path(self, product: str, service: int) -> Path:
         address = self.gale.address if product == GALE else self.peer.address

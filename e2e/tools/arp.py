@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from gale.lab import netns
-from gale.lab.topology import Instance
+from gale_lab import netns
+from gale_lab.topology import Instance
 
 REQUEST_INTERVAL_S = 0.02
 ETH_P_ARP = 0x0806

@@ -10,9 +10,9 @@ from typing import Any
 
 from e2e.tools import flows, operators
 from e2e.tools.wrk import CONNECTIONS, Wrk
-from gale.lab.clients.feed import Feed
-from gale.lab.cluster import Lab
-from gale.lab.topology import API_PORT, api_server
+from gale_lab.clients.feed import Feed
+from gale_lab.cluster import Lab
+from gale_lab.topology import API_PORT, api_server
 
 
 class OperatorFeed(Feed):

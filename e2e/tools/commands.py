@@ -4,7 +4,7 @@ import sys
 from collections.abc import Sequence
 from subprocess import CompletedProcess
 
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 
 def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedProcess[str]:

@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 
 from gale.errors import LabError
-from gale.lab.mounts import unmount_below
-from gale.lab.processes import run_command
+from gale_lab.mounts import unmount_below
+from gale_lab.processes import run_command
 
 FS_IOC_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSH = 2

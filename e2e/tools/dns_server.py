@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
-from gale.lab.processes import namespace_command
-from gale.lab.topology import Instance
+from gale_lab.processes import namespace_command
+from gale_lab.topology import Instance
 from tests.timeouts import WAIT_S
 
 DNSMASQ = shutil.which("dnsmasq") or shutil.which("/usr/sbin/dnsmasq")

@@ -5,10 +5,11 @@ from pathlib import Path
 
 from e2e.tools import disks, losses
 from gale.errors import LabError
-from gale.lab import switch_ports
-from gale.lab.cluster import Lab
-from gale.lab.faults import Faults
-from gale.lab.topology import API_PORT
+from gale_lab import switch_ports
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.processes import namespace_command, run_command
+from gale_lab.topology import API_PORT
 
 
 class HostFaults(Faults):
@@ -18,6 +19,7 @@ class HostFaults(Faults):
         super().__init__(lab)
         self._unplugged: list[tuple[str, str]] = []
         self._silenced: list[str] = []
+        self._blocks_mirror = False
 
     def drop_packets(self, source: str, target: str, percent: int = 100) -> None:
         """Drop this percentage of the frames from `source` to `target`. The other direction is not affected."""
@@ -42,9 +44,19 @@ class HostFaults(Faults):
         switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
 
     def block_replication(self, name: str) -> None:
-        """Drop what a load balancer's API sends to other machines. It keeps its leases, but nobody gets its flows."""
+        """Drop what a load balancer's API sends to other machines. It keeps its leases, but cannot stream its flows."""
         self._silenced.append(name)
         self._block_api(name, "add")
+
+    def block_mirror(self, name: str) -> None:
+        """Drop the datagrams in which a load balancer's kernel sends its new flows, as a network's firewall might."""
+        rule = f"ip saddr {self._lab.topology.instance(name).private} udp sport 9091 drop"
+        chain = f"chain forward {{ type filter hook forward priority 0; {rule}; }}"
+        self._on_switch(f"table bridge gale_mirror {{\n{chain}\n}}\n")
+        self._blocks_mirror = True
+
+    def _on_switch(self, rules: str) -> None:
+        run_command(namespace_command(self._lab.topology.switch_namespace, ["nft", "-f", "-"]), rules)
 
     def _block_api(self, name: str, action: str) -> None:
         result = self._lab.run(name, ["ip", "rule", action, "ipproto", "tcp", "sport", str(API_PORT), "blackhole"])
@@ -52,6 +64,9 @@ class HostFaults(Faults):
             raise LabError(f"{name}: ip rule {action}: {result.stderr.strip()}")
 
     def repair(self) -> None:
+        if self._blocks_mirror:
+            self._on_switch("delete table bridge gale_mirror\n")
+            self._blocks_mirror = False
         while self._silenced:
             self._block_api(self._silenced.pop(), "delete")
         while self._unplugged:

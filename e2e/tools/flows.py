@@ -23,6 +23,7 @@ ANSWER_TIMEOUT_S = 15.0
 """TCP retransmits after 0.2, 0.6, 1.4 and 3 seconds, so a request to a dying node can still reach another one."""
 OPENED_AT_ONCE = 200
 BIND_ADDRESS_NO_PORT = 24  # IP_BIND_ADDRESS_NO_PORT binds the address now, and chooses the port on connect.
+NO_ANSWER = "no answer"
 END_OF_HEADER = b"\r\n\r\n"
 
 
@@ -46,7 +47,7 @@ class Round:
     """A Round is the result of sending one request on every flow, each at a different moment.
 
     - `opened`, `alive` and `nodes` count flows.
-    - `longest_s` is the longest time from a request to its response.
+    - `longest_s` is the longest time from a request to its response or reset. Requests that timed out are left out.
     - `broken` lists the flows that broke since the previous round.
     - `crossed` counts the responses with another flow's token, since the start.
     - `moved` counts the responses from another node than the one before, since the start.
@@ -156,7 +157,7 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
                 self._send()
                 node, _, token = (await self._answer).decode(errors="replace").strip().partition(" ")
         except TimeoutError:
-            self.broken = "no answer"
+            self.broken = NO_ANSWER
         except BrokenFlowError as error:
             self.broken = str(error)
         else:
@@ -231,7 +232,7 @@ class KeptFlows:
             sum(not flow.broken for flow in answered),
             sum(flow.crossed for flow in self._flows),
             sum(flow.moved for flow in self._flows),
-            max((flow.took_s for flow in answered), default=0.0),
+            max((flow.took_s for flow in answered if flow.broken != NO_ANSWER), default=0.0),
             dict(Counter(flow.node for flow in answered if not flow.broken)),
             [Broken(now_s, flow.node, flow.broken) for flow in changes],
         )

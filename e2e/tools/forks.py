@@ -12,12 +12,12 @@ from pathlib import Path
 from pyroute2.netns import setns
 
 from gale import cli
-from gale.lab import netns, processes
-from gale.lab.processes import Process
+from gale_lab import netns, processes
+from gale_lab.processes import Process
 
 WANTED = "GALE_E2E_FORKS"
 """This environment variable makes e2e/tools/wireguard_lab.py use forks."""
-IMPORTED = ("gale.lb.load_balancer", "gale.node.agent", "gale.lab.clients.server", "gale.rpc.client")
+IMPORTED = ("gale.lb.load_balancer", "gale.node.agent", "gale_lab.clients.server", "gale.rpc.client")
 POLL_S = 0.02
 
 
@@ -31,7 +31,7 @@ def import_all() -> None:
 
 
 def is_program(command: Sequence[str]) -> bool:
-    """Return whether a command line was built by `gale.lab.clients.feed.python`."""
+    """Return whether a command line was built by `gale_lab.clients.feed.python`."""
     return list(command[:3]) == [sys.executable, "-P", "-m"]
 
 

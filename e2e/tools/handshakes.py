@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 # This script prints the negotiated version, once the server has accepted the certificate and sent its first byte.
 HANDSHAKE_SCRIPT = """

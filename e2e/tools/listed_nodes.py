@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from gale.lab.cluster import Lab
+from gale_lab.cluster import Lab
 
 
 def status_page(lab: Lab, name: str = "lb-0") -> Any:

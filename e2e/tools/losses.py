@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from itertools import product
 
-from gale.lab.processes import namespace_command, run_command
-from gale.lab.topology import Instance, Topology
+from gale_lab.processes import namespace_command, run_command
+from gale_lab.topology import Instance, Topology
 
 TABLE = "gale_lab"
 

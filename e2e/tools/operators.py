@@ -15,8 +15,8 @@ from dataclasses import asdict, dataclass
 import uvloop
 
 from gale.errors import GaleError
-from gale.lab.certificates import own_credentials
 from gale.rpc.client import OperatorLink, Server, operator_link
+from gale_lab.certificates import own_credentials
 
 TIMEOUT_S = 5.0
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from e2e.tools import download, forks
 from e2e.waiting import STARTS_WITHIN_S, until
-from gale.lab import netns, network, pins, processes
-from gale.lab.clients.feed import python
-from gale.lab.processes import Process
-from gale.lab.topology import Instance, NetworkLayout, Topology, endpoint
 from gale.linux.netlink.tunnel import TunnelInterface
+from gale_lab import netns, network, pins, processes
+from gale_lab.clients.feed import python
+from gale_lab.processes import Process
+from gale_lab.topology import Instance, NetworkLayout, Topology, endpoint
 
 PORT = 8080
 INTERFACE = "gale0"
@@ -92,7 +92,7 @@ class WireguardLab:
             self._config(lb.name).write_text(self.configuration(members, self.directory / lb.name))
             self.start(lb.name)
         for node in self.topology.node_instances:
-            self._spawn(node, "gale.lab.clients.server", "--name", node.name, "--port", "80", "--ipv6")
+            self._spawn(node, "gale_lab.clients.server", "--name", node.name, "--port", "80", "--ipv6")
             self.invite(node.name)
             self.start(node.name)
         until(lambda: self.missing(*(node.name for node in self.topology.node_instances)), STARTS_WITHIN_S)
@@ -139,6 +139,10 @@ class WireguardLab:
     def program(self, name: str, *words: str) -> list[str]:
         """Return the command line of a gale program."""
         return python(f"gale.cli.{name}", *words)
+
+    def stop(self, name: str) -> None:
+        """Stop the program that was started last on a machine, gracefully."""
+        processes.end([self._processes[name].pop()], RUNS_WITHIN_S)
 
     def kill(self, name: str) -> None:
         """Kill the program that was started last on a machine."""

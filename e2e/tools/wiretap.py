@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 from e2e.waiting import until
-from gale.lab import netns
-from gale.lab.topology import Topology
+from gale_lab import netns
+from gale_lab.topology import Topology
 
 _SO_RCVBUFFORCE, _BUFFER = 33, 1 << 26  # The option's number comes from asm-generic/socket.h.
 

@@ -1,7 +1,10 @@
 """Parses the start of a gale-ctl command line: accepts options before the command, and suggests fixes for typos."""
 
+import atexit
+import gc
 from collections.abc import Iterator
 from difflib import get_close_matches
+from typing import Any
 
 import click
 
@@ -22,6 +25,11 @@ SYNONYMS = {
 
 class MainGroup(LazyGroup):
     """MainGroup is the top-level group of gale-ctl. It accepts the shared options before the command as well."""
+
+    def __call__(self, *args: Any, **settings: Any) -> Any:
+        """Run as a program. At its exit, Python need not search for garbage, which would take a tenth of the time."""
+        atexit.register(gc.freeze)
+        return super().__call__(*args, **settings)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, args if ctx.resilient_parsing else self._reordered(ctx, args))

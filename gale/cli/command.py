@@ -12,14 +12,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 from google.protobuf.message import Message
 
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
+from gale.core.host_port import host_of
 from gale.core.names import is_name
 from gale.dataplane.interface_lock import is_gale_lb_running
-from gale.errors import ConfigError, NotUpError, RemoteError
+from gale.errors import ConfigError, ErrorKind, GaleError, NotUpError, RemoteError
 from gale.rpc.client import OperatorLink, Server, operator_link
+from gale.rpc.patience import PATIENCE_S, patiently
+from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 if TYPE_CHECKING:
@@ -30,30 +34,62 @@ API_PORT = 5555
 TIMEOUT_S = 3.0
 WATCH_S = 2.0
 _COMPLETE_WITHIN_S = 1.0
+NOT_REPEATABLE = frozenset({"HandOver", "RemoveLoadBalancer", "RenewKey", "RestoreBackup", "UndoConfig"})
+"""These calls would have another effect the second time. They are repeated only if they are known to have had none."""
 
 Part = Mapping[str, Any]
 """A Part is one load balancer's share of a response. It has an "address", and an "error" if it did not answer."""
 
 
 class Session:
-    """A Session is one command's connection to a load balancer."""
+    """A Session is one command's connection to a load balancer.
 
-    def __init__(self, link: OperatorLink, timeout_s: float, watched: bool = False, output: str = "json") -> None:
+    It repeats a call that fails for a temporary reason, for up to `patience_s`. With `is_local`, that includes a
+    gale-lb that runs on this machine but does not answer yet.
+    """
+
+    def __init__(
+        self,
+        link: OperatorLink,
+        timeout_s: float,
+        watched: bool = False,
+        output: str = "json",
+        patience_s: float = 0.0,
+        is_local: bool = False,
+    ) -> None:
         self._link = link
         self._output = output
+        self._is_local = is_local
         self.timeout_s = timeout_s
+        self.patience_s = patience_s
         # This is true if --watch repeats the command.
         self.watched = watched
         # A repeated command can store a reading here, to compare it with the next one.
         self.last_reading: Any = None
+        # If this is set, it is shown the next request before that is sent (confirm.py).
+        self.review: Callable[[Any], Awaitable[None]] | None = None
 
     async def ask(self, method: str, request: Message | Iterator[Message]) -> Any:
         """Call a method of the management API. Raises RemoteError."""
-        return await self._link.ask(method, request, self.timeout_s)
+        if review := self.review:
+            self.review = None
+            await review(request)
+        pieces = [] if isinstance(request, Message) else list(request)
+
+        def call() -> Awaitable[Any]:
+            return self._link.ask(method, request if isinstance(request, Message) else iter(pieces), self.timeout_s)
+
+        if method not in NOT_REPEATABLE:
+            return await patiently(call, self.patience_s, self._is_temporary)
+        await self.cluster_status(strong=True)  # This waits for the end of an election.
+        return await patiently(call, self.patience_s, lambda error: error.kind is ErrorKind.TRY_AGAIN)
 
     async def cluster_status(self, strong: bool = False) -> dict[str, Any]:
         """Return the cluster's status, as a linearizable read if `strong` is set. Raises RemoteError."""
-        return await self._link.cluster_status(self.timeout_s, strong)
+        return to_dict(await self.ask("GetClusterStatus", pb.GetClusterStatusRequest(strong=strong)))
+
+    def _is_temporary(self, error: GaleError) -> bool:
+        return error.temporary or (isinstance(error, NotUpError) and self._is_local and is_gale_lb_running())
 
     def print(self, result: CommandResult) -> None:
         """Print one result of a series, below the previous one."""
@@ -154,10 +190,13 @@ async def _run(
     With `watch_s`, repeat it until it is interrupted. A RemoteError ends the command only in the first run; later ones
     are printed.
     """
+    is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
+    patience_s = PATIENCE_S if is_default else timeout_s
     async with operator_link(server) as link:
-        session = Session(link, timeout_s, watch_s is not None, output)
+        session = Session(link, timeout_s, watch_s is not None, output, patience_s, server.address == local_api())
         result = await call(session)
         print_result(result, output, session.watched)
+        session.patience_s = 0.0
         while watch_s is not None:
             await asyncio.sleep(watch_s)
             try:
@@ -245,7 +284,8 @@ def _connection_options(timeout_s: float) -> Iterable[Callable[..., Any]]:
         type=click.FloatRange(0.1),
         default=timeout_s,
         show_default=True,
-        help="How long to wait for an answer.",
+        help="How long to wait for an answer. During an election or a start of gale-lb, the request is repeated for"
+        f" this long, or for {PATIENCE_S:g} seconds without this option.",
     )
     yield from TLS_OPTIONS
 
@@ -296,7 +336,7 @@ async def _services(session: Session) -> Iterable[str]:
 
 
 async def _load_balancers(session: Session) -> Iterable[str]:
-    return [lb["address"].rpartition(":")[0] for lb in (await session.cluster_status())["load_balancers"]]
+    return [host_of(lb["address"]) for lb in (await session.cluster_status())["load_balancers"]]
 
 
 async def _addresses(session: Session) -> Iterable[str]:

@@ -1,16 +1,22 @@
 """Checks the configuration file of a load balancer, for gale-lb --check and gale-ctl config check."""
 
 import os
+import shutil
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec import structs
 
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
 from gale.config.services import as_config_error
+from gale.core.config_change import FILE, Change
 from gale.core.floating.announcements import slow_failover_warning
-from gale.core.services.change import FILE, Change
-from gale.errors import GaleError
+from gale.core.host_port import host_of
+from gale.errors import GaleError, HostError
 from gale.lb.addresses import own_address
 from gale.lb.identity import own_credentials, own_member
 from gale.lb.machine.findings import validate_placement
@@ -27,16 +33,41 @@ def check_lb_config(file: Path) -> LbConfig:
     settings = validate_placement(load_lb(file), here=False)
     with as_config_error(file):
         list(parts(Change.to(FILE, settings.shared), limited=len(settings.quorum) > 1))
-    own_credentials(settings, _own_ip(settings))
+    renewal = _check_certificates(settings)
     machine_warnings = check_interfaces(
         settings.public_interface,
         settings.private_interface,
         settings.shared.bridged,
         settings.shared.floating_sources,
-        settings.hook,
+        settings.file.public_interface.hook,
     )
-    slow = slow_failover_warning(settings.shared.ranged, settings.arp_per_second)
-    return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow])))
+    slow = slow_failover_warning(settings.shared.ranged, settings.file.public_interface.arp_per_second)
+    return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow, renewal])))
+
+
+def _check_certificates(config: LbConfig) -> str:
+    """Raise HostError if gale-lb could not start with its certificates. Return a warning if it has to renew them first.
+
+    The renewal is tried on copies, because a check changes nothing."""
+    ip, tls = _own_ip(config), config.tls
+    try:
+        own_credentials(config, ip)
+    except HostError as unusable:
+        if not (tls and tls.ca_key):
+            raise
+        from gale.lb.authority import Authority
+
+        try:
+            with TemporaryDirectory() as folder:
+                copies = structs.replace(tls, ca=Path(folder, "ca.crt"), cert=Path(folder, "machine.crt"))
+                shutil.copyfile(tls.ca, copies.ca)
+                shutil.copyfile(tls.cert, copies.cert)
+                Authority(copies, tls.ca_key).renew_if_due(datetime.now(UTC))
+                own_credentials(replace(config, tls=copies), ip)
+        except (OSError, HostError):
+            raise unusable from None
+        return f"{tls.cert} is not valid now, and gale-lb will renew it by itself: is this machine's clock right?"
+    return ""
 
 
 def _own_ip(config: LbConfig) -> str | None:
@@ -47,5 +78,5 @@ def _own_ip(config: LbConfig) -> str | None:
         readable = os.access(config.wireguard.key_file, os.R_OK)
         return own_member(config.wireguard, read_key(config.wireguard.key_file)).ip if readable else None
     with suppress(GaleError):  # preflight.py reports the missing interface or address
-        return own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
+        return host_of(own_address(config, interface_addresses(config.private_interface)))
     return None

@@ -10,15 +10,19 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 COMPLETED_BY = "_GALE_CTL_COMPLETE"
 
 CLUSTER = {
-    "init": LazyCommand("joining:init", "Make this machine the first load balancer of a new cluster."),
+    "init": LazyCommand("cluster_init:init", "Make this machine the first load balancer of a new cluster."),
     "join": LazyCommand("joining:join", "Add this machine to a cluster as a load balancer."),
+    "reset": LazyCommand("cluster_reset:reset", "Take gale off this machine."),
     "token": LazyCommand("tokens:token", "Create, list and revoke the tokens with which machines join."),
-    "status": LazyCommand("status:status", "Show the load balancers, the nodes and the quorum."),
+    "status": LazyCommand("status:status", "Show whether clients are served, and what is wrong."),
     "transfer": LazyCommand("node:transfer", "Make another load balancer the Raft leader."),
     "drain": LazyCommand("address:drain", "Move a load balancer's floating addresses to the others."),
     "undrain": LazyCommand("address:undrain", "Let a drained load balancer hold floating addresses again."),
     "remove": LazyCommand(
         "cluster_remove:remove", "Take a load balancer out of the cluster, and revoke its certificate."
+    ),
+    "recover": LazyCommand(
+        "cluster_recover:recover", "Let this load balancer continue after the majority is lost for good."
     ),
 }
 NODE = {
@@ -30,7 +34,7 @@ NODE = {
     "unban": LazyCommand("node:unban", "Lift a node's ban."),
     "weight": LazyCommand("node:weight", "Set a node's weight, its relative share of new flows."),
     "remove": LazyCommand("member:node_remove", "Remove a node that is gone for good."),
-    "join": LazyCommand("joining:node_join", "Add this machine to a cluster as a node that runs gale-node."),
+    "join": LazyCommand("node_join:node_join", "Add this machine to a cluster as a node that runs gale-node."),
     "invite": LazyCommand("wireguard:invite", "Invite a machine to join gale's WireGuard network as a node."),
     "expel": LazyCommand("wireguard:expel", "Remove a node from gale's WireGuard network."),
     "rekey": LazyCommand("wireguard:rekey", "Make a node change its WireGuard key."),

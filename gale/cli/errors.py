@@ -7,6 +7,7 @@ import functools
 import io
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ParamSpec
@@ -18,12 +19,14 @@ from gale.errors import GaleError
 
 P = ParamSpec("P")
 BUG = 1
+_TOKEN_SECRET = re.compile(r"(?<=[0-9a-f]{8})\.[0-9a-f]{32}[0-9a-f.]*")
 
 debug_option = click.option("--debug", is_flag=True, help="Print a traceback after an error, and log in more detail.")
 
 
 def print_error(program: str, what: str, code: int = BUG, output: object = "") -> None:
     """Print an error on standard error, as JSON if `output`, the value of --output, is "json" or "yaml"."""
+    what = _TOKEN_SECRET.sub("...", what)  # A join token may have been typed in the place of any other argument.
     line = f"{program}: {what}"
     click.echo(json.dumps({"error": what, "code": code}) if output in ("json", "yaml") else line, err=True)
 

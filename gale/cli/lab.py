@@ -19,12 +19,12 @@ from gale import __version__
 from gale.cli.errors import OneLineGroup, debug_option, one_line_errors
 from gale.cli.lab_screen import LiveScreen, PlainScreen
 from gale.errors import LabError
-from gale.lab.cluster import InstanceStatus, Lab
-from gale.lab.demo.demo import CLIENT, WATCHED_S, Demo, Figure
-from gale.lab.faults import Faults
-from gale.lab.options import MODES, TUNNELS, LabOptions
-from gale.lab.site import switch
-from gale.lab.topology import MTU
+from gale_lab.cluster import InstanceStatus, Lab
+from gale_lab.demo.demo import CLIENT, WATCHED_S, Demo, Figure
+from gale_lab.faults import Faults
+from gale_lab.options import MODES, TUNNELS, LabOptions
+from gale_lab.site import switch
+from gale_lab.topology import MTU
 
 PREFIX = "gale"
 ROUTES_WITHIN_S = 180.0
@@ -313,6 +313,26 @@ def kill(lab: Lab, name: str, debug: bool) -> None:
     this command also makes a router fail, and `start` brings it back.
     """
     lab.kill(name)
+
+
+@command("power-off")
+@click.argument("name")
+def power_off(lab: Lab, name: str, debug: bool) -> None:
+    """Cut the power of a load balancer or a node.
+
+    Unlike after `kill`, its kernel stops forwarding too. `power-on` boots it again.
+    """
+    Faults(lab).power_off(name)
+
+
+@command("power-on")
+@click.argument("name")
+def power_on(lab: Lab, name: str, debug: bool) -> None:
+    """Boot a machine after `power-off`.
+
+    A load balancer keeps its files, but has lost its BPF programs and flows.
+    """
+    Faults(lab).power_on(name)
 
 
 @command()

@@ -6,8 +6,8 @@ from typing import Self
 from rich.console import Console
 from rich.live import Live
 
-from gale.lab.demo.board import board, line
-from gale.lab.demo.scene import Scene
+from gale_lab.demo.board import board, line
+from gale_lab.demo.scene import Scene
 
 LINE_EVERY_S = 2.0
 

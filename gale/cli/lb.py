@@ -114,11 +114,18 @@ def _check(file: Path) -> None:
 
     settings = check_lb_config(file)
     preview = preview_here(file, settings)
-    # A file that differs in the machine's own keys may be meant for another machine.
-    if preview and preview.get("refusal") and not preview["needs_restart"]:
-        raise ConfigError(f"{file}: a reload would be refused: {preview['refusal']}")
+    if preview and "error" not in preview:
+        keys = ", ".join(preview["needs_restart"])
+        if preview["refusal"] and not keys:
+            raise ConfigError(f"{file}: a reload would be refused: {preview['refusal']}")
+        # Any other file that differs in the machine's own keys may be meant for a restart, or for another machine.
+        if keys and file.resolve() == Path(preview["file"] or DEFAULT_CONFIG).resolve():
+            then = f"a restart would not apply it either: {preview['refusal']}" if preview["refusal"] else "restart it"
+            raise ConfigError(
+                f"{file}: is valid, but gale-lb would refuse a reload, which cannot change {keys}: {then}"
+            )
     obstacles = list(lb_obstacles(settings))
-    click.echo(f"{check_summary(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}")
+    click.echo(f"{check_summary(file, obstacles)}; hash of the shared keys: {settings.shared.hash}")
     for warning in settings.warnings:
         click.echo(f"{file}: warning: {warning}", err=True)
     print_warnings(obstacles, lb_cautions(settings))

@@ -49,7 +49,8 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     from gale.cli.preflight import check_summary, node_obstacles, print_warnings
     from gale.config import load_node
     from gale.log import configure
-    from gale.net.tls import Role, credentials
+    from gale.net.identities import Role
+    from gale.net.tls import credentials
     from gale.node import agent
     from gale.node.wireguard import NodeWireGuard
     from gale.systemd import ServiceManager

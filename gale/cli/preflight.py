@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 
 from gale.config import LbConfig, NodeConfig, TlsFiles
+from gale.core.host_port import host_of
 from gale.core.redaction import program_of
 from gale.errors import GaleError
 
@@ -149,14 +150,14 @@ def _address_obstacles(config: LbConfig) -> Iterator[str]:
         return
     if is_gale_lb_running():
         return
-    ip = address.rpartition(":")[0]
+    ip = host_of(address)
     ports = [
         *(("private_interface.node_port", endpoint) for endpoint in node_listen_addresses(config, ip)),
         *(("private_interface.api_port", endpoint) for endpoint in api_listen_addresses(config, ip)),
         *([("load_balancer_quorum.addresses", address)] if config.quorum else []),
         *(
-            ("web.address", f"{endpoint}:{config.web_port}")
-            for endpoint in resolve_web_addresses(config.web_address, ip)
+            ("web.address", f"{endpoint}:{config.file.web.port}")
+            for endpoint in resolve_web_addresses(config.file.web.address, ip)
         ),
     ]
     for key, endpoint in ports:

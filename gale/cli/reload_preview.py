@@ -7,7 +7,7 @@ from typing import Any
 
 from gale.config import LbConfig
 from gale.config.reading import read_text
-from gale.core.services.file_edits import some_of
+from gale.core.listing import join_some
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.identity import own_credentials
@@ -52,7 +52,7 @@ def preview_lines(preview: Preview) -> Iterator[str]:
         return
     action = f"a reload at {preview['address']}"
     if preview["needs_restart"]:
-        yield f"{action} would be refused: only a restart changes {', '.join(preview['needs_restart'])}"
+        yield f"{action} is not enough: only a restart changes {', '.join(preview['needs_restart'])}"
         action = "a restart"
     if preview["refusal"]:
         yield f"{action} would not apply the file: {preview['refusal']}"
@@ -62,4 +62,4 @@ def preview_lines(preview: Preview) -> Iterator[str]:
     else:
         yield f"{action} would change nothing in the cluster's configuration"
     if preview["lagging"]:
-        yield f"the file lags behind the cluster, which keeps its own version of {some_of(preview['lagging'], 10)}"
+        yield f"the file lags behind the cluster, which keeps its own version of {join_some(preview['lagging'])}"

@@ -17,9 +17,9 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from gale.codec.fields import from_message, to_message
+from gale.core.changes.file_edits import FileVersion
+from gale.core.config_change import FILE, LISTS, Change, split_services
 from gale.core.log_limits import ENTRY_MAX
-from gale.core.services.change import FILE, LISTS, Change, split_services
-from gale.core.services.file_edits import FileVersion
 from gale.core.services.keys import require
 from gale.core.shared_config import label
 from gale.rpc.v1 import state_pb2 as pb

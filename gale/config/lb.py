@@ -1,6 +1,7 @@
 """Reads and validates lb.toml, the configuration file of gale-lb.
 
-The Table classes mirror the file, so the names of their fields are its keys.
+The Table classes mirror the file, so the names of their fields are its keys. The docstring below a field becomes that
+key's entry in docs/reference/keys.md. A key of this machine needs a restart unless it is marked as `Reloadable`.
 """
 
 import re
@@ -11,7 +12,8 @@ from typing import Annotated, Any
 
 import msgspec
 
-from gale.config.effective import own_keys
+from gale.config.machine_keys import MachineKeys, OneKey, Reloadable, machine_keys
+from gale.config.own_keys import own_keys
 from gale.config.reading import (
     JOIN_PORT,
     Duration,
@@ -39,16 +41,17 @@ from gale.config.services import (
     shared_config,
 )
 from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguard
+from gale.core.changes.file_edits import FileVersion
+from gale.core.changes.shared_ports import waiting_warnings
+from gale.core.changes.validation import Reserved
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.hooks import HOOKS
+from gale.core.host_port import host_of, split_host_port
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.endpoints import Endpoint
-from gale.core.services.file_edits import FileVersion
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN
-from gale.core.services.shared_ports import waiting_warnings
 from gale.core.services.speaks_first import cookie_warning
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 
 
@@ -56,21 +59,50 @@ class PrivateInterface(Table, frozen=True):
     """This is the table [private_interface], which describes the side towards nodes and other load balancers."""
 
     net_interface_private: InterfaceName | None = None
+    """This is the interface towards nodes and other load balancers.
+
+    Default: the public interface.
+    """
     node_port: Port = 7070
+    """gale-node sends its heartbeats to this port."""
     api_port: Port = 5555
+    """The [API](docs/reference/api.md) listens at this port: on loopback, and on the private address if [the file opens
+    it](docs/NETWORKS.md#ports).
+    """
     load_balancer_port: Port = 9090
-    wireguard: WireGuardTable | None = None
+    """Raft uses this TCP and UDP port."""
+    wireguard: OneKey[WireGuardTable | None] = None
+    """This table makes gale [build a WireGuard network](#wireguard-keys)."""
 
 
 class PublicInterface(Table, frozen=True):
     """This is the table [public_interface], which describes the side towards clients."""
 
     net_interface_public: InterfaceName | tuple[InterfaceName, ...]
+    """This is the interface towards clients, or a list of up to 64 of them."""
     clients_port: Any = None
+    """This is the port of the service `default`, an [older form](#older-forms). Write `false` for no such service.
+
+    If you set no key of that service, gale leaves it out only when every `[[service]]` lists its `nodes` and no
+    `[[node]]` names it, or when a `[[service]]` has that name.
+
+    Default: `8080`.
+    """
     virtual_addresses: Any = ()
+    """These are the `addresses` of the service `default`, an [older form](#older-forms).
+
+    Default: the floating addresses, or else this machine's IPv4 addresses.
+    """
     announce: str = "arp"
+    """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/HIGH-AVAILABILITY.md#bgp)."""
     arp_per_second: int | None = None
+    """This limits ARP announcements and probes on each interface, from 3 to 10000.
+
+    Default: first announcements are unlimited, and the others are limited to 10.
+    """
     hook: str = "auto"
+    """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one.
+    """
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -82,6 +114,10 @@ class NodeHealth(PolicyKeys, frozen=True):
     """This is the table [node_health]. Its other keys are those of HealthPolicy."""
 
     check: Any = None
+    """This is the [check](#check-keys) of each `[[node]]` in this file that has none of its own.
+
+    Default: a TCP connection.
+    """
 
 
 class QuorumEntry(Table, frozen=True):
@@ -97,9 +133,22 @@ class LoadBalancerQuorum(Table, frozen=True):
     """This is the table [load_balancer_quorum], which lists the load balancers of the cluster."""
 
     addresses: Annotated[tuple[QuorumEntry, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
-    enforce_single_configuration: bool = False
+    """These are the private addresses of all load balancers, including this one. Write `"IP"`, or `"IP:PORT"` for
+    another Raft port.
+
+    Default: without this table, the load balancer runs alone.
+    """
+    enforce_single_configuration: Reloadable[bool] = False
+    """With `true`, the cluster ignores load balancers whose file differs in a shared key."""
     without_quorum: str = "take"
+    """Without a quorum, the load balancer can `"take"` floating addresses that nobody answers for, or `"release"` its
+    own.
+    """
     managed: bool = False
+    """With `true`, the cluster manages its list of load balancers, and `addresses` names only this one and its first
+    contacts. That needs TLS, and excludes `private_interface.wireguard`. `gale-ctl` sets this key when it makes or
+    joins a cluster.
+    """
 
 
 LEARNING_MAX_MS = 600_000
@@ -111,28 +160,43 @@ class Forwarding(ServiceKeys, frozen=True):
     """This is the table [forwarding]. Its other keys are those of Service, and describe the service "default"."""
 
     flows: Annotated[int, msgspec.Meta(ge=1 << 10, le=1 << 24)] = 1 << 18
+    """This is the size of the [flow table](docs/PERFORMANCE.md#flows) for all `l4` services, a power of two from 1024
+    to 16777216.
+    """
     learning_time: Duration = Duration(60_000)
+    """For this long, from `"0s"` to `"10m"`, `l2` and `l3` services look for open connections in slots that have moved.
+    """
 
 
 class State(Table, frozen=True):
     """This is the table [state], which says where the Raft log is stored."""
 
     directory: str = "/var/lib/gale"
+    """This folder holds the Raft log and other state."""
 
 
 class ConnectionLogKeys(Table, frozen=True):
     """This is the table [connection_log], which says where the records of services with `log = true` go."""
 
     max_size: Size = Size(256_000_000)
+    """The [connection log](docs/MONITORING.md#connection-log) may use this much disk space, such as `"500MB"` or
+    `"20GB"`.
+    """
     journal: bool = False
+    """With `true`, its records also go to the journal."""
 
 
 class Web(Table, frozen=True):
     """This is the table [web], which says where metrics, health and the status page are served over HTTP."""
 
     address: WebAddress = WebAddress("loopback")
+    """gale-lb serves [health, metrics and the status page](docs/MONITORING.md) here. Write `"off"`, `"loopback"`,
+    `"private"`, or an IPv4 address of this machine. The last two include loopback.
+    """
     port: Port = 5556
+    """It serves them at this port."""
     names: tuple[HostName, ...] = ()
+    """HTTP requests without TLS may also use these host names."""
 
 
 class Api(Table, frozen=True):
@@ -144,19 +208,28 @@ class Api(Table, frozen=True):
             pattern=r"^(off|/[^\0]{1,100})\Z", description='"off", or an absolute path of up to 101 characters'
         ),
     ] = "/run/gale/lb.sock"
-    trust_local_users: bool | None = None
+    """This is the path of the API's local socket, or `"off"`."""
+    trust_local_users: Reloadable[bool | None] = None
+    """With `true`, every [local user](docs/SECURITY.md#local-users) may make changes without a certificate.
+
+    Default: `false`, but `true` after an upgrade from before 0.5.0.
+    """
 
 
 class LbTls(TlsFiles, frozen=True):
-    """This is a load balancer's table [tls].
-
-    With `optional` it also admits callers without TLS, which is needed while a running cluster turns TLS on. With
-    `ca_key` it renews certificates, and admits new machines at `join_port`.
-    """
+    """This is a load balancer's table [tls]."""
 
     optional: bool = False
+    """With `true`, machines without TLS are admitted too. A running cluster needs that while you turn TLS on."""
     ca_key: Path | None = None
+    """This is the file with the authority's key. With it, gale-lb admits machines and renews certificates."""
     join_port: Port = JOIN_PORT
+    """gale-lb does so at this port, which must be the same on all load balancers."""
+
+    @property
+    def remedy(self) -> str:
+        renews = f"gale-lb renews it at its start, if it can use {self.ca_key} and write to {self.cert.parent}"
+        return renews if self.ca_key else ""
 
 
 class LbFile(Table, frozen=True):
@@ -171,25 +244,26 @@ class LbFile(Table, frozen=True):
     floating_address: tuple[dict[str, Any], ...] = ()
     node: tuple[Any, ...] = ()
     state: State = State()
-    connection_log: ConnectionLogKeys = ConnectionLogKeys()
+    connection_log: Reloadable[ConnectionLogKeys] = ConnectionLogKeys()
     web: Web = Web()
     api: Api = Api()
-    tls: LbTls | None = None
+    tls: OneKey[LbTls | None] = None
 
 
 @dataclass(frozen=True, slots=True)
 class LbConfig:
-    """An LbConfig is the validated configuration of gale-lb."""
+    """An LbConfig is the validated configuration of gale-lb.
 
+    Read a key from `file`. The other fields are values that have to be worked out, such as those of absent tables.
+    """
+
+    file: LbFile = field(compare=False, repr=False)
+    keys: MachineKeys = field(repr=False)  # A reload compares these.
     # The two interfaces may be the same.
     private_interface: str
     public_interface: str
     # These are the further interfaces of `net_interface_public`, if that is a list.
     more_public: tuple[str, ...]
-    # This is the size of the flow table of mode l4, a power of two.
-    flows: int
-    # For this long after a slot has moved, unknown TCP connections in it go to its previous owner (l2 and l3).
-    learning_s: float
     node_port: int
     api_port: int
     raft_port: int
@@ -208,18 +282,7 @@ class LbConfig:
     warnings: tuple[str, ...]
     # These are the keys that may differ between load balancers, as text.
     own: Mapping[str, str]
-    # This is "off", "loopback", "private" or an IPv4 address.
-    web_address: str
-    web_port: int
-    web_names: tuple[str, ...] = ()
-    # None selects the default budget, which first announcements may exceed.
-    arp_per_second: int | None = None
-    # This is one of HOOKS.
-    hook: str = "auto"
     api_socket: Path | None = None
-    # This says whether every local user may give commands without TLS. If it is None, they may only in an installation
-    # that was upgraded from before 0.5.0.
-    trust_local_users: bool | None = None
     tls: LbTls | None = None
     # If this is set, gale creates the private interface itself, as a WireGuard interface.
     wireguard: WireGuardConfig | None = None
@@ -232,7 +295,7 @@ class LbConfig:
     pinned: frozenset[str] = frozenset()
     # If this is true, the log holds the list of load balancers, and `quorum` has only this one and its first contacts.
     managed: bool = False
-    connection_log: ConnectionLogKeys = field(default_factory=ConnectionLogKeys)
+    path: Path = field(default=Path(), compare=False)  # The configuration was read from this file.
 
     @property
     def version(self) -> FileVersion:
@@ -247,7 +310,7 @@ class LbConfig:
     @property
     def load_balancers(self) -> tuple[str, ...]:
         """Return the private addresses of all load balancers, including this one, without their ports."""
-        return tuple(entry.rpartition(":")[0] for entry in self.quorum)
+        return tuple(host_of(entry) for entry in self.quorum)
 
     @property
     def must_agree(self) -> dict[str, str]:
@@ -343,12 +406,22 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     rule = "must name 1 to 64 interfaces other than lo, each once"
     refuse_unless(distinct, path, "public_interface.net_interface_public", list(public.names), rule)
     private_interface = private.net_interface_private or public.names[0]
+    state_directory = Path(file.state.directory)
+    wireguard = read_wireguard(path, private.wireguard, [(str(entry.ip), entry) for entry in entries], state_directory)
+    effective = {
+        "public_interface.net_interface_public": public.names,
+        "private_interface.net_interface_private": private_interface,
+        "[private_interface.wireguard]": wireguard,
+        "load_balancer_quorum.addresses": quorum,
+        "state.directory": state_directory,
+    }
     return LbConfig(
+        path=path,
+        file=file,
+        keys=machine_keys(file, effective, has_shared_keys=True),
         private_interface=private_interface,
         public_interface=public.names[0],
         more_public=public.names[1:],
-        flows=file.forwarding.flows,
-        learning_s=file.forwarding.learning_time / 1_000,
         node_port=private.node_port,
         api_port=private.api_port,
         raft_port=private.load_balancer_port,
@@ -356,10 +429,8 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         serves_nodes=file.private_interface is not None,
         enforces=listed is not None and listed.enforce_single_configuration,
         shared=shared,
-        arp_per_second=public.arp_per_second,
-        hook=public.hook,
         takes_over_without_quorum=without_quorum == "take",
-        state_directory=Path(file.state.directory),
+        state_directory=state_directory,
         warnings=(
             *_warnings(file),
             *_unserved_warnings(shared, reserved),
@@ -373,24 +444,14 @@ def parse_lb(path: Path, text: str) -> LbConfig:
             "private_interface.net_interface_private": private_interface,
             "load_balancer_quorum.addresses": ", ".join(quorum) or "none: it is by itself",
         },
-        web_address=file.web.address,
-        web_port=file.web.port,
-        web_names=file.web.names,
         api_socket=None if file.api.socket == "off" else Path(file.api.socket),
-        trust_local_users=file.api.trust_local_users,
         tls=file.tls,
         reserved=reserved,
         own_tables=own_tables(tables),
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
         managed=managed,
-        connection_log=file.connection_log,
-        wireguard=read_wireguard(
-            path,
-            private.wireguard,
-            [(str(entry.ip), entry) for entry in entries],
-            Path(file.state.directory),
-        ),
+        wireguard=wireguard,
     )
 
 
@@ -407,8 +468,8 @@ def _reserved_endpoints(file: LbFile, quorum: Sequence[str]) -> Iterator[Endpoin
         for port in (*([private.node_port, private.api_port] if file.private_interface else []), *web, *joining):
             yield OWN, port, "tcp"
     for entry in quorum:
-        ip, _, raft_port = entry.rpartition(":")
-        for port in (private.node_port, private.api_port, int(raft_port), *web, *joining):
+        ip, raft_port = split_host_port(entry)
+        for port in (private.node_port, private.api_port, raft_port, *web, *joining):
             yield ip, port, "tcp"
             if one_arm:
                 yield OWN, port, "tcp"

@@ -1,15 +1,17 @@
 """Reads and validates node.toml, the configuration file of gale-node.
 
-The Table classes mirror the file, so the names of their fields are its keys.
+The Table classes mirror the file, so the names of their fields are its keys. The docstring below a field becomes that
+key's entry in docs/reference/keys.md. A key needs a restart unless it is marked as `Reloadable`.
 """
 
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
+from gale.config.machine_keys import MachineKeys, OneKey, Reloadable, machine_keys
 from gale.config.reading import (
     JOIN_PORT,
     SERVICES_MAX,
@@ -47,19 +49,47 @@ class LoadBalancers(Table, frozen=True):
     """This is the table [load_balancer], which lists the load balancers that the node reports to."""
 
     addresses: Annotated[tuple[LoadBalancerEntry, ...], msgspec.Meta(min_length=1, max_length=7)]
+    """List every load balancer, as `"HOST"` or `"HOST:PORT"`. The default port is 7070. If the cluster manages its
+    list, gale-node learns the others from any of them.
+    """
 
 
 class NodeEntry(Table, frozen=True):
     """This is the table [node], which describes the node itself."""
 
     name: Name | None = None
-    weight: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 1
-    services: Annotated[tuple[Name, ...], msgspec.Meta(max_length=SERVICES_MAX)] = ()
+    """The name must be unique in the cluster.
+
+    Default: the machine's host name.
+    """
+    weight: Reloadable[Annotated[int, msgspec.Meta(ge=1, le=1_000)]] = 1
+    """This is the node's share of new flows, from 1 to 1000."""
+    services: Reloadable[Annotated[tuple[Name, ...], msgspec.Meta(max_length=SERVICES_MAX)]] = ()
+    """The node serves only the services with these names.
+
+    Default: all services.
+    """
     address: IPv4Text | None = None
+    """The agent uses this IPv4 address towards all load balancers. Set it if its routes to them have different source
+    addresses.
+
+    Default: each route chooses the address.
+    """
     address6: str | None = None
-    drain_timeout: Duration = Duration(30_000)
-    backup: bool = False
-    weight_command: tuple[str, ...] = ()
+    """The load balancers use this IPv6 address for the node.
+
+    Default: the first global address of the interface towards them that is neither temporary nor deprecated.
+    """
+    drain_timeout: Reloadable[Duration] = Duration(30_000)
+    """When the agent stops, it [waits this long for open connections](docs/NODES.md#stopping-the-agent). Set it to the
+    duration of your longest response.
+    """
+    backup: Reloadable[bool] = False
+    """With `true`, the node is a [backup](docs/SERVICES.md#backup-members) in its services."""
+    weight_command: Reloadable[tuple[str, ...]] = ()
+    """This command prints the node's weight, as a number or as a percentage of `node.weight`. gale-node runs it every
+    five seconds, and ignores changes of less than a tenth. If it fails, the last weight stays.
+    """
 
 
 if TYPE_CHECKING:
@@ -74,22 +104,35 @@ class Health(CheckKeys, frozen=True):
     """This is the table [health], which says how gale-node checks the local server. Its keys are those of Check."""
 
     interval: Any = "1s"
+    """This is the pause between two probes."""
     timeout: Any = "1s"
+    """A probe has failed after this time."""
 
 
 class NodeWeb(Table, frozen=True):
     """This is the table [web], which says where metrics and health are served over HTTP."""
 
     address: WebAddress = WebAddress("off")
+    """gale-node serves its health and metrics here. The values are the same as in `lb.toml`."""
     port: Port = 5557
+    """It serves them at this port."""
     names: tuple[HostName, ...] = ()
+    """HTTP requests may also use these host names."""
 
 
 class NodeTls(TlsFiles, frozen=True):
     """This is a node's table [tls]. With `renew`, the node gets new certificates at the load balancers' `join_port`."""
 
     renew: bool = False
+    """With `true`, the load balancers renew the node's certificate. gale-node must be able to write the files `tls.ca`
+    and `tls.cert`.
+    """
     join_port: Port = JOIN_PORT
+    """This must be the load balancers' `tls.join_port`."""
+
+    @property
+    def remedy(self) -> str:
+        return "run gale-ctl node join here again, with a new token" if self.renew else ""
 
 
 class NodeFile(Table, frozen=True):
@@ -97,10 +140,10 @@ class NodeFile(Table, frozen=True):
 
     load_balancer: LoadBalancers
     node: NodeEntry = NodeEntry()
-    health: Health = Health()
+    health: Reloadable[Health] = Health()
     web: NodeWeb = NodeWeb()
-    tls: NodeTls | None = None
-    wireguard: NodeWireGuardTable | None = None
+    tls: Reloadable[NodeTls | None] = None
+    wireguard: OneKey[NodeWireGuardTable | None] = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +173,7 @@ class NodeConfig:
     """If this is set, gale-node creates a WireGuard interface to the load balancers, and `address` lies inside it."""
     backup: bool = False
     weight_command: tuple[str, ...] = ()
+    keys: MachineKeys = field(default_factory=dict, compare=False, repr=False)  # A reload compares these.
 
 
 def load_node(path: Path) -> NodeConfig:
@@ -167,12 +211,21 @@ def load_node(path: Path) -> NodeConfig:
     )
     entries = [(entry.ip or entry.hostname or "", entry) for entry in file.load_balancer.addresses]
     wireguard = read_node_wireguard(path, file.wireguard, entries, name)
+    address = str(wireguard.address.ip if wireguard else file.node.address or "")
+    effective = {
+        "load_balancer.addresses": load_balancers,
+        "node.name": name,
+        "node.address": address,
+        "node.address6": address6,
+        "[wireguard]": wireguard,
+    }
     return NodeConfig(
+        keys=machine_keys(file, effective),
         name=name,
         load_balancers=tuple(load_balancers),
         weight=file.node.weight,
         services=file.node.services,
-        address=str(wireguard.address.ip if wireguard else file.node.address or ""),
+        address=address,
         address6=address6,
         probe=check,
         probe_interval_s=interval_ms / 1_000,

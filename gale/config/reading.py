@@ -81,8 +81,18 @@ class TlsFiles(Table, frozen=True):
     """This is the table [tls], which names the PEM files of the authority, this program's certificate and its key."""
 
     ca: Path
+    """This PEM file has the authority's [certificate](docs/SECURITY.md#certificates). Without the table `[tls]`, gale
+    uses no TLS.
+    """
     cert: Path
+    """This PEM file has this machine's certificate."""
     key: Path
+    """This PEM file has this machine's key."""
+
+    @property
+    def remedy(self) -> str:
+        """Return how to replace an unusable certificate that the cluster has issued, or else an empty string."""
+        return ""
 
 
 def ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

@@ -21,16 +21,30 @@ class WireGuardTable(Table, frozen=True):
     """This is the table [private_interface.wireguard] of lb.toml."""
 
     network: str
+    """This is the IPv4 network of all load balancers and nodes, such as `"10.99.0.0/16"`."""
     key_file: Path | None = None
+    """This file has the load balancer's private key, which `gale-ctl wireguard key` creates.
+
+    Default: `wireguard.key` in `state.directory`.
+    """
 
 
 class NodeWireGuardTable(Table, frozen=True):
     """This is the table [wireguard] of node.toml, as `gale-ctl node invite` writes it."""
 
     address: str
+    """This is the node's address in [gale's WireGuard network](docs/NETWORKS.md#wireguard). `gale-ctl node invite`
+    writes it.
+    """
     key: Annotated[str, msgspec.Meta(min_length=1)]
+    """This is the node's first key, which `gale-ctl node invite` writes too."""
     interface: InterfaceName = "gale0"
+    """gale-node creates an interface with this name."""
     key_file: Path | None = None
+    """The node keeps its own keys in this file.
+
+    Default: `/var/lib/gale-node/NAME.key`.
+    """
 
 
 class WireGuardEntry(Protocol):

@@ -26,6 +26,15 @@ def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], c
     return (f"# {printable(comment)}\n" if comment else "") + "\n".join(blocks)
 
 
+def with_values(text: str, values: Mapping[tuple[str, str], Any]) -> str:
+    """Set keys, each named by its table, in a TOML text. All other keys and the comments stay as they are."""
+    document: Any = tomlkit.parse(text)
+    for (table, key), value in values.items():
+        if document[table].get(key) != value:
+            document[table][key] = _inline(value)
+    return tomlkit.dumps(document)
+
+
 def _table(keys: Mapping[str, Any]) -> Any:
     table = tomlkit.table(is_super_table=False)
     for key, value in keys.items():

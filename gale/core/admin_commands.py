@@ -7,50 +7,14 @@ the operator's name and reason.
 from collections.abc import Mapping
 from dataclasses import replace
 
-from gale.core.access.bans import ban_clients
-from gale.core.commands import (
-    AddJoinToken,
-    AdminCommand,
-    Admit,
-    AuditInfo,
-    Ban,
-    BanClients,
-    Command,
-    Configure,
-    Drain,
-    DrainLoadBalancer,
-    Expel,
-    HandOver,
-    MoveAddress,
-    NodeCommand,
-    Noted,
-    Rekey,
-    RemoveNode,
-    Restore,
-    RevokeJoinToken,
-    SetRoster,
-    SetWeight,
-    Unban,
-)
+from gale.core import commands as c
+from gale.core import versions
+from gale.core.bans import ban_clients
 from gale.core.join_tokens import apply_token_command
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.roster_changes import set_roster
 from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
-from gale.core.versions import (
-    ADMIN_COMMANDS_SINCE,
-    AGENTLESS_SINCE,
-    BACKUP_SINCE,
-    BAN_OWNERS_SINCE,
-    CLIENT_BANS_SINCE,
-    FLOATING_SINCE,
-    JOIN_TOKENS_SINCE,
-    LEAVING_SINCE,
-    REMOVE_NODE_SINCE,
-    ROSTER_SINCE,
-    WIREGUARD_SINCE,
-    Version,
-)
 from gale.core.wireguard.nodes import apply_wireguard_command
 
 WEIGHT_MAX = 1_000
@@ -58,30 +22,30 @@ BAN_MAX_MS = 366 * 24 * 3_600_000
 BAN_TOO_LONG = "a ban lasts a year at most, or until it is lifted"
 WHO_MAX, WHY_MAX, WORDS_MAX = 120, 200, 200
 
-SINCE: Mapping[type[AdminCommand], Version] = {
-    **dict.fromkeys((Ban, Unban, SetWeight, HandOver, Noted), ADMIN_COMMANDS_SINCE),
-    **dict.fromkeys((MoveAddress, DrainLoadBalancer), FLOATING_SINCE),
-    **dict.fromkeys((Admit, Rekey, Expel), WIREGUARD_SINCE),
-    **dict.fromkeys((AddJoinToken, RevokeJoinToken), JOIN_TOKENS_SINCE),
-    BanClients: CLIENT_BANS_SINCE,
-    RemoveNode: REMOVE_NODE_SINCE,
-    SetRoster: ROSTER_SINCE,
+SINCE: Mapping[type[c.AdminCommand], versions.Version] = {
+    **dict.fromkeys((c.Ban, c.Unban, c.SetWeight, c.HandOver, c.Noted), versions.ADMIN_COMMANDS_SINCE),
+    **dict.fromkeys((c.MoveAddress, c.DrainLoadBalancer), versions.FLOATING_SINCE),
+    **dict.fromkeys((c.Admit, c.Rekey, c.Expel), versions.WIREGUARD_SINCE),
+    **dict.fromkeys((c.AddJoinToken, c.RevokeJoinToken), versions.JOIN_TOKENS_SINCE),
+    c.BanClients: versions.CLIENT_BANS_SINCE,
+    c.RemoveNode: versions.REMOVE_NODE_SINCE,
+    c.SetRoster: versions.ROSTER_SINCE,
 }
 
 
-def operator_name(command: Command) -> str:
+def operator_name(command: c.Command) -> str:
     """Return the name of the operator who gave a command, or an empty string if a load balancer proposed it."""
-    return command.audit.who[:WHO_MAX] if isinstance(command, AdminCommand | Configure | Restore) else ""
+    return command.audit.who[:WHO_MAX] if isinstance(command, c.AdminCommand | c.Configure | c.Restore) else ""
 
 
-def truncate_texts(command: AdminCommand) -> AdminCommand:
+def truncate_texts(command: c.AdminCommand) -> c.AdminCommand:
     """Return the command with its texts cut to the length that events show.
 
     The load balancer that receives the command cuts them before they enter the log. An older version may have logged
     longer texts, so `apply_admin_command` cuts them again.
     """
-    command = replace(command, audit=AuditInfo(command.audit.who[:WHO_MAX], command.audit.why[:WHY_MAX]))
-    if isinstance(command, Noted):
+    command = replace(command, audit=c.AuditInfo(command.audit.who[:WHO_MAX], command.audit.why[:WHY_MAX]))
+    if isinstance(command, c.Noted):
         command = replace(
             command,
             subject=command.subject[:WORDS_MAX],
@@ -92,54 +56,54 @@ def truncate_texts(command: AdminCommand) -> AdminCommand:
     return command
 
 
-def why_command_unsupported(state: ClusterState, command: AdminCommand) -> str:
+def why_command_unsupported(state: ClusterState, command: c.AdminCommand) -> str:
     """Return why a command must wait until more load balancers are upgraded, or an empty string if it may go ahead."""
-    if isinstance(command, BanClients) and (command.owner or command.listed):
-        return state.why_unsupported(BAN_OWNERS_SINCE)
+    if isinstance(command, c.BanClients) and (command.owner or command.listed):
+        return state.why_unsupported(versions.BAN_OWNERS_SINCE)
     return state.why_unsupported(SINCE.get(type(command), (0, 0)))
 
 
 def without_unsupported_fields(state: ClusterState, info: NodeInfo) -> NodeInfo:
     """Return a node's description without the fields that some load balancer does not understand yet."""
-    leaving = info.leaving and not state.why_unsupported(LEAVING_SINCE)
-    backup = info.backup and not state.why_unsupported(BACKUP_SINCE)
+    leaving = info.leaving and not state.why_unsupported(versions.LEAVING_SINCE)
+    backup = info.backup and not state.why_unsupported(versions.BACKUP_SINCE)
     return info if (leaving, backup) == (info.leaving, info.backup) else replace(info, leaving=leaving, backup=backup)
 
 
 def supports_agentless_nodes(state: ClusterState) -> bool:
     """Return whether every load balancer understands nodes that run no gale-node."""
-    return not state.why_unsupported(AGENTLESS_SINCE)
+    return not state.why_unsupported(versions.AGENTLESS_SINCE)
 
 
-def apply_admin_command(draft: StateBuilder, command: AdminCommand) -> Outcome:
+def apply_admin_command(draft: StateBuilder, command: c.AdminCommand) -> Outcome:
     """Apply one command. It is rejected if it names an unknown node or load balancer, or has a value out of range."""
     command = truncate_texts(command)
     error = ""
     match command:
-        case HandOver():
+        case c.HandOver():
             error = _record_hand_over(draft, command)
-        case Noted():
+        case c.Noted():
             draft.record(command.subject, command.before, command.after, _cause(command.cause, command.audit))
-        case MoveAddress():
+        case c.MoveAddress():
             error = _move_address(draft, command)
-        case DrainLoadBalancer():
+        case c.DrainLoadBalancer():
             error = _drain_load_balancer(draft, command)
-        case BanClients():
+        case c.BanClients():
             error = ban_clients(draft, command) if 0 <= command.for_ms <= BAN_MAX_MS else BAN_TOO_LONG
-        case Admit() | Rekey() | Expel():
+        case c.Admit() | c.Rekey() | c.Expel():
             error = apply_wireguard_command(draft, command)
-        case AddJoinToken() | RevokeJoinToken():
+        case c.AddJoinToken() | c.RevokeJoinToken():
             error = apply_token_command(draft, command)
-        case SetRoster():
+        case c.SetRoster():
             error = set_roster(draft, command)
-        case RemoveNode():
+        case c.RemoveNode():
             error = _remove_node(draft, command)
         case _:
             error = _apply_node_command(draft, command)
     return Rejected(error) if error else Applied(draft.new_events())
 
 
-def _record_hand_over(draft: StateBuilder, command: HandOver) -> str:
+def _record_hand_over(draft: StateBuilder, command: c.HandOver) -> str:
     """Record a request to transfer the leadership. Returns an error, or an empty string."""
     if command.to and command.to not in draft.load_balancers:
         return f"no load balancer is at {command.to}"
@@ -148,7 +112,7 @@ def _record_hand_over(draft: StateBuilder, command: HandOver) -> str:
     return ""
 
 
-def _apply_node_command(draft: StateBuilder, command: NodeCommand) -> str:
+def _apply_node_command(draft: StateBuilder, command: c.NodeCommand) -> str:
     """Drain, ban, unban or reweight a node. Returns an error, or an empty string."""
     node = draft.nodes.get(command.node)
     if node is None:
@@ -156,17 +120,17 @@ def _apply_node_command(draft: StateBuilder, command: NodeCommand) -> str:
             return f"{command.node} stands for all addresses of {hostname}: name one of its nodes (gale-ctl node list)"
         return f"no node is called {command.node}"
     match command:
-        case Drain():
+        case c.Drain():
             _drain(draft, node, command)
-        case Ban():
+        case c.Ban():
             if not 0 <= command.for_ms <= BAN_MAX_MS:
                 return BAN_TOO_LONG
             _ban(draft, node, command)
-        case Unban():
+        case c.Unban():
             if node.phase is Phase.BANNED:
                 cause = _cause("an operator lifts its ban", command.audit)
                 draft.set_phase(node, Phase.JOINING, cause, fails=0, checks={}, banned_until_ms=None)
-        case SetWeight():
+        case c.SetWeight():
             if not 0 <= command.weight <= WEIGHT_MAX:
                 return f"weight {command.weight}: 1 to {WEIGHT_MAX} is allowed, or 0 for the node's own"
             _set_weight(draft, node, command)
@@ -189,7 +153,7 @@ def why_not_removable(state: ClusterState, name: str) -> str:
     return f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban"
 
 
-def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
+def _remove_node(draft: StateBuilder, command: c.RemoveNode) -> str:
     """Forget a node, and free its WireGuard address. Returns an error, or an empty string."""
     if reason := why_not_removable(draft.state, command.node):
         return reason
@@ -202,7 +166,7 @@ def _remove_node(draft: StateBuilder, command: RemoveNode) -> str:
     return ""
 
 
-def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
+def _drain(draft: StateBuilder, node: Node, command: c.Drain) -> None:
     """Set or clear a node's drain. A node that gets no traffic at present only remembers it for its return."""
     if node.drained == command.on:
         return
@@ -219,7 +183,7 @@ def _drain(draft: StateBuilder, node: Node, command: Drain) -> None:
         draft.record(f"node {node.info.id}", f"{phase.value}, to be drained", phase.value, cause)
 
 
-def _ban(draft: StateBuilder, node: Node, command: Ban) -> None:
+def _ban(draft: StateBuilder, node: Node, command: c.Ban) -> None:
     until_ms = draft.clock_ms + command.for_ms if command.for_ms else None
     cause = _cause("an operator bans it", command.audit)
     if node.keeps_flows:
@@ -235,7 +199,7 @@ def _ban_text(until_ms: int | None) -> str:
     return "banned for a while" if until_ms else "banned"
 
 
-def _set_weight(draft: StateBuilder, node: Node, command: SetWeight) -> None:
+def _set_weight(draft: StateBuilder, node: Node, command: c.SetWeight) -> None:
     if command.weight == node.ordered_weight:
         return
     changed = draft.put(replace(node, ordered_weight=command.weight))
@@ -244,7 +208,7 @@ def _set_weight(draft: StateBuilder, node: Node, command: SetWeight) -> None:
     draft.record(f"node {node.info.id}", before, after, _cause(cause, command.audit))
 
 
-def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
+def _move_address(draft: StateBuilder, command: c.MoveAddress) -> str:
     """Ask the holder of a floating address to release it to another one. Returns an error, or an empty string."""
     address = next(
         (candidate for candidate in draft.floating_addresses if command.address in candidate.identifying_addresses),
@@ -277,7 +241,7 @@ def _move_address(draft: StateBuilder, command: MoveAddress) -> str:
     return ""
 
 
-def _drain_load_balancer(draft: StateBuilder, command: DrainLoadBalancer) -> str:
+def _drain_load_balancer(draft: StateBuilder, command: c.DrainLoadBalancer) -> str:
     """Set or clear a load balancer's drain. Returns an error, or an empty string."""
     if command.load_balancer not in draft.load_balancers:
         return f"no load balancer is at {command.load_balancer}"
@@ -289,5 +253,5 @@ def _drain_load_balancer(draft: StateBuilder, command: DrainLoadBalancer) -> str
     return ""
 
 
-def _cause(what: str, audit: AuditInfo) -> str:
+def _cause(what: str, audit: c.AuditInfo) -> str:
     return f"{what}: {audit.why}" if audit.why else what

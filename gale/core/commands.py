@@ -11,9 +11,9 @@ of the stored format.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gale.core.access.ban_table import BanGroup
+from gale.core.ban_table import BanGroup
+from gale.core.config_change import Change
 from gale.core.roster import Roster
-from gale.core.services.change import Change
 from gale.core.shared_config import SharedConfig
 from gale.core.state import Answer, NodeInfo
 
@@ -109,9 +109,17 @@ class LiftBans:
 
 @dataclass(frozen=True, slots=True)
 class SlowStart:
-    """Advance the slow start of all nodes to the step that is due at `time_ms` (services/slow_start.py)."""
+    """Advance the slow start of all nodes to the step that is due at `time_ms` (slow_start.py)."""
 
     time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetClock:
+    """Set the state's time to the leader's, whose clock would show `before_ms` had it not been stepped."""
+
+    time_ms: int
+    before_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +346,7 @@ class RevokeJoinToken:
 
 @dataclass(frozen=True, slots=True)
 class Configure:
-    """Change the shared configuration (services/owners.py). A large change comes in parts, and the last one commits."""
+    """Change the shared configuration (changes/owners.py). A large change comes in parts, and the last one commits."""
 
     time_ms: int
     change: Change
@@ -381,13 +389,13 @@ class RefusingPorts:
     """
 
     node: str
-    check: str  # the check's key, or MACHINE or AGENT (services/on_failure.py)
+    check: str  # the check's key, or MACHINE or AGENT (on_failure.py)
     ports: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ReportMembers:
-    """ReportMembers carries one load balancer's results of member checks (services/member_health.py)."""
+    """ReportMembers carries one load balancer's results of member checks (member_health.py)."""
 
     time_ms: int
     load_balancer: str
@@ -424,6 +432,7 @@ Command = (
     | SetAlive
     | LiftBans
     | SlowStart
+    | SetClock
     | Barrier
     | Assign
     | Release

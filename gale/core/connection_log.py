@@ -1,8 +1,8 @@
 """Defines the stored format of the connection log, and decides which of its records match a search.
 
 A segment file begins with MAGIC, and continues with batches. A batch is a header, a JSON object with the names of its
-services and nodes, and records exactly as the packet path has written them (bpf/connection_log.h). Writing therefore
-takes no work for each record, and a search skips a batch by its header.
+services and nodes, and records exactly as the packet path has written them (bpf/flows/connection_log.h). Writing
+therefore takes no work for each record, and a search skips a batch by its header.
 """
 
 import json
@@ -31,7 +31,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 OPEN = "open"
 ENDINGS = (
-    # These are enum ending of bpf/connection_log.h.
+    # These are enum ending of bpf/flows/connection_log.h.
     OPEN,
     "client_closed",
     "server_closed",

@@ -13,8 +13,8 @@ from functools import cache
 from hashlib import blake2b
 from typing import Any
 
-from gale.core.access.ban_table import BanTable
-from gale.core.services.change import Change, Revision
+from gale.core.ban_table import BanTable
+from gale.core.config_change import Change, Revision
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps

@@ -3,17 +3,19 @@
 Each connection starts with a hello from both sides. The peer is ignored if the lists of load balancers do not fit
 together, if it has another cluster's log, or if its configuration differs while a single one is enforced.
 
-Both sides apply the same rule, so both know and log why one ignores the other.
+Both sides apply the same rule, so both know and log why one ignores the other. A hello can also prove to its receiver
+that its own log is obsolete (`why_obsolete`).
 """
 
 from dataclasses import dataclass, field
 
+from gale.core.lost_majority import continues
 from gale.core.membership import check_members
 from gale.core.shared_config import SharedConfig, differences
 
 OTHER_LOG = (
     "it has the log of another cluster, and either log may be the only copy of your services: save both with gale-ctl"
-    " backup --local, and follow docs/OPERATING.md#two-different-logs"
+    " backup --local, and follow docs/reference/repairs.md#two-different-logs"
 )
 
 
@@ -37,6 +39,10 @@ class Hello:
     # It takes the list of load balancers from the log. `members` is then the newest committed list that it knows of.
     managed: bool = False
     roster_version: int = 0  # the version of that list, or 0 for the first contacts in its lb.toml
+    applied: int = 0  # the index of the last entry that it has applied, or 0 before version 0.6
+    leader: str = ""  # the leader that it follows, which may be itself
+    refusal: str = ""  # It does not accept the receiver as a peer for this reason, and closes the connection.
+    host_name: str = ""  # This is only shown to operators. It is empty before 0.6.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +57,12 @@ def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
     """Decide whether this load balancer may exchange Raft messages with a peer."""
     if mine.managed != theirs.managed:
         return HandshakeResult(ignored="only one of the two has load_balancer_quorum.managed = true")
+    if _was_given_up(mine, theirs):
+        return HandshakeResult(ignored="it has recovered the cluster without this load balancer's log")
+    if _was_given_up(theirs, mine):
+        return HandshakeResult(ignored="its log is from before the cluster was recovered, and must be set aside")
+    if theirs.refusal:
+        return HandshakeResult(ignored=f"it refuses this load balancer: {theirs.refusal}")
     if not mine.managed and (reason := check_members(mine.members, theirs.members)):
         return HandshakeResult(ignored=f"its list of load balancers: {reason}")
     other_log = bool(mine.birth and theirs.birth) and mine.birth != theirs.birth
@@ -62,6 +74,27 @@ def compare_hellos(mine: Hello, theirs: Hello) -> HandshakeResult:
         who = "this load balancer enforces" if mine.enforces else "it enforces"
         return HandshakeResult(ignored=f"its configuration differs, and {who} a single one: {difference}")
     return HandshakeResult(differs="" if mine.managed else _describe_list_difference(mine.members, theirs.members))
+
+
+def why_obsolete(mine: Hello, theirs: Hello, alone_at: tuple[int, int] | None) -> str:
+    """Return why a peer's hello proves that this load balancer's log is obsolete, or an empty string.
+
+    If it decides alone, `alone_at` has the index of its last entry and the version of its last roster. Nothing can have
+    been committed without it then, so a peer that is further ahead shows that its disk has forgotten entries.
+    """
+    if mine.managed != theirs.managed:
+        return ""
+    if _was_given_up(mine, theirs):
+        return f"the cluster was recovered without its log, as {theirs.address} reports"
+    same_log = mine.birth == theirs.birth or (mine.managed and not mine.birth)
+    if alone_at and same_log and (theirs.applied > alone_at[0] or theirs.roster_version > alone_at[1]):
+        return f"its disk is from before other load balancers joined, and {theirs.address} has a newer log"
+    return ""
+
+
+def _was_given_up(one: Hello, other: Hello) -> bool:
+    """Return whether the other has recovered the log that the one has. The logs of early versions have no name."""
+    return continues(other.birth, one.birth) and bool(one.birth or one.applied > 1)
 
 
 def _describe_list_difference(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:

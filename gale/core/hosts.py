@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_address, ip_interface, ip_network
 
+from gale.core.listing import join_some
 from gale.core.shared_config import SharedConfig
 
 
@@ -65,8 +66,7 @@ def is_on_link(address: str, hosts: Iterable[Host]) -> bool:
 
 def unassigned_address_warning(address: str, services: Sequence[str], hosts: Iterable[Host]) -> str:
     """Explain what it means for clients that no load balancer has a service's address."""
-    more = f" and {len(services) - 1} more" if len(services) > 1 else ""
-    fact = f"no load balancer has {address}, the address of service {services[0]}{more}"
+    fact = f"no load balancer has {address}, the address of service {join_some(services, 1)}"
     if not is_on_link(address, hosts):
         return f"{fact}: clients reach it only if your routers send that address to a load balancer"
     protocol = "neighbour discovery" if ":" in address else "ARP"

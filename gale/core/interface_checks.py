@@ -6,6 +6,9 @@ from dataclasses import dataclass
 # These offloads merge several segments into one that is larger than the MTU. The kernel turns them off on an interface
 # with XDP, but not on the interfaces below it.
 MERGING_OFFLOADS = ("rx-gro", "rx-gro-hw", "rx-lro")
+LARGE_RECEIVE_OFFLOAD = (
+    "rx-lro"  # The kernel cannot split up again what this one has merged, so it cannot be forwarded.
+)
 VLAN_STRIPPING_OFFLOAD = "rx-vlan-hw-parse"  # This removes VLAN tags from frames, so that XDP does not see them.
 # The lower interface of these kinds may be in another network namespace.
 STACKED = ("vlan", "macvlan", "macvtap", "ipvlan")

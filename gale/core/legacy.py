@@ -20,7 +20,7 @@ This module has the rules that exist only for that mode. Features that are simpl
 from dataclasses import replace
 
 from gale.core.commands import Announce
-from gale.core.services.change import FILE
+from gale.core.config_change import FILE
 from gale.core.services.check import Check
 from gale.core.services.listed_node import ListedNode
 from gale.core.shared_config import SLOTS, FloatingAddress, NodeRequirements, SharedConfig

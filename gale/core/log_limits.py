@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache
 
+from gale.core.host_port import host_of
 from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.versions import LEADERS_FILE_UNTIL
 
@@ -43,7 +44,7 @@ def announced(file: SharedConfig, members: tuple[str, ...]) -> SharedConfig:
     longest = max(members, key=len, default="")
     if older != replace(file, nodes=()):
         older = replace(older, abridged=file.hash)
-    if too_long(announcement_bytes(longest, f"{longest.rpartition(':')[0]}:65535", "0.0.0", older, members)):
+    if too_long(announcement_bytes(longest, f"{host_of(longest)}:65535", "0.0.0", older, members)):
         return SharedConfig(older.health, abridged=file.hash)
     return older
 

@@ -20,7 +20,8 @@ to one there is nobody left to ask. Of two load balancers, only one may therefor
 A load balancer that is alone on the list in force also decides alone, whatever list it is configured with, because the
 others have no log until it has sent them one. It may be given a list of two or three at once. All of them then announce
 lists that grow by one member at a time (`next_list`), as soon as that member has the log. Successive lists in force
-therefore still differ by one.
+therefore still differ by one. The same happens after a recovery (lost_majority.py), which leaves the survivor alone on
+the list in force. The files may then have a list of any length.
 """
 
 from collections.abc import Collection, Mapping, Set
@@ -44,24 +45,28 @@ def check_members(in_force: Collection[str], configured: Collection[str]) -> str
     )
 
 
-def check_start(in_force: Collection[str], configured: Collection[str]) -> str:
+def check_start(in_force: Collection[str], configured: Collection[str], recovered: bool = False) -> str:
     """Do the same as `check_members` for a load balancer that is starting, and may grow from a list of one."""
-    return "" if _grows_from_one(in_force, configured) else check_members(in_force, configured)
+    return "" if _grows(in_force, configured, recovered) else check_members(in_force, configured)
 
 
-def next_list(in_force: Collection[str], configured: tuple[str, ...], announced: Collection[str]) -> tuple[str, ...]:
+def next_list(
+    in_force: Collection[str], configured: tuple[str, ...], announced: Collection[str], recovered: bool = False
+) -> tuple[str, ...]:
     """Return the list to announce: the configured one, or the next step towards it.
 
-    Load balancers that have announced themselves are added first, because they have the log.
+    Load balancers that have announced themselves are added first, because they have the log. From the first step on, a
+    majority of the configured list is needed too, so a long list waits until that has announced itself.
     """
-    if not _grows_from_one(in_force, configured):
+    too_few = len(configured) > GROWS_TO and not agreed(set(announced), (), configured)
+    if too_few or not _grows(in_force, configured, recovered):
         return configured
     new = min(set(configured) - set(in_force), key=lambda address: (address not in announced, address))
     return tuple(sorted({*in_force, new}))
 
 
-def _grows_from_one(in_force: Collection[str], configured: Collection[str]) -> bool:
-    return len(in_force) == 1 and set(in_force) < set(configured) and len(configured) <= GROWS_TO
+def _grows(in_force: Collection[str], configured: Collection[str], recovered: bool) -> bool:
+    return set(in_force) < set(configured) and (recovered or (len(in_force) == 1 and len(configured) <= GROWS_TO))
 
 
 def agreed(yes: Set[str], in_force: Collection[str], configured: Collection[str]) -> bool:

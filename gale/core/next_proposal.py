@@ -13,8 +13,9 @@ from dataclasses import replace
 from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
 from gale.core.legacy import config_to_announce
 from gale.core.log_limits import announced as as_announced
+from gale.core.lost_majority import was_recovered
 from gale.core.membership import next_list
-from gale.core.services.slow_start import step_is_due
+from gale.core.slow_start import step_is_due
 from gale.core.state import ClusterState
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
@@ -29,7 +30,7 @@ def next_proposal(
     clock. `secret` has new random bytes, in case the load balancers still need a shared secret.
     """
     if not state.roster.version:
-        me = replace(me, members=next_list(state.members, me.members, state.load_balancers))
+        me = replace(me, members=next_list(state.members, me.members, state.load_balancers, was_recovered(state.birth)))
     oldest = min(
         parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
     )

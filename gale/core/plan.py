@@ -14,8 +14,8 @@ gale-lb may die between any two writes, and every slot then still refers to a no
 
 from dataclasses import dataclass, replace
 
-from gale.core.access.ban_table import Shard
-from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
+from gale.core.ban_table import Shard
+from gale.core.services.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import Addresses, View, ipv6_table, service_of_table
 

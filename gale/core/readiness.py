@@ -15,6 +15,10 @@ NOT_ATTACHED = Condition("not attached", severity=Severity.STATE, blocks_readine
 CUT_OFF = Condition("cut off", severity=Severity.STATE, blocks_readiness=True)
 IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
 REMOVED = Condition("removed", blocks_readiness=True, blocks_addresses=True)
+KEEPS_ADDRESS = (
+    "in a cluster from gale-ctl cluster init, a load balancer keeps its address: add the old one to the interface"
+    " again, and leave it in lb.toml; docs/reference/repairs.md says how to move to a new one"
+)
 
 
 def startup_conditions(caught_up: bool, attached: bool) -> Iterator[Condition]:

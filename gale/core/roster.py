@@ -18,6 +18,7 @@ lacks an entry that is held by a majority whose votes it needs.
 from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, replace
 
+from gale.core.host_port import host_of
 from gale.core.membership import MEMBERS_MAX
 
 JOINING, VOTER, LEAVING = "joining", "voter", "leaving"
@@ -96,6 +97,10 @@ def successive(applied: Roster, proposed: Iterable[Roster]) -> list[Roster]:
     return rosters
 
 
+class StillLeavingError(ValueError):
+    """A load balancer cannot join before its removal has finished."""
+
+
 def adding(roster: Roster, revoked: Collection[str], address: str, key: str) -> Roster | None:
     """Return the roster in which a load balancer is joining, or None if it is listed with this key already.
 
@@ -104,13 +109,14 @@ def adding(roster: Roster, revoked: Collection[str], address: str, key: str) -> 
     _require_roster(roster)
     if key in revoked:
         raise ValueError(
-            f"the key of {address} was revoked when it was removed: stop its gale-lb, move its /etc/gale and its state"
-            " directory away, and join again"
+            f"the key of {address} was revoked when it was removed: run gale-ctl cluster reset there, and join again"
         )
-    ip = address.rpartition(":")[0]
-    entry = next((entry for entry in roster.entries if entry.address.rpartition(":")[0] == ip), None)
+    ip = host_of(address)
+    entry = next((entry for entry in roster.entries if host_of(entry.address) == ip), None)
     if entry and entry.role == LEAVING:
-        raise ValueError(f"{entry.address} is being removed: try again when gale-ctl cluster status no longer lists it")
+        raise StillLeavingError(
+            f"{entry.address} is being removed: try again when gale-ctl cluster status no longer lists it"
+        )
     if entry and (entry.address, entry.key) == (address, key):
         return None
     if entry and (entry.role == VOTER or entry.address != address):

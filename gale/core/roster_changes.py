@@ -16,14 +16,20 @@ def set_roster(draft: StateBuilder, command: SetRoster) -> str:
     before, after = draft.roster, command.roster
     if not after.follows(before):
         return "" if after == before else CHANGED_MEANWHILE
+    put_roster(draft, after, command.audit.why)
+    return ""
+
+
+def put_roster(draft: StateBuilder, after: Roster, why: str, cause: str = "") -> None:
+    """Replace the roster without any check. `cause` replaces the usual causes in the events."""
+    before = draft.roster
     for address in sorted({*before.addresses, *after.addresses}):
         old, new = before.entry(address), after.entry(address)
         if old != new:
-            cause = f"{_cause(old, new)}: {command.audit.why}" if command.audit.why else _cause(old, new)
-            draft.record(f"load balancer {address}", old.role if old else "none", new.role if new else "removed", cause)
+            text = ": ".join(filter(None, (cause or _cause(old, new), why)))
+            draft.record(f"load balancer {address}", old.role if old else "none", new.role if new else "removed", text)
     draft.roster = after
     draft.revoked |= {entry.key for entry in before.entries} - {entry.key for entry in after.entries}
-    return ""
 
 
 def _cause(old: RosterEntry | None, new: RosterEntry | None) -> str:

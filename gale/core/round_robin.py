@@ -1,8 +1,8 @@
 """Computes the order in which the members of a service with `balance = "round_robin"` get new flows.
 
 A round lists each member as often as its weight says. The packet path goes through it with one counter for all
-processors (bpf/member_selection.c). Only members that own slots take part, so round robin follows the same decisions
-about health, backups and draining as hashing does.
+processors (bpf/nat/member_selection.c). Only members that own slots take part, so round robin follows the same
+decisions about health, backups and draining as hashing does.
 """
 
 from array import array

@@ -29,10 +29,20 @@ class HealthPolicy:
     """A HealthPolicy is the table [node_health], which says when a node may receive traffic."""
 
     checks_before_routing: int = key(number(1, 1_000), 3)
+    """A node needs this many good checks in a row before it gets traffic."""
     checks_timeout_ms: int = key(duration, 5_000)
-    black_list_after_fails: int = key(number(-1, 1_000_000), -1)  # With -1, nodes are never banned.
+    """A node fails after this long without a good check, which is at least `"1s"`. There are three checks in this time.
+    Shortening it does not make a healthy node fail.
+    """
+    black_list_after_fails: int = key(number(-1, 1_000_000), -1)
+    """A node is banned after this many failures, or with -1 never. This has nothing to do with bans of clients."""
     black_list_expiry_ms: int = key(duration, 60_000)
+    """Such a ban lasts this long."""
     fail_open: bool = key(boolean, False, since=(0, 4))
+    """With `true`, a service keeps its nodes when all of them fail, as long as they accept connections. The status
+    shows the problem `fail_open` meanwhile. A node that had already failed does not return. In return, gale removes a
+    single node up to `checks_timeout` later, or up to two seconds later if the timeout is shorter.
+    """
 
     def validated(self) -> "HealthPolicy":
         for name, ms in (("checks_timeout", self.checks_timeout_ms), ("black_list_expiry", self.black_list_expiry_ms)):

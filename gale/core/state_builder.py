@@ -9,8 +9,8 @@ from operator import attrgetter
 from typing import Any
 
 from gale.core.commands import ProposalId
-from gale.core.services.slow_start import first_steps
 from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.slow_start import first_steps
 from gale.core.state import (
     MAX_NODES,
     MAX_TRANSITIONS,

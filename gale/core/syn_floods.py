@@ -1,7 +1,7 @@
 """Decides when a SYN flood is reported as having begun and ended.
 
-The packet path decides for each SYN whether it gets a cookie (bpf/syn_flood.c). That can change within one round trip,
-for example in a burst of honest clients, which is too short to tell an operator about.
+The packet path decides for each SYN whether it gets a cookie (bpf/splice/syn_flood.c). That can change within one round
+trip, for example in a burst of honest clients, which is too short to tell an operator about.
 """
 
 from collections.abc import Collection, Mapping

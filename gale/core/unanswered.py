@@ -13,7 +13,7 @@ from gale.core.shared_config import Service
 HandshakeCounts = Mapping[str, int]
 """HandshakeCounts says what happened to the new flows of one IP version and protocol.
 
-bpf/handshake_counters.h defines the names. In addition, "later" counts the service's packets that started no flow.
+bpf/nat/handshake_counters.h defines the names. In addition, "later" counts the service's packets that started no flow.
 """
 
 KEPT_S = 15  # After this long without new flows, nothing is known about a service.

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
 
-from gale.core.access.ban_table import BanTable
+from gale.core.ban_table import BanTable
 from gale.core.shared_config import FloatingAddress, Service
 
 NO_NODE = 0
@@ -50,7 +50,7 @@ class View:
 
     generation  the number of this view, which increases by one with every committed change to it
     nodes       by node number (1 to 65535), the addresses of each node that may receive packets: one that routes,
-                drains, or has failed but keeps some flows (services/on_failure.py)
+                drains, or has failed but keeps some flows (on_failure.py)
     slots       by table (see `ipv6_table`), the owner of every slot, as unsigned 16-bit node numbers in host byte
                 order; the number of slots is a power of two
     services    the services, from which each load balancer makes its listeners

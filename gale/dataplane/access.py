@@ -1,4 +1,4 @@
-"""Writes the services' access lists and the bans of clients into their maps (bpf/access.c), and repairs those maps.
+"""Writes the services' access lists and the bans of clients into their maps (access.c), and repairs those maps.
 
 All rules share one longest-prefix map. The rules of a list are stored under the list's digest. They are written before
 any listener refers to that digest, and deleted when no listener does any more. Bans also set bits in a filter, which
@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping, Set
 from itertools import islice
 from mmap import mmap
 
-from gale.core.access.networks import NETWORK_BATCH_SIZE, AccessList
+from gale.core.services.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.memory import are_equal, copy_changes, sparse_buffer
 
-# These constants mirror bpf/access.h.
+# These constants mirror bpf/lookup/access.h.
 _KEY = struct.Struct("=IQ16s")
 _BANS, _LIST_BITS, _ALL_BITS = 0, 64, 192
 _BLOCKS, _BLOCKS_AT = 1 << 23, 8
@@ -202,7 +202,7 @@ def _key(digest: int, network: str) -> bytes:
 
 
 def _block(address: bytes, version: int) -> int:
-    """Return the filter's bit for an address, as may_be_banned() in bpf/access.c computes it."""
+    """Return the filter's bit for an address, as may_be_banned() in bpf/lookup/access.c computes it."""
     return (int.from_bytes(address) >> _BLOCK_SHIFT[version]) % _BLOCKS + _BLOCKS * (version == 6)
 
 

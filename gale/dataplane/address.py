@@ -1,4 +1,4 @@
-"""Converts IP addresses to and from their form in the maps: 16 bytes, with IPv4 as ::ffff:a.b.c.d (bpf/address.h)."""
+"""Converts IP addresses to and from their form in the maps: 16 bytes, with IPv4 as ::ffff:a.b.c.d (address.h)."""
 
 from functools import lru_cache
 from hashlib import blake2b

@@ -9,15 +9,17 @@ up.
 import struct
 import sys
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 
 from gale.core.steps import Steps
 from gale.core.syn_floods import SHARED_PORTS
 from gale.core.unanswered import HandshakeCounts
+from gale.dataplane.listeners import Directory
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.dataplane.slot_moves import age
 from gale.dataplane.slot_pages import IPV6_TABLES
+from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
@@ -31,7 +33,7 @@ KINDS = ("TCP over IPv4", "TCP over IPv6", "UDP over IPv4", "UDP over IPv6")
 """Each service has a set of handshake counters for each of these, in this order."""
 
 ENTRIES_PER_RUN = 256
-"""One run of the counting program goes through this many entries of the flow table (bpf/member_selection.c)."""
+"""One run of the counting program goes through this many entries of the flow table (bpf/nat/member_selection.c)."""
 RUNS_PER_STEP = 64
 _ETHERNET_HEADER = bytes(14)
 
@@ -40,6 +42,25 @@ def verdicts(maps: Mapping[str, BpfMap]) -> dict[str, int]:
     """Return the number of packets that have had each verdict."""
     totals = maps["verdicts"].totals()
     return {verdict.name: totals[index][0] for index, verdict in enumerate(headers.verdicts())}
+
+
+class ForwardedPackets:
+    """ForwardedPackets shows cheaply whether the packet path has sent any packet, by not adding up the counters."""
+
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._verdicts = maps["verdicts"]
+        actions = (verdict.action for verdict in headers.verdicts())
+        self._indexes = [index for index, action in enumerate(actions) if action is headers.Action.REDIRECT]
+
+    def read(self) -> object:
+        """Return a value that changes with each such packet. After an error, it equals no other value."""
+        count = self._indexes[-1] + 1
+        try:
+            counters = self._verdicts.read(0, count)
+        except DataplaneError:
+            return object()
+        size = len(counters) // count
+        return [counters[index * size : (index + 1) * size] for index in self._indexes]
 
 
 async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: Collection[int]) -> Counters:
@@ -67,17 +88,21 @@ def _read_traffic(table: BpfMap, numbers: Collection[int]) -> dict[int, Traffic]
 
 
 class HandshakeCounters:
-    """HandshakeCounters tell what has become of the new flows of each service (bpf/handshake_counters.c)."""
+    """HandshakeCounters tell what has become of the new flows of each service (bpf/nat/handshake_counters.c)."""
 
-    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+    def __init__(self, maps: Mapping[str, BpfMap], directory: Callable[[], Directory]) -> None:
+        self._directory = directory
         self._maps = maps
         self.capacity = maps["handshake_counters"].max_entries // len(KINDS)
         """The programs have counters for this many service numbers."""
         self._previous: dict[int, Counter[str]] = {}
         self._fingerprints: dict[int, tuple[int, ...]] = {}  # hashes of each service's counters at the last two calls
 
-    def take(self, service: int) -> dict[str, HandshakeCounts]:
+    def take(self, name: str) -> dict[str, HandshakeCounts]:
         """Return the counts since the last call for each of KINDS. An idle service has none, and is cheap to read."""
+        service = self._directory().numbers.get(name)
+        if service is None:
+            return {}
         table = self._maps["handshake_counters"]
         first = service * len(KINDS)
         fingerprint = hash(table.read(first, len(KINDS)))
@@ -86,7 +111,7 @@ class HandshakeCounters:
         if previous_fingerprints == (fingerprint, fingerprint):
             return {}
         self._fingerprints[service] = (*previous_fingerprints[-1:], fingerprint)
-        names = [name for name, *_ in table.Leaf._fields_]
+        names = [field for field, *_ in table.Leaf._fields_]
         packets, *_, flows = self._maps["service_traffic"].totals([service])[service]
         counts: dict[str, HandshakeCounts] = {}
         for index, words in table.totals(range(first, first + len(KINDS))).items():
@@ -98,17 +123,18 @@ class HandshakeCounters:
 
 
 class FloodCounters:
-    """FloodCounters tell which services the packet path considers to be under a SYN flood (bpf/syn_flood.c)."""
+    """FloodCounters tell which services the packet path considers to be under a SYN flood (bpf/splice/syn_flood.c)."""
 
     _FLOOD = struct.Struct("=Qi4xI12x")  # This reads `decayed`, `half_open` and `limit` of a `struct flood`.
     _CURRENT_FOR_S = 2  # Only SYNs decay the counters. In this time, the highest count would have fallen to the limit.
 
-    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+    def __init__(self, maps: Mapping[str, BpfMap], directory: Callable[[], Directory]) -> None:
+        self._directory = directory
         self._memory = maps["floods"].mapped().memory
 
-    def over_limit(self, services: Sequence[str]) -> set[str]:
-        """Return the services that have too many half-open connections now. `services` has the names by number."""
-        size = self._FLOOD.size
+    def over_limit(self) -> set[str]:
+        """Return the services that have too many half-open connections now."""
+        services, size = self._directory().services, self._FLOOD.size
         floods = self._FLOOD.iter_unpack(bytes(self._memory[: len(services) * size]) + self._memory[-size:])
         decayed_at = {
             name: decayed
@@ -120,7 +146,7 @@ class FloodCounters:
 
 
 class ConnectionCounts:
-    """ConnectionCounts keeps the number of open flows of each member right (bpf/member_selection.c).
+    """ConnectionCounts keeps the number of open flows of each member right (bpf/nat/member_selection.c).
 
     The packet path only counts upward. A recount goes through the flow table and replaces each number, so that none of
     them can drift.

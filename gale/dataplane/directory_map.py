@@ -25,9 +25,13 @@ from gale.dataplane.settings import MODES, PROTOCOLS, ListenerOption, Splicing
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 
-CHAIN_MAX = 64  # The packet path follows a chain for at most this many listeners (bpf/listeners.c).
+CHAIN_MAX = 64  # The packet path follows a chain for at most this many listeners (bpf/lookup/listeners.c).
 _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
 _DENY_ALL = 8  # No access list has this digest, so it admits no client.
+_FULL_PATH_OPENS, _FULL_PATH_TRACKS = 32, 64  # These are bits of enum listener_option in bpf/abi.h.
+_FULL_PATH = _FULL_PATH_OPENS | _FULL_PATH_TRACKS
+_TRACKING_OPTIONS = int(ListenerOption.PROXY_PROTOCOL | ListenerOption.LOGGED)
+_BALANCING_OPTIONS = int(ListenerOption.LEAST_CONNECTIONS | ListenerOption.ROUND_ROBIN)
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 _MODE_NAMES = {number: name for name, number in MODES.items()}
 
@@ -75,7 +79,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             source=unpacked(bytes(entry.source)) if hasattr(entry, "source") and not entry.own else "",
             floating=getattr(entry, "floating", 0),
             affinity=bool(getattr(entry, "affinity", 0)),
-            options=ListenerOption(getattr(entry, "options", 0)),
+            options=ListenerOption(getattr(entry, "options", 0) & ~_FULL_PATH),
             access=getattr(entry, "access", 0),
             idle_timeout_s=max(0, getattr(entry, "idle_timeout", 0) // ticks_per_s - STAMP_LAG_S),
             splicing=Splicing(getattr(entry, "splicing", 0)),
@@ -89,6 +93,17 @@ def read(leaf: Any, now: int = 0) -> Directory:
     tags = memoryview(bytes(getattr(leaf, "service_tags", b""))).cast("Q")
     services = {entry.service for entry in entries.values() if entry.served and entry.service < len(tags)}
     return Directory(entries, tags={tags[number]: number for number in services})
+
+
+def stored_options(entry: ListenerEntry) -> int:
+    """Return a listener's options, together with the flags that tell the fast paths which packets to leave alone.
+
+    Add a feature here if it has to see the first packet of a flow, or every packet that changes its state.
+    """
+    options = int(entry.options)
+    if options & _TRACKING_OPTIONS or entry.splicing or entry.previous:
+        return options | _FULL_PATH_OPENS | _FULL_PATH_TRACKS
+    return options | _FULL_PATH_OPENS if options & _BALANCING_OPTIONS else options
 
 
 def chain_of(address: str, port: int) -> int:
@@ -156,7 +171,9 @@ class _Value:
         target.floating = entry.floating
         target.own = not entry.source
         target.affinity = entry.affinity
-        target.options = entry.options
+        options = stored_options(entry)
+        # A feature's packets leave the fast paths before it is switched on, and return after it is switched off.
+        target.options = options | (target.options & _FULL_PATH)
         target.idle_timeout = idle_jiffies(entry.idle_timeout_s)
         self._changed[number] = entry.changed
         target.service = entry.service
@@ -169,6 +186,7 @@ class _Value:
         target.access = entry.access
         target.rest = number if entry.chained and not entry.is_placeholder else NO_LISTENER
         target.splicing = entry.splicing
+        target.options = options
 
     def link(self, number: int, entry: ListenerEntry) -> None:
         """Put a listener at the head of its chain."""

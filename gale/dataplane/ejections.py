@@ -1,4 +1,4 @@
-"""Reads and writes the table of members that new flows avoid because they accept no connections (bpf/retry.c).
+"""Reads and writes the table of members that new flows avoid because they accept no connections (bpf/nat/retry.c).
 
 The packet path enters a member when it refuses a connection. Outlier detection (gale/lb/checks/outlier_detection.py)
 probes the members in the table, and keeps them ejected or restores them.
@@ -15,7 +15,7 @@ NODES_PER_POLL = 64
 
 
 class MemberPort(NamedTuple):
-    """A MemberPort is one port of one node, for one IP version. It is `struct member` of bpf/member_selection.h."""
+    """A MemberPort is one port of one node, for one IP version. It is `struct member` of bpf/nat/member_selection.h."""
 
     node: int
     port: int
@@ -46,7 +46,7 @@ class Ejections:
         now = jiffies.now() & 0xFFFFFFFF
         outliers = self._maps["outliers"]
         outliers.update(self._key(member), outliers.Leaf(since=now, listener=listener, ejected=1))
-        memoryview(self._maps["suspects"].mmap()).cast("I")[member.node] = now | 1
+        self._maps["globals"].field("suspects").cast("I")[member.node] = now | 1
 
     def restore(self, member: MemberPort) -> None:
         """Let new flows go to the member again."""

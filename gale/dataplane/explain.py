@@ -149,8 +149,8 @@ def _listeners_for(settings: DataplaneSettings, question: PacketQuery) -> list[L
 def _headers(program: Program, frame: bytes) -> tuple[Header, ...]:
     """Return the headers of the outgoing frame.
 
-    A frame that XDP hands over to TC has a mark instead of its MAC addresses (bpf/handover.c). It is replaced here as
-    TC would replace it.
+    A frame that XDP hands over to TC has a mark instead of its MAC addresses (bpf/output/handover.c). It is replaced
+    here as TC would replace it.
     """
     mark, index = _MARKED.unpack_from(frame)
     if mark != program.load_constants["HANDOVER_MARK"]:

@@ -72,8 +72,8 @@ class ListenerEntry:
     service: int = NO_SERVICE
     """This is the number of its service."""
     changed: int = 0
-    """This is when it replaced the previous entry, in jiffies. bpf/previous_listener.c uses it to tell old connections
-    from new ones.
+    """This is when it replaced the previous entry, in jiffies. bpf/lookup/previous_listener.c uses it to tell old
+    connections from new ones.
     """
     source: str = ""
     """In mode l4, nodes see this address as the client's. If it is empty, they see the load balancer's own address."""

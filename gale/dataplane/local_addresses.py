@@ -9,14 +9,12 @@ import sys
 from collections.abc import Iterable, Mapping
 
 from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.netlink import constants as nl
+from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.messages import IFINFOMSG, NDMSG, RTM_GETLINK, RTM_GETNEIGH, number
+from gale.linux.netlink.messages import IFINFOMSG, NDMSG
 
-# These constants come from linux/rtnetlink.h, if_link.h and neighbour.h.
 _AF_BRIDGE = 7
-_IFLA_ADDRESS, _IFLA_MASTER = 1, 10
-_NDA_LLADDR = 2
-_NTF_SELF = 0x02
 _MAC_SIZE, _GROUP = 6, 0x01
 _HALVES = struct.Struct("=IH")
 _SIDE_SHIFT = 48
@@ -76,18 +74,17 @@ def macs_of(kernel: NetlinkSocket, index: int) -> tuple[bytes, ...]:
 
     A port of a bridge or bond also accepts the address of that bridge or bond.
     """
-    (link,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {}))
-    own = link.attributes.get(_IFLA_ADDRESS, b"")
-    if link.error or len(own) != _MAC_SIZE:
+    link = dumps.interface(index, kernel)
+    if link is None or len(link.mac) != _MAC_SIZE:
         return ()
-    request = NetlinkRequest(RTM_GETNEIGH, IFINFOMSG.pack(_AF_BRIDGE, 0, index, 0, 0), {})
+    request = NetlinkRequest(nl.RTM_GETNEIGH, IFINFOMSG.pack(_AF_BRIDGE, 0, index, 0, 0), {})
     others = []
     for neighbour in kernel.dump(request, NDMSG.size) or ():
         _, interface, _, flags = NDMSG.unpack(neighbour.head)
-        mac = neighbour.attributes.get(_NDA_LLADDR, b"")
-        if interface == index and flags & _NTF_SELF and len(mac) == _MAC_SIZE and not mac[0] & _GROUP:
+        mac = neighbour.attributes.get(nl.NDA_LLADDR, b"")
+        if interface == index and flags & nl.NTF_SELF and len(mac) == _MAC_SIZE and not mac[0] & _GROUP:
             others.append(mac)
-    if master_index := number(link.attributes.get(_IFLA_MASTER, b"")):
-        (master,) = kernel.ask(NetlinkRequest(RTM_GETLINK, IFINFOMSG.pack(0, 0, master_index, 0, 0), {}))
-        others.append(master.attributes.get(_IFLA_ADDRESS, own))
-    return own, *others
+    if link.master:
+        master = dumps.interface(link.master, kernel)
+        others.append(master.mac if master and master.mac else link.mac)
+    return link.mac, *others

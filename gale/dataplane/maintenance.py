@@ -20,6 +20,7 @@ from gale.dataplane.flows.stalled_openings import StalledOpenings
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.nodes import NodeEntries
+from gale.dataplane.own_ports import MachinePorts
 from gale.errors import DataplaneError
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
 from gale.linux.netlink.interfaces import interface_index
@@ -53,6 +54,8 @@ class Maintenance:
         self._announcer = announcer
         self._local_macs = LocalMacs(program.maps, public, private, program.private_fd is not None)
         self._local_macs.renew()
+        self._machine_ports = MachinePorts(program.maps)
+        self._machine_ports.renew()
         self._public_socket = AnnouncementSocket(settings.public_interface)
         self._client_routes: ClientRoutes | None = None
         if "l4" in maps.directory.modes:
@@ -107,6 +110,7 @@ class Maintenance:
         self._apply_events(self._nodes.tracker.read_events(), is_periodic=True)
         self._nodes.read_mtu_reports()
         self._nodes.tracker.sweep()
+        self._machine_ports.renew()
         self._headers.repeat()
         self._openings.prompt()
         self._advance_jobs()

@@ -20,7 +20,7 @@ from gale.dataplane.address import node_key, packed
 from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray, describe_value
-from gale.dataplane.narrow_paths import NarrowPaths
+from gale.dataplane.offers import Offers
 from gale.dataplane.programs.program import Program
 from gale.dataplane.server_names import ServerNames
 from gale.dataplane.settings import DataplaneSettings
@@ -97,7 +97,7 @@ class Maps:
         self._nodes = dict(previous_nodes)
         self._arrays = {name: MirroredArray(self._maps[name]) for name in _ARRAYS if name in self._maps}
         self._links: dict[int, bytes] = {}
-        self._narrow_paths = NarrowPaths(self._maps["splice_control"])
+        self.offers = Offers(self._maps["splice_control"])
         self.slots = SlotTables(self._maps, self._arrays["active"], settings, self.directory, tables)
         self.access = AccessRules(self._maps)
         self.load_lists(settings)
@@ -215,10 +215,10 @@ class Maps:
             self._zero("node_traffic", number)
         self._arrays["nodes"].write(number, entry)
         self._nodes[number] = node
-        self._narrow_paths.set_node(number, hop4.mtu, hop6.mtu)
+        self.offers.set_node(number, hop4.mtu, hop6.mtu)
 
     def _hand_over(self, index: int, hop: Hop) -> bytes:
-        """Write the entry by which bpf/handover.c sends a frame, and return the mark that refers to it from the frame.
+        """Write the entry by which handover.c sends a frame, and return the mark that refers to it from the frame.
 
         The entry stays when its node is removed, because frames may still be in flight.
         """
@@ -230,7 +230,7 @@ class Maps:
     def clear_node(self, number: int) -> None:
         """Remove a node. Its generation stays, so that its flows are not taken for those of the number's next node."""
         self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=self.generation(number)))
-        self._narrow_paths.set_node(number)
+        self.offers.set_node(number)
 
     def generation(self, number: int) -> int:
         """Return the generation of the node that has this number, or had it last."""

@@ -19,7 +19,7 @@ from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink.interfaces import EgressInterface
-from gale.types import Reached
+from gale.types import NextHopStatus
 
 NEIGHBOUR_TABLE_FULL = Condition(
     "neighbour table",
@@ -38,15 +38,15 @@ _TUNNEL_HEADER = 40  # The outer header of an l3 tunnel has at most this many by
 class NodeEntries:
     """NodeEntries keeps the nodes in one set of maps in line with the kernel's routes and neighbours."""
 
-    def __init__(self, started: HotRestart, settings: DataplaneSettings) -> None:
-        self._started = started
-        self._maps = started.maps
-        self._program = started.program
+    def __init__(self, takeover: HotRestart, settings: DataplaneSettings) -> None:
+        self._takeover = takeover
+        self._maps = takeover.maps
+        self._program = takeover.program
         self._settings = settings
-        self._public = started.indexes[0]
+        self._public = takeover.indexes[0]
         self._required_mtus = required_mtus(settings.listeners)
-        self._targets = EgressTargets(self._public, started.pins, self._reread_link, started.hook.why_handover)
-        self._targets.native = self._started.native
+        self._targets = EgressTargets(self._public, takeover.pins, self._reread_link, takeover.hook.why_handover)
+        self._targets.native = self._takeover.native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
             self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
@@ -86,7 +86,7 @@ class NodeEntries:
     def detach_unused(self) -> None:
         """Detach gale's programs from the interfaces that no longer lead to any node."""
         self._targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
-        self._started.filters.keep_answers(self.tracker.other_interfaces())
+        self._takeover.filters.keep_answers(self.tracker.other_interfaces())
 
     @property
     def node_interfaces(self) -> Mapping[str, str]:
@@ -100,7 +100,7 @@ class NodeEntries:
         """Return a node's next hops for IPv4 and for IPv6, as far as it has such addresses."""
         return self.tracker.next_hops(number)
 
-    def reached(self, number: int) -> tuple[Reached, ...]:
+    def reached(self, number: int) -> tuple[NextHopStatus, ...]:
         """Describe for operators how each address of a node is reached. The result is empty for an unknown node."""
         next_hops = zip(self.tracker.addresses(number), self.tracker.next_hops(number), strict=True)
         return tuple(describe_next_hop(address, next_hop) for address, next_hop in next_hops)
@@ -154,11 +154,11 @@ class NodeEntries:
     def _hop(self, next_hop: NextHop) -> Hop:
         """Translate a next hop for the maps, and attach the TC filters that it needs."""
         if next_hop.can_receive_replies(self._settings):
-            self._started.filters.expect_answers(next_hop.other_interface)
+            self._takeover.filters.expect_answers(next_hop.other_interface)
         if not next_hop.is_reachable or next_hop.mac is None:
             return NO_HOP
         if next_hop.handover:
-            self._started.filters.require_handover()
+            self._takeover.filters.require_handover()
             macs = next_hop.mac + next_hop.interface_mac if next_hop.mac else bytes(MACS)
             on_link = next_hop.on_link and bool(next_hop.mac)
             return Hop(macs, VIA_TC, 0, min(next_hop.mtu, _MTU_MAX), on_link, next_hop.out)
@@ -173,13 +173,13 @@ class NodeEntries:
         self._conditions.clear(TOO_MANY_INTERFACES, next_hop.interface)
         fragmenting_interface = 0
         if self._may_need_fragments(next_hop):
-            self._started.filters.require_handover()
+            self._takeover.filters.require_handover()
             fragmenting_interface = next_hop.out
         macs = next_hop.mac + next_hop.interface_mac
         return Hop(macs, link, next_hop.vlan, min(next_hop.mtu, _MTU_MAX), next_hop.on_link, fragmenting_interface)
 
     def _may_need_fragments(self, next_hop: NextHop) -> bool:
-        """Tell whether packets can exceed the MTU towards a node. TC then fragments them (bpf/ip_fragmentation.c)."""
+        """Tell whether packets can exceed the MTU towards a node. TC then fragments them (ip_fragmentation.c)."""
         public = self.tracker.link(self._public)
         needed = _TUNNEL_HEADER if self._tunnels else 0
         return public is not None and next_hop.mtu < public.mtu + needed

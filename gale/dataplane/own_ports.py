@@ -1,11 +1,13 @@
-"""Keeps services from clashing with the machine's own ports, where they are served on one of its own addresses.
+"""Divides the ports of the machine's own addresses between its connections and gale's services and flows.
 
-If the kernel gave an outgoing connection the port of a service, the packet path would mistake the reply for a client's
-packet. gale therefore reserves these ports in the kernel, which costs nothing per packet in any mode.
+If the kernel gave an outgoing connection the port of a service or of a flow, the packet path would take the replies
+away. So gale reserves the services' ports in the kernel, and flows avoid the ports that the kernel hands out
+(bpf/nat/snat_port.h). Where those are more than half of all ports, gale reserves the surplus for flows.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
@@ -15,6 +17,7 @@ from gale.core.services.ports import ranges
 from gale.dataplane.address import canonical
 from gale.dataplane.settings import Listener
 from gale.errors import GaleError, HostError
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.host.plan import Key, Reverted
 from gale.linux.host.reconcile import BestEffort, HostState, KernelChange, Requirement
 from gale.linux.netlink import dumps
@@ -24,6 +27,7 @@ log = structlog.get_logger()
 
 RESERVED = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 LEFT_MIN = 1_000  # The kernel must keep this many ports, or the machine could not open connections.
+FLOW_PORTS = range(1_024, 65_536)  # The first is PORT_LOW in bpf/nat/snat_port.h.
 _KEY = ("reserved ports",)
 _LOOPBACK = 1  # This is the index of the loopback interface.
 _RANGES_SHOWN = 5
@@ -59,16 +63,53 @@ class ReservedPorts(KernelChange, frozen=True):
         return f"{RESERVED} lacked {_brief(self.lost)}"
 
 
-def requirements(listeners: Iterable[Listener], host: HostState) -> list[Requirement]:
-    """Return the reservation that these listeners need. There is none if it would leave the kernel too few ports."""
+def machine_ports() -> range:
+    """Return the ports that flows leave to the machine's own connections."""
+    ephemeral = ephemeral_ports()
+    return range(max(ephemeral.start, FLOW_PORTS.start), ephemeral.stop)[-(len(FLOW_PORTS) // 2) :]
+
+
+def write_machine_ports(maps: Mapping[str, BpfMap], ports: range) -> None:
+    """Give the packet path the ports that new flows should avoid."""
+    leaf = maps["uplink"][0]
+    if (leaf.machine_ports.first, leaf.machine_ports.count) != (ports.start, len(ports)):
+        leaf.machine_ports.first, leaf.machine_ports.count = ports.start, len(ports)
+        maps["uplink"].update(0, leaf)
+
+
+class MachinePorts:
+    """MachinePorts keeps the packet path's copy of `machine_ports` up to date, and logs when flows need those too."""
+
+    def __init__(self, maps: Mapping[str, BpfMap]) -> None:
+        self._maps = maps
+        self._has_warned = False
+
+    def renew(self) -> None:
+        with suppress(OSError):  # Without a free file descriptor, the last range stays until the next call.
+            write_machine_ports(self._maps, machine_ports())
+        if self._maps["uplink"][0].ports_borrowed and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "flows to one node have used up their source ports, and now share those of this machine's own"
+                " connections to it, which may fail: add nodes, or narrow net.ipv4.ip_local_port_range"
+            )
+
+
+def requirements(listeners: Collection[Listener], host: HostState) -> list[Requirement]:
+    """Return the reservation that these listeners need, as far as it leaves the kernel enough ports."""
     recorded = host.recorded.get(_KEY)
     reserved_by_gale = recorded.ports if isinstance(recorded, ReservedPorts) else frozenset()
     present = _reserved()
     reserved_by_operator = present - reserved_by_gale
     ephemeral = ephemeral_ports()
     at_risk = _on_machine(listener for listener in listeners if listener.port in ephemeral)
-    wanted = frozenset(listener.port for listener in at_risk) - reserved_by_operator
-    if not wanted or not _leaves_enough(reserved_by_operator | wanted):
+    has_flows = any(listener.mode == "l4" for listener in listeners)
+    for_flows = range(ephemeral.start, machine_ports().start) if has_flows else ()
+    wanted = frozenset[int]()
+    for ports in ([listener.port for listener in at_risk], for_flows):
+        if ports and _leaves_enough(reserved_by_operator | wanted.union(ports)):
+            wanted = wanted.union(ports) - reserved_by_operator
+    if not wanted:
         return []
 
     def warn(error: GaleError) -> None:

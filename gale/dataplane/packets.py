@@ -29,8 +29,8 @@ _SOLICITATION, _ADVERTISEMENT, _OVERRIDE = 135, 136, 0x20000000  # RFC 4861
 _TARGET_MAC = b"\x02\x01"
 _NONCE = b"\x0e\x01"  # RFC 7527
 _SIGNATURE = b"\x02gale\x01"
-"""Load balancers recognise each other's probes and announcements by this (bpf/floating.h). It is set in fields that
-other machines ignore.
+"""Load balancers recognise each other's probes and announcements by this (bpf/failover/floating.h). It is set in fields
+that other machines ignore.
 """
 _TYPE_LOOPBACK, _LOOPBACK_GROUP, _LOOPBACK_REPLY = 0x9000, b"\xcf" + bytes(5), b"\0\0\1\0"
 _FRAME_MIN = 60
@@ -49,9 +49,9 @@ def build(question: PacketQuery, macs: bytes = bytes(12)) -> bytes:
     return frame(macs, source, destination, PROTOCOL_TCP, segment(ports, 1, acknowledged, flags))
 
 
-def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int) -> bytes:
+def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int, options: bytes = b"") -> bytes:
     """Build a TCP header without data. `frame` fills in the checksum."""
-    return TCP.pack(*ports, sequence, acknowledged, TCP.size // 4 << 4, flags, 0xFFFF, 0, 0)
+    return TCP.pack(*ports, sequence, acknowledged, (TCP.size + len(options)) // 4 << 4, flags, 0xFFFF, 0, 0) + options
 
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Writes the map in which the packet path looks up TLS server names (bpf/hello.h), and repairs it.
+"""Writes the map in which the packet path looks up TLS server names (bpf/splice/hello.h), and repairs it.
 
 An entry leads from a name and the number of a port's shared listener to the listener of the service with that name. A
 change adds its new entries before it removes the old ones, so a name that moves to another service is never unknown.
@@ -13,7 +13,7 @@ from itertools import islice
 
 from gale.core.services.server_names import WILDCARD, patterns_for
 from gale.core.steps import Steps
-from gale.dataplane.listeners import NO_LISTENER, Directory
+from gale.dataplane.listeners import NO_LISTENER, Directory, service_tag
 from gale.linux.bpf.bpf_map import BpfMap
 
 _KEY = struct.Struct("=IH254s")
@@ -30,6 +30,8 @@ class ServerNames:
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._map = maps["server_names"]
         self._unknown = maps["unknown_names"]
+        self._named_map = maps.get("named_listeners")
+        self._named: Mapping[int, int] = {}  # what was written to that map
         self._groups: Groups = {}
         self._listeners: dict[int, dict[str, int]] = {}  # what was written, by the shared listener and the name
         self._outdated: set[tuple[int, str]] = set()  # These entries are about to be removed.
@@ -52,11 +54,25 @@ class ServerNames:
             self._audit = None
         self._outdated = (self._outdated | removed) - added.keys()
         self._groups = groups
+        self._write_named_listeners(directory)
         for (dispatcher, name), number in added.items():
             self._listeners.setdefault(dispatcher, {})[name] = number
         self._map.update_many(
             {_key(dispatcher, name): _VALUE.pack(number) for (dispatcher, name), number in added.items()}
         )
+
+    def _write_named_listeners(self, directory: Directory) -> None:
+        """Write the map in which flow_mirror.c finds a named listener by its service and its shared listener."""
+        if self._named_map is None:
+            return
+        named = {
+            service_tag(directory.service_of(directory.entries[number])) ^ dispatcher: number
+            for dispatcher, number in self._groups
+        }
+        for key in self._named.keys() - named.keys():
+            self._named_map.delete(key)
+        self._named_map.update_many(dict(named.items() - self._named.items()))
+        self._named = named
 
     def remove_outdated(self) -> None:
         """Remove the names that the directory of the last `add` no longer has."""

@@ -7,8 +7,8 @@ Such a service stays as it was on this machine, and the reason is reported. All 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from gale.core.access.networks import AccessList
 from gale.core.interface_checks import LayeredInterface, why_floating_source_unsupported, why_l2_unsupported
+from gale.core.services.networks import AccessList
 from gale.core.services.service import in_ranges
 from gale.core.shared_config import FloatingAddress, Service
 from gale.core.view import View

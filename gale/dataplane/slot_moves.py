@@ -1,7 +1,7 @@
 """Marks the slots of an l2 or l3 service that get another node, so that their open connections stay on the old one.
 
 These modes keep no flow entries, so a connection would break when its slot gets another owner. Such a slot therefore
-gets the flag MOVED, which makes the packet path look for pinned connections (bpf/pinned_connections.h). For a grace
+gets the flag MOVED, which makes the packet path look for pinned connections (bpf/dsr/pinned_connections.h). For a grace
 period after the move, called the learning time, it also pins every established connection that it sees there.
 flows/cleanup.py clears the flag once that time is over and no connection needs the slot any more.
 

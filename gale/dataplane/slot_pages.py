@@ -1,4 +1,4 @@
-"""Allocates space for slot tables of any size in maps of fixed size (bpf/slots.c).
+"""Allocates space for slot tables of any size in maps of fixed size (bpf/lookup/slots.c).
 
 A table is a run of pages in the array `slot_owners`. The page numbers continue in the hash map `more_owners`, where
 only pages in use take memory. A page with moved slots also has their records in `slot_moves`.
@@ -17,7 +17,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 
 PAGE = 256  # slots
 IPV6_TABLES = 8_192
-"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/slots.c)."""
+"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/lookup/slots.c)."""
 QUARANTINED = 32
 """The pages of this many freed tables are not reused yet, because packets may still be reading them."""
 _OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # These are the bytes of a page in each of the two maps.

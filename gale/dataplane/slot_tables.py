@@ -1,4 +1,4 @@
-"""Writes the slot table of each service, which tells the packet path the node for each hash value (bpf/slots.c).
+"""Writes the slot table of each service, which tells the packet path the node for each hash value (bpf/lookup/slots.c).
 
 A table is never changed in place. The new version is written to free pages (slot_pages.py), and a single write to the
 map `active` then switches the service over to it. In modes l2 and l3, slots that get another owner are flagged as moved

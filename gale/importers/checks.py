@@ -14,6 +14,10 @@ from gale.importers.model import Effect, Ledger
 WEAKER_CHECK = (
     "gale's check cannot do this, so a server that fails only this test still gets traffic: write a check by command"
 )
+MAY_FIND_PRIMARY = (
+    "gale cannot run this test, which may be what finds the one server that takes writes: replace it by a check that"
+    " gale has, and import again"
+)
 TIME_MIN_MS = 100
 TIMEOUT_MAX_MS = 60_000
 IN_A_ROW_MAX = 1_000

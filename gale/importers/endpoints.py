@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
+from gale.core.changes.validation import FLOATING_MAX
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.core.services.keys import service_address
 from gale.core.services.service import FloatingAddress
-from gale.core.services.validation import FLOATING_MAX
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 
@@ -174,7 +174,7 @@ def floating_addresses(
         elif "l4" in served and ":" in vip.address:
             advice = "keep keepalived for it, or write [[floating_address]] with an IPv6 source"
         elif "l4" in served and not unused:
-            advice = "keep keepalived for it, or import with --source and an unused private address to let gale move it"
+            advice = "keep keepalived for it, or import with --source to let gale move it"
         else:
             moved.add(vip.address)
             yield FloatingAddress((vip.address,), (unused.pop(0),) if "l4" in served else ())

@@ -10,7 +10,7 @@ from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situa
 from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_files import JoinedFiles
-from gale.importers.haproxy_lines import Line, Section, sections
+from gale.importers.haproxy_lines import Line, Section, note_unset, sections
 from gale.importers.haproxy_name_routes import (
     OTHER_NAME,
     WITHOUT_NAME,
@@ -26,6 +26,7 @@ from gale.importers.keepalived_blocks import ReadIncluded
 from gale.importers.model import NAMES_LOST, BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger
 
 _NEEDS_HAPROXY = f"{BEHIND}, because of the lines that need it"
+_UNSET = "it depends on a variable that is not set"
 _NOBODY = ("0.0.0.0/0", "::/0")
 
 
@@ -92,8 +93,11 @@ class _Proxies:
             self._skip(section, "point your monitoring at /metrics and /readyz on port 5556", Effect.DIFFERS)
         elif not forwards and "stats" in words:
             self._skip(section, "the status page on port 5556 and gale-ctl top show this", Effect.NOTHING)
+        elif section.head.unset:
+            note_unset(self._ledger, section.head)
+            self._skip(section, _UNSET, Effect.LOST)
         elif settings.obstacle:
-            self._skip(section, _NEEDS_HAPROXY, Effect.LOST)
+            self._skip(section, _why_left_out(settings.obstacle), Effect.LOST)
         elif not forwards:
             self._skip(section, "it has no backend with servers", Effect.LOST)
         else:
@@ -131,7 +135,7 @@ class _Proxies:
     def _services(self, section: Section) -> Iterator[ForeignService]:
         """Yield a service for each group of a frontend's addresses and ports that its rules treat alike."""
         routes: dict[_Route, list[BoundAddress]] = {}
-        refused = False
+        refusal = ""
         for line in _binds(section):
             proxied = "accept-proxy" in bind_options(line)
             for endpoint in endpoints(self._ledger, line):
@@ -139,19 +143,24 @@ class _Proxies:
                     for route, part in list(self._routes(section, endpoint, proxied)):
                         routes.setdefault(route, []).append(part)
                 except NotByAddressError as error:
-                    self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
-                    self._ledger.note(line.number, section.title, _NEEDS_HAPROXY, Effect.LOST)
-                    refused = True
+                    refusal = self._note_obstacle(error)
+                    self._ledger.note(line.number, section.title, refusal, Effect.LOST)
         services = [service for route, bound in routes.items() for service in self._service(section, route, bound)]
         if not services:
             why = "it has no server that gale can use" if routes else "it has no address that gale can serve"
-            self._skip(section, _NEEDS_HAPROXY if refused else why, Effect.LOST)
+            self._skip(section, refusal or why, Effect.LOST)
             return
         own = [line.number for line in section.lines if line.words[0] in SERVER_KEYWORDS]
         if not any(section.head.number in route.backends for route in routes):
             self._ledger.note(own, section.title, "its clients go to a backend, not to these servers", Effect.NOTHING)
         self._keep(section)
         yield from services
+
+    def _note_obstacle(self, error: NotByAddressError) -> str:
+        """Report the line that gale cannot follow, and return the advice for what is left out because of it."""
+        if not error.line.unset:  # Such a line has a note already.
+            self._ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
+        return _why_left_out(error.line)
 
     def _routes(self, section: Section, endpoint: BoundAddress, proxied: bool) -> Iterator[tuple[_Route, BoundAddress]]:
         """Split an endpoint into the ranges of ports that have the same route. Raises NotByAddressError."""
@@ -218,9 +227,9 @@ class _Proxies:
         if lost and not rest and not any(routes.values()):
             raise next(iter(lost))
         for error, names in lost.items():
-            ledger.note(error.line.number, error.line.text, str(error), Effect.LOST)
+            refusal = self._note_obstacle(error)
             if names:
-                ledger.note(bind, names_text(names), f"{_NEEDS_HAPROXY}; {NAMES_LOST}", Effect.LOST)
+                ledger.note(bind, names_text(names), f"{refusal}; {NAMES_LOST}", Effect.LOST)
         for clients, outcome in outcomes.items():
             if outcome != rest:
                 fate = f"sends them to {self._sections[rest.backends[0]].title}" if rest else "resets them"
@@ -350,9 +359,33 @@ class _Proxies:
         """Return the servers and settings of a backend. It is read only once, even if several frontends share it."""
         number = backend.head.number
         if number not in self._pools:
-            self._pools[number] = read_pool(self._ledger, backend, self._settings[number], self._defaults[number])
+            settings = self._settings[number]
+            pool = read_pool(self._ledger, backend, settings, self._defaults[number])
+            users = [self._table_users.get(table or backend.name) for table in settings.stick_tables]
+            other = next((user for user in users if user is not backend), None)
+            if other and settings.sticks and pool.has_choice:
+                advice = (
+                    f"it shares a stick table with {other.title}, but each service of gale chooses a client's server by"
+                    ' itself: give one service the ports of both, and affinity = "client"'
+                )
+                self._ledger.note(number, backend.title, advice, Effect.LOST)
+                self._skip(backend, advice, Effect.LOST)
+                pool = pool._replace(servers=())
+            self._pools[number] = pool
             self._keep(backend)
         return self._pools[number]
+
+    @cached_property
+    def _table_users(self) -> Mapping[str, Section]:
+        """Return the one section that may keep using each stick table.
+
+        That is a section that only fills the table, because the others follow its choice, or else the first one.
+        """
+        users: dict[str, Section] = {}
+        for number, settings in sorted(self._settings.items(), key=lambda entry: entry[1].sticks):
+            for table in () if settings.disabled else settings.stick_tables:
+                users.setdefault(table or self._sections[number].name, self._sections[number])
+        return users
 
     def _skip(self, section: Section, why: str, effect: Effect) -> None:
         """Leave a section out of the result, with a note that says why."""
@@ -377,6 +410,10 @@ class _Proxies:
                 self._ledger.keep(line.number)
             elif advice := difference(line.words):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])
+
+
+def _why_left_out(obstacle: Line) -> str:
+    return _UNSET if obstacle.unset else _NEEDS_HAPROXY
 
 
 def _numbers(backends: Iterable[Section]) -> tuple[int, ...]:

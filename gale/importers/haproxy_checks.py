@@ -53,7 +53,7 @@ class CheckRules:
     ended: bool = False  # This is set once a second request or connection has started, or data could not be sent.
     steps: list[Step] = field(default_factory=list)  # the rules of `tcp-check`, or the tests of an HTTP body
     protocol_keys: dict[str, object] = field(default_factory=dict)  # gale's keys for an option such as `redis-check`
-    incomplete: bool = False  # An `expect` rule was left out, which may be the one that finds a primary.
+    incomplete: str = ""  # This names a rule that was left out, and may be the one that finds a primary.
 
     def with_lines(self, ledger: Ledger, lines: Iterable[Line]) -> "CheckRules":
         """Return the rules of a section that inherits these. If it has its own rules, it inherits only the kind."""
@@ -66,7 +66,8 @@ class CheckRules:
             if line.words[0] not in ("option", family):
                 ledger.note(line.number, line.words[0], "HAProxy ignores it without its option", Effect.NOTHING)
             elif not rules._take(line.words):
-                rules.incomplete |= line.words[1:2] == ("expect",)
+                if line.words[1:2] == ("expect",):
+                    rules.incomplete = "an expect rule"
                 ledger.note(
                     line.number, " ".join(line.words[:2]), WEAKER_CHECK, Effect.DIFFERS
                 )  # the rest may be a password
@@ -131,7 +132,10 @@ class CheckRules:
             has_value = words and word in ("port", "addr", "sni", "alpn", "proto", "comment")
             self.connect[word] = words.popleft() if has_value else ""
         known = self.connect.keys() <= {"default", "port", "ssl", "sni", "linger", "comment"}
-        return known and self.connect.get("port", "1").isdecimal()
+        if "addr" in self.connect or not self.connect.get("port", "1").isdecimal():
+            self.incomplete = "a connect rule"
+            return False
+        return known
 
     def _send(self, words: deque[str]) -> bool:
         """Apply the arguments of `http-check send`, and return whether gale supports all of them."""
@@ -145,6 +149,8 @@ class CheckRules:
             elif word == "hdr" and words and "%" not in (text := words.popleft()):
                 self.headers[value.title()] = text
             elif word not in ("ver", "comment"):
+                if word == "uri-lf":
+                    self.incomplete = "a computed URI"
                 supported = False
         return supported and not words
 

@@ -25,6 +25,7 @@ class Line:
 
     number: int
     words: tuple[str, ...]
+    unset: tuple[str, ...] = ()  # These variables are not set here, so the words lack their values.
 
     @property
     def text(self) -> str:
@@ -70,6 +71,8 @@ def sections(files: JoinedFiles, environment: Mapping[str, str], ledger: Ledger)
             ledger.keep(line.number)
             if keyword == "setenv" or line.words[1] not in variables:
                 variables[line.words[1]] = line.words[2]
+                if line.unset:  # Its value is unknown too.
+                    del variables[line.words[1]]
     return result
 
 
@@ -87,15 +90,21 @@ def _lines(files: JoinedFiles, variables: Mapping[str, str], ledger: Ledger) -> 
         length = sum(map(len, words))
         added += max(0, length - len(raw))
         if length > LINE_MAX or added > TEXT_MAX:
-            file, line = files.locate(number)
-            raise ConfigError(f"{file}: line {line}: {EXPANDS_TOO_FAR}")
+            file, in_file = files.locate(number)
+            raise ConfigError(f"{file}: line {in_file}: {EXPANDS_TOO_FAR}")
         if words:
             ledger.enter(number, " ".join(words))
-            if unset:
-                advice = "the variable is not set here: export it, and import again"
-                ledger.note(number, f"${', $'.join(unset)}", advice, Effect.LOST)
-            if not unset or words[0] not in ("bind", "dispatch", "server", "server-template"):
-                yield Line(number, words)
+            line = Line(number, words, tuple(unset))
+            if unset and words[0] in ("bind", "dispatch", "server", "server-template"):
+                note_unset(ledger, line)
+            else:
+                yield line
+
+
+def note_unset(ledger: Ledger, line: Line) -> None:
+    """Report that something is left out because this line uses variables that are not set."""
+    advice = "the variable is not set here: export it, and import again"
+    ledger.note(line.number, f"${', $'.join(line.unset)}", advice, Effect.LOST)
 
 
 def _with_addresses_expanded(words: tuple[str, ...], variables: Mapping[str, str], unset: list[str]) -> tuple[str, ...]:

@@ -5,7 +5,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from gale.core.services.service import RESET, Service
-from gale.importers.addresses import milliseconds
+from gale.importers.addresses import is_ip, milliseconds, number
+from gale.importers.checks import MAY_FIND_PRIMARY
 from gale.importers.haproxy_addresses import servers
 from gale.importers.haproxy_lines import Line, Section
 from gale.importers.haproxy_settings import Settings, server_options, whole_seconds
@@ -21,6 +22,11 @@ class Pool(NamedTuple):
 
     servers: tuple[ForeignServer, ...]
     keys: Service
+
+    @property
+    def has_choice(self) -> bool:
+        """Return whether clients can get different servers. A host name may have several addresses."""
+        return len(self.servers) > 1 or not all(is_ip(server.host) for server in self.servers)
 
     def with_fallback(self, other: "Pool") -> "Pool":
         """Add the servers of another pool, which get clients only when none of this pool is healthy."""
@@ -53,7 +59,8 @@ class Pool(NamedTuple):
 def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Settings) -> Pool:
     """Read a backend. All its servers must agree with the first one about the PROXY header."""
     entries: list[_Entry] = []
-    for line, options in _server_lines(ledger, backend, defaults.server_options):
+    lines = list(_server_lines(ledger, backend, defaults.server_options))
+    for line, options in lines:
         if entries and _header_version(options) != _header_version(entries[0][1]):
             advice = "all nodes of a service get the same PROXY header, or none: set it up like the first server"
             ledger.note(line.number, line.text, advice, Effect.LOST)
@@ -61,17 +68,17 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
             entries += ((server, options) for server in servers(ledger, line, settings, options))
     has_template = any(line.words[0] == "server-template" for line in backend.lines)
     if (len(entries) > 1 or has_template) and (cause := _lost_test(settings, entries)):
-        advice = (
-            "gale cannot run this test, which may be what finds the one server that takes writes: replace it by a check"
-            " that gale has, and import again"
-        )
-        ledger.note(backend.head.number, f"{cause} of {backend.title}", advice, Effect.LOST)
+        ledger.note(backend.head.number, f"{cause} of {backend.title}", MAY_FIND_PRIMARY, Effect.LOST)
         entries = []
     is_limited = any("maxconn" in options for _, options in entries)
     one_server = settings.one_server or (settings.balance == "first" and not is_limited)
     active = tuple(server for server, _ in entries if not server.priority)
     backups = tuple(server for server, _ in entries if server.priority)
     if one_server:
+        if settings.balance == "first":
+            ids = _server_ids(lines)
+            active = tuple(sorted(active, key=lambda server: ids[server.line]))
+            backups = tuple(sorted(backups, key=lambda server: ids[server.line])) if settings.all_backups else backups
         members = in_order((*active, *backups))
     else:
         members = active + (backups if settings.all_backups else in_order(backups, first=1))
@@ -102,11 +109,26 @@ def _server_lines(
             yield line, server_options(ledger, line, line.words[first_option:], inherited)
 
 
+def _server_ids(lines: Sequence[tuple[Line, Mapping[str, str]]]) -> dict[int, int]:
+    """Return the id of each server by its line. HAProxy numbers those without one by position, and skips used ids."""
+    given = {line.number: number(options.get("id", ""), 0) for line, options in lines}
+    used = set(given.values())
+    ids, next_id = {}, 1
+    for line_number, own in given.items():
+        while not own and next_id in used:
+            next_id += 1
+        ids[line_number] = own or next_id
+        next_id += 1
+    return ids
+
+
 def _lost_test(settings: Settings, entries: Sequence[_Entry]) -> str:
     """Name the test that decides which servers get clients and that gale cannot run, if there is one."""
     options = {option for _, given in entries for option in given}
     if "check" in options and settings.rules.incomplete:
-        return "an expect rule"
+        return settings.rules.incomplete
+    if any("check" in given and given.get("addr", server.host) != server.host for server, given in entries):
+        return "the check at another addr"
     if "check" in options and settings.rules.kind == "external-check":
         return "external-check"
     return next((option for option in ("agent-check", "track") if option in options), "")

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from gale.core.services.service import IDLE_TIMEOUT_MAX_MS
 from gale.importers.addresses import milliseconds
 from gale.importers.haproxy_access import is_access_rule, is_switch
-from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, is_for_http, needs_haproxy
+from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_checks import CheckRules
-from gale.importers.haproxy_lines import Line, Section
+from gale.importers.haproxy_lines import Line, Section, note_unset
 from gale.importers.model import Effect, Ledger
 
 _LEVELS = ("emerg", "alert", "crit", "err", "warning", "notice", "info", "debug")
@@ -25,6 +25,7 @@ class Settings:
     balance: str = ""
     balance_line: int = 0
     sticks: bool = False  # This is set if clients stick to a server by a stick table.
+    stick_tables: tuple[str, ...] = ()  # Its `stick` rules use these tables. An empty name stands for its own.
     cookie: bool = False
     one_server: bool = False
     all_backups: bool = False
@@ -84,6 +85,11 @@ class Settings:
 
     def _apply(self, ledger: Ledger, line: Line) -> None:
         """Update the settings from one line. Lines that set none of them are ignored."""
+        if line.unset and (has_counterpart(line.words) or line.words[0] in ("mode", "balance", "acl", "stick")):
+            note_unset(ledger, line)
+            self.obstacle = self.obstacle or line
+        if line.words[0] == "stick":
+            self.stick_tables += ("".join(line.words[4:5]) if line.words[3:4] == ("table",) else "",)
         match line.words:
             case ("disabled" | "enabled" as word,):
                 self.disabled = word == "disabled"

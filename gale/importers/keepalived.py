@@ -6,24 +6,13 @@ from ipaddress import ip_address, ip_network
 
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.core.services.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
+from gale.importers import scheduling
 from gale.importers.addresses import is_ip, number, ports
+from gale.importers.checks import MAY_FIND_PRIMARY
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
-from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit
+from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit, is_checked_elsewhere
 from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, VrrpAddress
-from gale.importers.scheduling import (
-    DEFAULT_SCHEDULER,
-    FIREWALL_MARKS,
-    FLAGS,
-    IP_IN_IP,
-    NO_SCTP,
-    ONE_MODE,
-    PERSISTENCE,
-    SCHEDULERS,
-    UNCHECKED,
-    scheduled,
-    scheduler,
-)
 
 MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
 _PROTOCOLS = ("tcp", "udp", "sctp")
@@ -63,7 +52,7 @@ class _Configuration:
             what, name = (*block.words[1:], "", "")[:2]
             protocol = _protocol(block)
             if protocol == "sctp":
-                block.note(NO_SCTP, Effect.LOST)
+                block.note(scheduling.NO_SCTP, Effect.LOST)
                 continue
             if what != "group":
                 endpoints = tuple(self._endpoints(block, block.words[1:], protocol))
@@ -116,7 +105,7 @@ class _Configuration:
         span = ports(port)
         first, count = _range(address)
         if address == "fwmark":
-            block.note(FIREWALL_MARKS, Effect.LOST)
+            block.note(scheduling.FIREWALL_MARKS, Effect.LOST)
         elif count < 1 or span is None:
             block.note("gale needs an IP address and a port: name each port", Effect.LOST)
         elif count > self.capacity:
@@ -156,23 +145,26 @@ def _service(
     mode = entries[0][1] if entries else default_mode
     for child, other in entries:
         if other != mode:
-            child.ledger.note(child.line, child.text, ONE_MODE.format(mode), Effect.DIFFERS)
+            child.ledger.note(child.line, child.text, scheduling.ONE_MODE.format(mode), Effect.DIFFERS)
     inhibits = _inhibits(block, False)
     weight = number(block.word("weight"), 1)
     servers = tuple(server for child, _ in entries for server in _server(child, settings, inhibits, weight))
+    if len(servers) > 1 and any(is_checked_elsewhere(child) for child, _ in entries):
+        block.ledger.note(block.line, f"connect_ip of {name}", MAY_FIND_PRIMARY, Effect.LOST)
+        servers = ()
     for child, _ in entries if endpoints[0].protocol == "tcp" else ():
         if child.handled and not _is_checked(child):
-            child.ledger.note(child.line, " ".join(child.words[1:2]), UNCHECKED, Effect.DIFFERS)
+            child.ledger.note(child.line, " ".join(child.words[1:2]), scheduling.UNCHECKED, Effect.DIFFERS)
 
-    algorithm = _choice(block, SCHEDULERS, DEFAULT_SCHEDULER, "lb_algo", "lvs_sched")
-    block.take(*FLAGS)
-    affinity, different = scheduler(algorithm, [child.keyword for child in block.all(*FLAGS)])
+    algorithm = _choice(block, scheduling.SCHEDULERS, scheduling.DEFAULT_SCHEDULER, "lb_algo", "lvs_sched")
+    block.take(*scheduling.FLAGS)
+    affinity, different = scheduling.scheduler(algorithm, [child.keyword for child in block.all(*scheduling.FLAGS)])
     for child in block.all("lb_algo", "lvs_sched") if different else ():
         child.ledger.note(child.line, child.text, different, Effect.DIFFERS)
     if block.all("persistence_timeout", "persistence_granularity") and block.word("persistence_timeout") != "0":
         affinity = True
         for child in block.all("persistence_timeout"):
-            child.ledger.note(child.line, child.text, PERSISTENCE, Effect.DIFFERS)
+            child.ledger.note(child.line, child.text, scheduling.PERSISTENCE, Effect.DIFFERS)
     keys = Service("", mode=mode, affinity="client" if affinity else "none")
     protocol = endpoints[0].protocol
     block.take("sorry_server_inhibit")
@@ -187,14 +179,14 @@ def _service(
                 child.ledger.note(child.line, child.text, advice, Effect.DIFFERS)
     service = ForeignService(block.ledger.file, block.line, name, endpoints, servers, keys)
     line = next((child.line for child in block.all("lb_algo", "lvs_sched") if child.ledger is block.ledger), 0)
-    return scheduled(block.ledger, service, algorithm, line)
+    return scheduling.scheduled(block.ledger, service, algorithm, line)
 
 
 def _mode(block: Block, default: str, *keywords: str) -> str:
     """Return the mode that a block sets with one of the keywords, or else `default`."""
     for line in block.all(*keywords):
         if {"gue", "gre"} & set(line.words):
-            line.note(IP_IN_IP, Effect.DIFFERS)
+            line.note(scheduling.IP_IN_IP, Effect.DIFFERS)
     return MODES.get(_choice(block, MODES, "", *keywords), default)
 
 

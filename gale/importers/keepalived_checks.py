@@ -29,11 +29,20 @@ def check_of(server: Block, above: Mapping[str, str]) -> Check | None:
     for checker in sorted(server.all(*_KEPT), key=lambda block: _KEPT.index(block.keyword)):
         if check and check.udp and checker.keyword == "PING_CHECK":  # No UDP check of gale passes on a dead machine.
             checker.note("gale's UDP check notices a dead machine by itself", Effect.NOTHING)
-        elif check or _endpoint(checker).word("connect_ip") not in ("", server.words[1]):
+        elif check or _asks_elsewhere(checker, server):
             checker.note(WEAKER_CHECK, Effect.DIFFERS)
         else:
             check = _check(checker, inherit(checker, settings))
     return check
+
+
+def is_checked_elsewhere(server: Block) -> bool:
+    """Return whether a checker of a real server connects to another address, which gale's checks cannot do."""
+    return any(_asks_elsewhere(checker, server) for checker in server.all(*_KEPT))
+
+
+def _asks_elsewhere(checker: Block, server: Block) -> bool:
+    return _endpoint(checker).word("connect_ip") not in ("", *server.words[1:2])
 
 
 def _endpoint(checker: Block) -> Block:

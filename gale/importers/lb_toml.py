@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Any
 
-from gale.config.services import IN_PUBLIC
 from gale.config.writing import to_toml
 from gale.core.services.keys import duration_text
 from gale.core.services.service import Service
@@ -16,14 +15,10 @@ GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
 
 
 def lb_toml(plan: ImportPlan) -> str:
-    """Return the text of the file. The first service goes into [forwarding], and a comment names each one's origin."""
-    first, *others = (_in_large_units(table_of(service)) for service in plan.services)
-    origin = plan.origins[first.pop("name")]
+    """Return the text of the file. A comment names the origin of each service."""
+    services = [_in_large_units(table_of(service)) for service in plan.services]
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
-    public = {
-        "net_interface_public": plan.public_interface,
-        **{name: first.pop(key, None) for key, name in IN_PUBLIC.items()},
-    }
+    public = {"net_interface_public": plan.public_interface, "clients_port": False}
     rest: dict[str, Any] = {
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],
         "floating_address": list(map(table_of, plan.floating)),
@@ -32,8 +27,8 @@ def lb_toml(plan: ImportPlan) -> str:
         rest["load_balancer_quorum"] = {"addresses": [{"ip": plan.private_address}]}
     blocks = [
         to_toml({"private_interface": private}) if plan.opens_control_plane else "",
-        to_toml({"public_interface": public, "forwarding": first}, origin),
-        *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in others),
+        to_toml({"public_interface": public}),
+        *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in services),
         to_toml(rest),
     ]
     return "\n".join(filter(None, blocks))

@@ -30,10 +30,21 @@ def _has_ipv6_clients(service: ForeignService) -> bool:
     return any(":" in endpoint.address for endpoint in service.endpoints)
 
 
+def _ports_of(server: ForeignServer, service: ForeignService) -> int:
+    """Return the ports at which a server listens for clients and for its check, as a bit mask."""
+    ports = 1 << server.port if server.port else 0
+    for endpoint in () if server.port else service.endpoints:
+        bound = (2 << endpoint.last_port) - (1 << endpoint.first_port)
+        ports |= bound << server.port_offset if server.port_offset > 0 else bound >> -server.port_offset
+    if server.check and not server.check.needs_port and server.check.probed_port:
+        ports |= 1 << server.check.probed_port
+    return ports
+
+
 class MemberPlanner:
     """A MemberPlanner chooses the servers that gale can use, names their nodes, and notes what differs."""
 
-    def __init__(self, machine: Machine, notes: PlanNotes, own: str) -> None:
+    def __init__(self, machine: Machine, notes: PlanNotes, own: str, services: Sequence[ForeignService]) -> None:
         """Create the planner. `own` is the local address that replaces loopback addresses of servers."""
         self._machine = machine
         self._own = own
@@ -41,6 +52,13 @@ class MemberPlanner:
         self._names: dict[str, str] = {}  # This maps addresses to node names.
         self.addresses: dict[str, str] = {}  # This maps node names to addresses.
         self.resolved: dict[str, str] = {}  # This maps the servers' host names to an address that they have today.
+        # For each address of this machine, these are the ports of `own` that its servers need, as a bit mask.
+        self._local_ports = {own: 0}
+        for service in services:
+            for server in service.servers:
+                if server.host == own:
+                    self._local_ports[own] |= _ports_of(server, service)
+        self._all_local_ports = self._local_ports[own]
 
     def servers_of(self, service: ForeignService) -> list[ForeignServer]:
         """Return the servers that can become members, with their priorities numbered from 0 without gaps."""
@@ -157,11 +175,24 @@ class MemberPlanner:
         elif address.is_multicast or host == "255.255.255.255":
             self._note(server, "it is a multicast or broadcast address")
         elif address.is_loopback:
-            advice = f"gale cannot reach loopback addresses: let the server listen on {self._own}"
-            self._note(server, advice, Effect.DIFFERS)
-            yield replace(server, host=self._own)
+            yield from self._from_loopback(host, server, _ports_of(server, service))
         else:
             yield server
+
+    def _from_loopback(self, host: str, server: ForeignServer, ports: int) -> Iterator[ForeignServer]:
+        """Move a server from a loopback address to this machine's own, unless another server needs its port there."""
+        if ports & self._all_local_ports & ~self._local_ports.get(host, 0):
+            advice = (
+                f"gale cannot reach loopback addresses, and another local server needs the same port on {self._own}:"
+                " give one of them another port, and import again"
+            )
+            self._note(server, advice)
+            return
+        self._local_ports[host] = self._local_ports.get(host, 0) | ports
+        self._all_local_ports |= ports
+        advice = f"gale cannot reach loopback addresses: let the server listen on {self._own}"
+        self._note(server, advice, Effect.DIFFERS)
+        yield replace(server, host=self._own)
 
     def _over_ipv6(self, server: ForeignServer, service: ForeignService) -> Iterator[ForeignServer]:
         """Yield a server that has an IPv6 address, if a node can have that and some clients can reach it."""

@@ -5,9 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from gale.config.services import DEFAULT_SERVICE
-from gale.core.access.networks import NETWORKS_MAX
-from gale.core.services.change import SERVICES_MAX
+from gale.core.config_change import SERVICES_MAX
+from gale.core.services.networks import NETWORKS_MAX
 from gale.core.services.ports import PORT_MAX, ranges
 from gale.core.services.server_names import SERVER_NAMES_MAX
 from gale.core.services.service import FloatingAddress, Service
@@ -30,6 +29,10 @@ from gale.importers.model import (
 MEMBERS_MAX = 100_000  # This limit is for all services together.
 ADDRESSES_MAX = 256  # This limit is for one service, which must fit into one entry of the log.
 SLOW_START_MAX_MS = 3_600_000
+SEPARATE_AFFINITY = (
+    "an earlier service has the same servers, but may choose another one for the same client: if that matters, merge"
+    " them into one service with several ports"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,17 +57,17 @@ class ImportPlan:
 def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
     """Plan the configuration for all files together. Raises ConfigError.
 
-    `sources` are unused private addresses, which floating addresses need in mode l4. `interface` overrides the guess of
-    the public interface.
+    `sources` are the source addresses that floating addresses need in mode l4. `interface` overrides the guess of the
+    public interface.
     """
     notes = PlanNotes((note, None) for file in files for note in file.notes)
     files = [
         replace(file, services=tuple(_resolved(service, machine, notes) for service in file.services)) for file in files
     ]
     public = interface or next(filter(None, machine.public_interfaces(files)))
-    members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public))
     services = [service for file in files for service in file.services]
     _check_member_limit(sum(len(service.servers) for service in services))
+    members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public), services)
     usable = []
     for service in services:
         if servers := members.servers_of(service):
@@ -140,6 +143,7 @@ class _Planner:
         self._count = 0  # This counts the members of all services.
         self._networks = 0
         self._server_names = 0
+        self._pools_with_affinity: set[frozenset[str]] = set()
         self.services: list[Service] = []
         self.origins: dict[str, str] = {}
 
@@ -190,7 +194,7 @@ class _Planner:
         common_port = Counter(server.port or port for server in servers).most_common(1)[0][0]
         service = replace(
             foreign.keys,
-            name=self._name(foreign.name, port) if self.services else DEFAULT_SERVICE,
+            name=self._name(foreign.name, port),
             port=port,
             target_port=common_port if foreign.keys.mode == "l4" else port,
             addresses=listener.addresses,
@@ -198,6 +202,11 @@ class _Planner:
             ports=ranges(listener.ports[1:]),
         )
         self._members.note_ip_versions(service, servers)
+        hosts = frozenset(server.host for server in servers if not server.priority)
+        if service.affinity == "client" and (len(hosts) > 1 or not all(map(is_ip, hosts))):
+            if hosts in self._pools_with_affinity:
+                self._notes.add(foreign.file, listener.line, foreign.name, SEPARATE_AFFINITY, Effect.DIFFERS)
+            self._pools_with_affinity.add(hosts)
         self.services.append(self._members.fill(service, servers))
         self.origins[service.name] = f"{foreign.file}:{foreign.line}: {foreign.name}"
 

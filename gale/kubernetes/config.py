@@ -33,10 +33,15 @@ class AddressPool:
     """An AddressPool is one [[pool]]: ranges of addresses for Services. Each pool becomes one floating address."""
 
     name: str = key(identifier)
+    """A Service can ask for the pool by this name."""
     ranges: tuple[str, ...] = key(list_of(address_range))
+    """The pool's Services get their addresses from these ranges, addresses or networks."""
     source: tuple[str, ...] = key(list_of(keys.service_address), ())
+    """In `l4`, nodes see these unused private addresses as the client. That mode requires one for each IP version."""
     mode: str = key(one_of("l4", "l2"), "l4")
+    """The mode is `"l4"` or `"l2"`."""
     automatic: bool = key(keys.boolean, True)
+    """With `true`, Services get addresses from this pool without asking for it."""
 
     def validated(self) -> "AddressPool":
         """Check the rules that involve several keys. Raises InvalidKeyError."""
@@ -75,8 +80,11 @@ class MetricsPort:
     """MetricsPort is the table [web], which says where metrics and health probes are served."""
 
     address: str = key(lambda value: value if value in ("off", "loopback") else keys.ipv4_address(value), "loopback")
+    """gale-kubernetes serves its health and metrics here. Write `"loopback"`, `"off"` or an IPv4 address."""
     port: int = key(port_number, 5558)
+    """It serves them at this port."""
     names: tuple[str, ...] = key(list_of(string), ())
+    """HTTP requests may also use these host names."""
 
 
 @dataclass(frozen=True)
@@ -84,12 +92,26 @@ class KubernetesConfig:
     """KubernetesConfig is the whole of kubernetes.toml."""
 
     name: str = key(identifier, "k8s")
+    """This names the Kubernetes cluster, in up to 20 characters. Its entries in gale have the owner `kubernetes/NAME`.
+    """
     kubeconfig: str = key(string, "/etc/gale/kubeconfig")
+    """This file has the credentials. It is read again every minute."""
     servers: tuple[str, ...] = key(list_of(string), ())
+    """These URLs of API servers are tried in turn.
+
+    Default: the server in the kubeconfig.
+    """
     load_balancer_class: str = key(string, "")
+    """gale serves the Services that have this `loadBalancerClass`.
+
+    Default: it serves the Services without a class.
+    """
     ip_mode: str = key(one_of("VIP", "Proxy"), "VIP")
+    """This is the `ipMode` in the status of `l4` Services. Use `"Proxy"` if kube-proxy runs in IPVS mode."""
     health_port: int = key(port_number, 10256)
+    """This is the port of kube-proxy's `/healthz`."""
     socket: str = key(string, "/run/gale/lb.sock")
+    """This must be the same path as `api.socket` in `lb.toml`."""
     pools: tuple[AddressPool, ...] = key(list_of(table(AddressPool), 64), (), name="pool")
     web: MetricsPort = key(table(MetricsPort), MetricsPort())
 

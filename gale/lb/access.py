@@ -6,6 +6,7 @@ from pathlib import Path
 
 from gale.config import LbConfig
 from gale.core.conditions import Condition, Severity
+from gale.core.listing import join_some
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
 from gale.lb.feature import Feature
@@ -61,6 +62,7 @@ class Access(Feature):
     name = "access"
 
     def __init__(self, config: Callable[[], LbConfig], credentials: Credentials | None, upgraded: bool) -> None:
+        super().__init__()
         self._config = config
         self._credentials = credentials
         self._upgraded = upgraded
@@ -91,18 +93,20 @@ class Access(Feature):
 
     def trusts_local_users(self) -> bool:
         """Return whether every local user may give commands. By default, only an upgraded installation allows that."""
-        chosen = self._config().trust_local_users
+        chosen = self._config().file.api.trust_local_users
         return self._upgraded if chosen is None else chosen
 
     def conditions(self) -> Iterator[Condition]:
         credentials = self._credentials
-        if self._upgraded and self._config().trust_local_users is None and (not credentials or credentials.optional):
+        if (
+            self._upgraded
+            and self._config().file.api.trust_local_users is None
+            and (not credentials or credentials.optional)
+        ):
             yield OPEN_TO_LOCAL_USERS
         if credentials and credentials.optional:
             without_tls = sorted(credentials.peers_without_tls.union(*(relay.without_tls for relay in self._relays)))
-            named = ", ".join(without_tls[:NAMED_MAX]) or "nobody"
-            if len(without_tls) > NAMED_MAX:
-                named += f" and {len(without_tls) - NAMED_MAX} more"
+            named = join_some(without_tls, NAMED_MAX) if without_tls else "nobody"
             yield TLS_OPTIONAL.because(
                 "tls.optional admits callers without a certificate",
                 f"remove it and restart when all machines use TLS; connected without TLS: {named}",

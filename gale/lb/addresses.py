@@ -8,6 +8,8 @@ from dataclasses import replace
 import structlog
 
 from gale.config import LbConfig
+from gale.core.host_port import host_of
+from gale.core.readiness import KEEPS_ADDRESS
 from gale.core.services.ports import ranges
 from gale.core.shared_config import SLOTS
 from gale.dataplane.host.neighbour_retrans import repair_neighbour_retries
@@ -28,7 +30,7 @@ def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
         if not addresses:
             raise HostError(f"{interface} has no IPv4 address: give it one")
         return f"{addresses[0]}:{config.raft_port}"
-    own = [entry for entry in quorum if entry.rpartition(":")[0] in addresses]
+    own = [entry for entry in quorum if host_of(entry) in addresses]
     if len(own) == 1:
         return own[0]
     if own:
@@ -37,7 +39,8 @@ def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
         )
     raise ConfigError(
         f"load_balancer_quorum.addresses: none of {', '.join(quorum)} is on {interface}, which has"
-        f" {', '.join(addresses) or 'no IPv4 address'}: list this load balancer too, by its private address"
+        f" {', '.join(addresses) or 'no IPv4 address'}",
+        remedy=KEEPS_ADDRESS if config.managed else "list this load balancer too, by its private address",
     )
 
 
@@ -73,10 +76,10 @@ def initial_settings(
         source_address6=source_address6,
         listeners=listeners(config.shared.services, public_addresses, config.public_interface),
         slots=SLOTS,
-        flows=config.flows,
-        arp_per_second=config.arp_per_second,
-        hook=config.hook,
-        learning_s=config.learning_s,
+        flows=config.file.forwarding.flows,
+        arp_per_second=config.file.public_interface.arp_per_second,
+        hook=config.file.public_interface.hook,
+        learning_s=config.file.forwarding.learning_time / 1_000,
         floating=config.shared.floating,
         more_public=config.more_public,
         public_addresses=public_addresses,

@@ -8,9 +8,9 @@ from cryptography import x509
 from gale.config.lb import LbTls
 from gale.errors import HostError
 from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem
-from gale.net.certificates import Pair, certify, extend_ca, recertify, require_authority
-from gale.net.renewal import is_due, replace_certificate, require_replaceable
-from gale.net.tls import Identity
+from gale.net.certificates import BEGIN, CA_DAYS, DAYS, Pair, certify, extend_ca, recertify, require_authority
+from gale.net.identities import Identity
+from gale.net.renewal import extends, is_due, replace_certificate, require_replaceable
 
 
 class Authority:
@@ -36,10 +36,10 @@ class Authority:
         """Return a certificate for a new machine. Raises ValueError if its key is unsuitable."""
         return certify(self.pair(), who, public_key, now)
 
-    def recertify(self, certificate: x509.Certificate, now: datetime) -> bytes:
+    def recertify(self, certificate: x509.Certificate, now: datetime, begin: datetime = BEGIN) -> bytes:
         """Return a new certificate with the same names and key."""
         try:
-            return recertify(self.pair(), certificate, now)
+            return recertify(self.pair(), certificate, now, begin)
         except CERTIFICATE_ERRORS as error:
             raise HostError(f"{self._tls.ca}: cannot issue a certificate: {error}") from error
 
@@ -47,10 +47,16 @@ class Authority:
         """Renew the authority's certificate and this load balancer's own, each if it is time. It may have expired."""
         pair = self.pair()
         require_replaceable(self._tls.cert)
-        authorities = read_certificates(self._tls.ca)
-        # With several authorities in the file, an operator is replacing one of them by hand.
-        if len(authorities) == 1 and is_due(authorities[0], now):
+        authority, *others = read_certificates(self._tls.ca)
+        # With several authorities in the file, an operator is replacing one of them by hand. One that another
+        # authority has signed cannot be extended here.
+        if not others and authority.issuer == authority.subject and is_due(authority, now, CA_DAYS):
             replace_certificate(self._tls.ca, extend_ca(pair, now))
         own = read_certificates(self._tls.cert)[0]
-        if is_due(own, now):
-            replace_certificate(self._tls.cert, self.recertify(own, now))
+        if is_due(own, now, DAYS):
+            renewed = self.recertify(own, now)
+            if not extends(renewed, own, now):
+                raise HostError(
+                    f"{self._tls.ca}: expires too soon to issue a longer certificate: replace the authority"
+                )
+            replace_certificate(self._tls.cert, renewed)

@@ -7,15 +7,26 @@ from dataclasses import replace
 from pathlib import Path
 
 from gale.codec.backup import pack_backup, unpack_backup
-from gale.core.access.ban_table import shard_of
-from gale.core.access.bans import parse_ban_network, too_many
 from gale.core.admin_commands import WHO_MAX, WHY_MAX
-from gale.core.backup import PART_BYTES, SUBJECT, Backup, Origin, Restored, differences, in_use, why_not_restorable
+from gale.core.backup import (
+    PART_BYTES,
+    SUBJECT,
+    Backup,
+    Origin,
+    Restored,
+    differences,
+    foreign_drains,
+    in_use,
+    why_address_is_lost,
+    why_not_restorable,
+)
+from gale.core.ban_table import shard_of
+from gale.core.bans import parse_ban_network, too_many
+from gale.core.changes.owners import validate_entry
+from gale.core.changes.validation import Reserved, validate_config
 from gale.core.commands import AuditInfo, Barrier, Restore
 from gale.core.outcome import Outcome, Rejected
 from gale.core.services.keys import within
-from gale.core.services.owners import validate_entry
-from gale.core.services.validation import Reserved, validate_config
 from gale.core.shared_config import SharedConfig, label
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
@@ -23,6 +34,8 @@ from gale.errors import ConfigError, ConsensusError, HostError
 from gale.files import dated_name, write_durably
 from gale.lb.controller import Controller
 from gale.runner import run_steps
+
+START_WITHIN_S = 30.0
 
 
 class StateBackups:
@@ -59,16 +72,25 @@ class StateBackups:
     ) -> Restored | Rejected:
         """Validate a backup, save the current state, and commit the backup in its place."""
         async with self._lock:
+            await self._await_start()
             await self._consensus.propose(Barrier(self._clock.wall_ms()))
             before = self._consensus.state
             if reason := self._unannounced(before) or why_not_restorable(before, backup.origin.version, force):
                 return Rejected(reason)
+            if not force and (reason := why_address_is_lost(before, backup.state)):
+                return Rejected(reason)
+            if skipped := foreign_drains(before, backup.state):
+                backup = replace(backup, state=replace(backup.state, drained=backup.state.drained - skipped))
+                content = await asyncio.to_thread(at_once, pack_backup(backup.state, backup.origin))
             try:
                 await run_steps(self._validate(backup.state))
                 self._require_possible(backup.state.shared)
             except (ValueError, ConfigError, HostError) as error:
                 return Rejected(f"this cluster cannot serve the backup: {error}")
             lines = await asyncio.to_thread(differences, before, backup.state)
+            lines += tuple(
+                f"load balancer {address}: not drained, as it is another machine" for address in sorted(skipped)
+            )
             if dry_run:
                 return Restored(before.revision, lines)
             try:
@@ -88,10 +110,17 @@ class StateBackups:
                 )
             return Restored(after.revision, lines, kept)
 
+    async def _await_start(self) -> None:
+        """Wait a while for a cluster that has only just started to put its configuration and versions into the log."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(START_WITHIN_S):
+                while not self._consensus.state.config_in_log or self._unannounced(self._consensus.state):
+                    await self._controller.stepped()
+
     def _unannounced(self, state: ClusterState) -> str:
         """Return a refusal if a connected load balancer has not announced its version, because it may be too old."""
         unknown = sorted(self._consensus.status().connected - state.load_balancers.keys())
-        return f"load balancer {unknown[0]} has not announced itself yet: try again" if unknown else ""
+        return f"load balancer {unknown[0]} has not announced itself: see its log" if unknown else ""
 
     def _validate(self, saved: ClusterState) -> Steps[None]:
         """Validate a backup like any other change, and against this cluster's own addresses. Raises ValueError."""

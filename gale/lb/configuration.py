@@ -8,13 +8,13 @@ from dataclasses import replace
 from gale.codec.changes import parts
 from gale.contracts import ChangeReview
 from gale.core.admin_commands import WHO_MAX, WHY_MAX
+from gale.core.changes.file_edits import FileVersion
+from gale.core.changes.owners import Preview, effects, preview_change, why_change_refused, with_file_defaults
+from gale.core.changes.validation import Reserved
 from gale.core.commands import AuditInfo, Barrier, Configure
+from gale.core.config_change import Change, Changed
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.change import Change, Changed
-from gale.core.services.file_edits import FileVersion
 from gale.core.services.keys import InvalidKeyError, first_version, require
-from gale.core.services.owners import Preview, effects, preview_change, why_change_refused, with_file_defaults
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
@@ -41,6 +41,8 @@ class Configurator(Feature):
     `require_possible` raises ConfigError or HostError for entries with which this machine would not start.
     """
 
+    name = "reloading"
+
     def __init__(
         self,
         controller: Controller,
@@ -49,6 +51,7 @@ class Configurator(Feature):
         loaded: LoadedFiles | None = None,
         file: FileVersion | None = None,
     ) -> None:
+        super().__init__(controller.clock)
         self._require_possible = require_possible
         self._controller = controller
         self._consensus = controller.consensus
@@ -63,6 +66,7 @@ class Configurator(Feature):
             loaded or LoadedFiles(),
             file or FileVersion(controller.me.shared),
         )
+        self._syncing = self.add_job(self.file.sync, every_ms=0)
 
     async def change(
         self, change: Change, audit: AuditInfo, dry_run: bool = False, review: ChangeReview | None = None
@@ -115,10 +119,7 @@ class Configurator(Feature):
         self.file.step(state)
 
     def idle_ms(self, now_ms: int) -> float:
-        return 0 if self.file.is_busy else math.inf
-
-    def close(self) -> None:
-        self.file.close()
+        return 0 if self._syncing.is_running else math.inf
 
     def _prepare(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
         """Validate a change, and split it into parts that fit into log entries.

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 import structlog
 
-from gale.core.access.bans import is_expiry
+from gale.core.bans import is_expiry
 from gale.core.state import Transition
+from gale.core.status.events import describe_event
 from gale.log import LogRateLimiter
 
 log = structlog.get_logger()
@@ -61,6 +62,7 @@ class EventLog:
                     who=transition.who,
                     index=transition.index,
                     sequence=transition.sequence,
+                    text=describe_event(transition.subject, transition.before, transition.after, transition.cause),
                 )
         self._last_sequence = transitions[-1].sequence
 

@@ -6,23 +6,23 @@ from contextlib import suppress
 
 import structlog
 
-from gale.core.commands import Configure
-from gale.core.conditions import Condition
-from gale.core.log_limits import announced
-from gale.core.outcome import Applied, Outcome
-from gale.core.redaction import program_of
-from gale.core.services.change import FILE, Change
-from gale.core.services.file_edits import (
+from gale.core.changes.file_edits import (
     EditRefusedError,
     FileEdit,
     FileVersion,
     is_due,
     merge_file,
     replaces_all,
-    some_of,
 )
+from gale.core.changes.owners import Preview, effects
+from gale.core.commands import Configure
+from gale.core.conditions import Condition
+from gale.core.config_change import FILE, Change
+from gale.core.listing import join_some
+from gale.core.log_limits import announced
+from gale.core.outcome import Applied, Outcome
+from gale.core.redaction import program_of
 from gale.core.services.keys import InvalidKeyError
-from gale.core.services.owners import Preview, effects
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps, at_once
@@ -31,7 +31,7 @@ from gale.errors import ConfigError, ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.loaded_files import LoadedFiles
 from gale.reload import listed
-from gale.runner import run_steps
+from gale.runner import Run, run_steps
 from gale.types import ReloadEffects
 
 log = structlog.get_logger()
@@ -65,7 +65,6 @@ class FileSync:
         self._started_with = self._file = file
         # A reload has accepted this file, and the controller may not know of it yet.
         self._admitted: FileVersion | None = None
-        self._task: asyncio.Task[None] | None = None
         # These are the digest of a refused file and the reason. It is retried only after a reload, or after an upgrade
         # of the older load balancer that `_older_when_refused` describes.
         self._refused: tuple[str, str] = ("", "")
@@ -94,41 +93,34 @@ class FileSync:
         return effects_of_reload
 
     def step(self, state: ClusterState) -> None:
-        """Report whether the file is in force, and start to propose it if it has changed and that is possible now."""
-        me, status = self._controller.address, self._consensus.status()
+        """Report whether the file is in force."""
         file = self._current_file()
-        digest = file.shared.digest
         if self._older_when_refused and self._older_when_refused != self._describe_older(state):
             self._refused, self._older_when_refused = ("", ""), ""
         self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
-        leads = status.leader == me
+
+    def sync(self) -> Run:
+        """Start to propose or store the file, if it has changed and that is possible now."""
+        state, status, me, file = self._consensus.state, self._consensus.status(), self._controller.address, self._file
+        digest, leads = file.shared.digest, status.leader == me
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
-        if self.is_busy or situation == self._settled or self._refused[0] == digest:
-            return
+        if situation == self._settled or self._refused[0] == digest:
+            return None
         if not status.quorum or status.learner:
-            return
+            return None
         if state.why_unsupported(CONFIGURATION_SINCE) or me not in state.load_balancers:
-            return
+            return None
         # Only the leader puts the first configuration into the log. It waits until every connected load balancer has
         # announced itself, because one that has not may run an older version.
         all_announced = status.connected <= set(state.load_balancers)
         if not state.config_in_log and not (leads and state.leader == me and all_announced):
-            return
+            return None
         if is_due(state, me, file.shared, leads=leads):
-            self._task = asyncio.get_running_loop().create_task(self._propose_file(file))
-        elif not self._loaded.has(file):
-            self._task = asyncio.get_running_loop().create_task(self._loaded.keep(file, digest))
-        else:
-            self._settled = situation
-
-    @property
-    def is_busy(self) -> bool:
-        """Return whether the file is being proposed or stored."""
-        return self._task is not None and not self._task.done()
-
-    def close(self) -> None:
-        if self._task:
-            self._task.cancel()
+            return self._propose_file(file)
+        if not self._loaded.has(file):
+            return self._loaded.keep(file, digest)
+        self._settled = situation
+        return None
 
     def _current_file(self) -> FileVersion:
         """Return the file that the controller announces. A reload gives a refused file another try."""
@@ -178,7 +170,7 @@ class FileSync:
             if not edit.lagging:
                 raise
             raise EditRefusedError(
-                f"{error} (the edit was merged with changes made elsewhere in {some_of(edit.lagging)}:"
+                f"{error} (the edit was merged with changes made elsewhere in {join_some(edit.lagging, 3)}:"
                 " gale-ctl config export shows them)"
             ) from None
         return edit, effects(state, preview), pieces
@@ -210,7 +202,7 @@ def _log_outcome(changes: tuple[str, ...], ignored: tuple[str, ...]) -> None:
         log.warning(
             "lb.toml differs from the cluster's configuration, which stays as it is: the first file of a new load"
             " balancer changes nothing",
-            differs_in=some_of(ignored, 10),
+            differs_in=join_some(ignored),
         )
 
 

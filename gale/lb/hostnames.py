@@ -5,17 +5,17 @@ gale/core/dns/ makes the decisions. Trouble with DNS is this load balancer's con
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.core.commands import REPORT_BYTES_MAX, Resolve
 from gale.core.conditions import Condition, Severity
-from gale.core.dns.answers import ALL_SERVERS_MAX
-from gale.core.dns.tracking import Finding, NameTracker, Reply
+from gale.core.dns.answers import ALL_SERVERS_MAX, has_lookup_request
+from gale.core.dns.tracking import Finding, NameTracker, Reply, possible_versions
+from gale.core.listing import abridged
 from gale.core.state import Answer, ClusterState
-from gale.core.versions import HOSTNAMES_SINCE
+from gale.core.versions import HOSTNAMES_SINCE, LOOKUP_REQUESTS_SINCE
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
@@ -26,6 +26,8 @@ ROUND_MS = 50
 STARTS_MAX = 8  # One round starts this many lookups, which limits the CPU time that short TTLs can cost.
 RUNNING_MAX = 128
 REVIEWS_MAX = 32  # One round decides on this many names.
+FAILING_PAUSE_MS = 3_000  # A name is looked up this often while one of its servers fails a check.
+RELOAD_PAUSE_MS = 1_000  # Reloads cause at most one lookup of each name in this time.
 SHOWN_MAX = 3  # The status describes this many problems, and counts the rest.
 
 UNRESOLVED = Condition("dns")
@@ -33,31 +35,46 @@ UNUSED_RECORDS = Condition("dns records", severity=Severity.WARNING)
 
 
 class HostnameLookups(Feature):
-    """HostnameLookups keeps the answers in the log up to date. `look_up` resolves one name."""
+    """HostnameLookups keeps the answers in the log up to date. `look_up` resolves one name for some IP versions."""
 
     name = "host names"
 
-    def __init__(self, controller: Controller, look_up: Callable[[str], Awaitable[Reply]]) -> None:
+    def __init__(self, controller: Controller, look_up: Callable[[str, Collection[int]], Awaitable[Reply]]) -> None:
+        super().__init__(controller.clock)
         self._lb = controller
         self._look_up = look_up
         self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
         self._trackers: dict[str, NameTracker] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._to_review: dict[str, None] = {}  # the names whose finding may have changed, the oldest first
-        self._conditions = ConditionTracker()
         self._shared: object = None  # the configuration that the trackers belong to
-        self._round_ms = 0
+        self._versions: dict[str, list[int]] = {}  # the IP versions that each name is looked up for
+        self._outdated = set[str]()  # the names that need a lookup which starts after now
+        self._must_ask_leader = False
+        self._event_seen = 0
+        self.add_job(self._round, ROUND_MS)
+
+    def reload(self) -> None:
+        """Have all names looked up again, by this load balancer or by the one that leads."""
+        self._outdated.update(self._trackers)
+        self._must_ask_leader = not self._lb.leads
+        self._lb.wake()
 
     def step(self, state: ClusterState) -> None:
-        now_ms = self._lb.clock.monotonic_ms()
+        if self._must_ask_leader and self._proposer.idle:
+            self._must_ask_leader = False
+            if state.shared.written.hostnames and not state.why_unsupported(LOOKUP_REQUESTS_SINCE):
+                self._proposer.propose(Resolve(self._lb.clock.wall_ms(), {}))
+
+    def _round(self) -> None:
+        """Start the lookups that are due, and review their results. Only the leader tracks any names."""
+        state, now_ms = self._state, self._clock.monotonic_ms()
         if not (state.config_in_log and state.shared.written.hostnames and self._lb.leads):
-            self.close()
+            self._forget_all()
             return
-        if now_ms < self._round_ms:
-            return
-        self._round_ms = now_ms + ROUND_MS
         if state.shared is not self._shared:
             self._follow(state)
+        self._hasten(state)
         due = [name for name, tracker in self._trackers.items() if tracker.due_ms <= now_ms]
         waiting = sorted(set(due) - self._running.keys(), key=lambda name: self._trackers[name].due_ms)
         for name in waiting[: min(STARTS_MAX, RUNNING_MAX - len(self._running))]:
@@ -66,9 +83,23 @@ class HostnameLookups(Feature):
             self._review(state)
 
     def idle_ms(self, now_ms: int) -> float:
-        if self._running or self._to_review:
+        if self._running or self._to_review or self._outdated:
             return 0
         return min((tracker.due_ms - now_ms for tracker in self._trackers.values()), default=math.inf)
+
+    def _hasten(self, state: ClusterState) -> None:
+        """Bring lookups forward after a reload, and for names whose servers fail, because those may have moved."""
+        if has_lookup_request(state, self._event_seen):
+            self._outdated.update(self._trackers)
+        self._event_seen = state.transitions[-1].sequence if state.transitions else 0
+        for name in self._outdated - self._running.keys():
+            self._trackers[name].hasten(RELOAD_PAUSE_MS)
+        self._outdated.intersection_update(self._running)
+        for node_name, _ in self._lb.health.check_reasons:
+            if node := state.nodes.get(node_name):
+                for address in (node.info.address, node.info.address6):
+                    for name in state.shared.hostnames_by_address.get(address, ()):
+                        self._trackers[name].hasten(FAILING_PAUSE_MS)
 
     def _follow(self, state: ClusterState) -> None:
         """Track the names of a new configuration. It may also have changed which addresses are usable."""
@@ -79,9 +110,13 @@ class HostnameLookups(Feature):
             if name not in self._trackers:
                 self._trackers[name] = NameTracker(name, state.answers.get(name))
             self._to_review[name] = None
+            if (versions := possible_versions(state, name)) != self._versions.setdefault(name, versions):
+                self._versions[name] = versions
+                self._outdated.add(name)
 
     def _forget(self, name: str) -> None:
-        del self._trackers[name]
+        del self._trackers[name], self._versions[name]
+        self._outdated.discard(name)
         self._to_review.pop(name, None)
         if task := self._running.pop(name, None):
             task.cancel()
@@ -91,7 +126,7 @@ class HostnameLookups(Feature):
     async def _refresh(self, tracker: NameTracker) -> None:
         name = tracker.name
         try:
-            reply = await self._look_up(name)
+            reply = await self._look_up(name, self._versions[name])
         except Exception as error:  # Whatever a reply does to the library, the name must be looked up again.
             log.exception("the lookup of a host name has failed", name=name)
             reply = Reply(error=f"the lookup fails: {type(error).__name__}")
@@ -137,10 +172,13 @@ class HostnameLookups(Feature):
         )
         for kind in (UNRESOLVED, UNUSED_RECORDS):
             texts = [condition.text for condition in found if condition.code == kind.code]
-            more = [f"and {len(texts) - SHOWN_MAX} more names, which the log has"] if len(texts) > SHOWN_MAX else []
-            yield kind.because("; ".join([*texts[:SHOWN_MAX], *more]))
+            yield kind.because("; ".join(abridged(texts, SHOWN_MAX, "names, which the log has")))
 
     def close(self) -> None:
+        super().close()
+        self._forget_all()
+
+    def _forget_all(self) -> None:
         self._shared = None
         for name in list(self._trackers):
             self._forget(name)

@@ -5,8 +5,10 @@ The start and --check both use these functions, so they refuse the same files.
 
 from gale.config import LbConfig
 from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
+from gale.core.readiness import KEEPS_ADDRESS
 from gale.errors import ConfigError, HostError
-from gale.net.tls import Credentials, Role, credentials
+from gale.net.identities import Role
+from gale.net.tls import Credentials, credentials
 
 
 def own_member(wireguard: WireGuardConfig, private_key: str) -> WireGuardLoadBalancer:
@@ -36,4 +38,6 @@ def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
         if who.role is not Role.LOAD_BALANCER:
             raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")
         names = (who.name,)
-    return credentials(tls, Role.LOAD_BALANCER, names, bool(tls and tls.optional))
+    return credentials(
+        tls, Role.LOAD_BALANCER, names, bool(tls and tls.optional), KEEPS_ADDRESS if config.managed else ""
+    )

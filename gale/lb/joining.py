@@ -2,29 +2,29 @@
 
 import asyncio
 import socket
-from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 import structlog
 from cryptography import x509
 
-from gale.conditions import ConditionTracker
 from gale.config import LbConfig
 from gale.contracts import Operator
 from gale.core.commands import AuditInfo, Noted
-from gale.core.conditions import Condition
+from gale.core.host_port import split_host_port
 from gale.core.join_tokens import why_not_admitted
-from gale.errors import ConsensusError, HostError
+from gale.core.roster import StillLeavingError
+from gale.errors import ConsensusError, ErrorKind, HostError
 from gale.lb.authority import Authority
 from gale.lb.feature import Feature
 from gale.log import Refusals
 from gale.net.certificate_files import key_id
-from gale.net.certificates import fingerprint
-from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinRequest, Reply, Request
+from gale.net.certificates import BEGIN, fingerprint
+from gale.net.identities import Identity, Role
+from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinRequest, RenewalRequest, Reply, Request
 from gale.net.listener import Bounds, LimitedListener
 from gale.net.renewal import keep_renewed
-from gale.net.tls import Credentials, Identity, Role, identity
+from gale.net.tls import Credentials, identity
 from gale.rpc.management.roster import add_load_balancer
 from gale.types import JoinPoint
 
@@ -36,7 +36,8 @@ REFUSED_AFTER_S = 1.0
 REQUEST_WITHIN_S = 3.0
 READ_WITHIN_S = 10.0
 HANDSHAKE_S = 3.0
-JOIN_AGAIN = "stop gale-lb, delete /etc/gale/lb.toml, /etc/gale/tls/lb and /var/lib/gale, and join again"
+OLD_AGENTS_SKEW = timedelta(minutes=10)  # The certificate of a gale-node 0.5 begins this long before it is issued.
+JOIN_AGAIN = "run gale-ctl cluster reset there, and join again"
 
 
 class JoinPort(Feature):
@@ -50,15 +51,14 @@ class JoinPort(Feature):
     def __init__(
         self, address: str, config: LbConfig, authority: Authority, credentials: Credentials, refusals: Refusals
     ) -> None:
+        super().__init__()
         self._address = address
         self._config = config
         self._authority = authority
         self._credentials = credentials
         self._refusals = refusals
-        self._conditions = ConditionTracker()
-        ip, _, port = address.rpartition(":")
         try:
-            bound = socket.create_server((ip, int(port)))
+            bound = socket.create_server(split_host_port(address))
         except OSError as error:
             raise HostError(f"tls.join_port: cannot listen on {address}: is another program using it?") from error
         self._listener = LimitedListener(
@@ -74,9 +74,6 @@ class JoinPort(Feature):
         self._listener.open(self._serve)
         await keep_renewed(lambda now: asyncio.to_thread(self._authority.renew_if_due, now), self._conditions)
 
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
-
     def close(self) -> None:
         self._listener.close()
 
@@ -89,13 +86,14 @@ class JoinPort(Feature):
             elif isinstance(request, JoinRequest):
                 reply = await self._join(request, source)
             else:
-                reply = self._renew(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+                reply = self._renew(request, writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
         except (msgspec.DecodeError, RecursionError):
             reply = Reply(refusal="the request is not understood: do both machines run the same version of gale?")
         except ConsensusError as error:
-            reply = Reply(refusal=f"the cluster cannot be changed now ({error}): see gale-ctl status, and try again")
+            refusal = f"the cluster cannot be changed now ({error}): see gale-ctl status, and try again"
+            reply = Reply(refusal, ErrorKind.TRY_AGAIN)
         except (ValueError, HostError) as error:
-            reply = Reply(refusal=str(error))
+            reply = Reply(str(error), ErrorKind.TRY_AGAIN if isinstance(error, StillLeavingError) else ErrorKind.OTHER)
         if reply.refusal:
             self._refusals.note(event="join refused", source=source, reason=reply.refusal)
             await asyncio.sleep(REFUSED_AFTER_S)
@@ -149,10 +147,12 @@ class JoinPort(Feature):
         if node and node.phase.forwards and node.info.address != source:
             raise ValueError(f"node {who.name} runs at {node.info.address}: choose another --name, or stop it first")
 
-    def _renew(self, der: bytes | None) -> Reply:
+    def _renew(self, request: RenewalRequest, der: bytes | None) -> Reply:
         """Renew the certificate that the handshake has verified. This needs no quorum. Raises ValueError, HostError."""
         if not der or (who := identity(der)).role is not Role.NODE:
             raise ValueError("only a node can renew its certificate here, and it must connect with that certificate")
-        certificate = self._authority.recertify(x509.load_der_x509_certificate(der), datetime.now(UTC))
+        now = datetime.now(UTC)
+        begin = BEGIN if request.accepts_any_begin else now - OLD_AGENTS_SKEW
+        certificate = self._authority.recertify(x509.load_der_x509_certificate(der), now, begin)
         log.info("certificate issued", certificate=str(who))
         return Reply(authority=self._credentials.pem()[0].decode(), certificate=certificate.decode())

@@ -4,30 +4,17 @@ The packet path adds one to a member's count when a flow opens, but never subtra
 count to go down. It runs once a second, and at once after the slots of such a service have changed.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
+from gale.dataplane.counters import ConnectionCounts
 from gale.lb.feature import Feature
-from gale.runner import Job
 
-INTERVAL_S = 1.0
+INTERVAL_MS = 1_000
 NO_CAPACITY = Condition("least_connections")
-
-
-class FlowCounter(Protocol):
-    """A FlowCounter holds the connection counts of one set of programs (gale/dataplane/counters.py)."""
-
-    @property
-    def left_out(self) -> int:
-        """Return the number of members that did not fit into the map at the last recount."""
-
-    def recount(self, tables: Mapping[int, bytes]) -> Steps[None]:
-        """Count the open flows of the members in these slot tables."""
 
 
 class ConnectionRecount(Feature):
@@ -40,14 +27,14 @@ class ConnectionRecount(Feature):
     name = "least_connections"
 
     def __init__(
-        self, counter: Callable[[], FlowCounter], tables: Callable[[], Mapping[int, bytes]], clock: Clock
+        self, counter: Callable[[], ConnectionCounts], tables: Callable[[], Mapping[int, bytes]], clock: Clock
     ) -> None:
+        super().__init__(clock)
         self._current_counter = counter
         self._current_tables = tables
         self._counter = counter()
         self._tables: Mapping[int, bytes] = {}  # as of the last recount
-        self._job = Job(lambda: self._counter.recount(self._tables), clock=lambda: clock.monotonic_ms() / 1_000)
-        self._conditions = ConditionTracker()
+        self._job = self.add_job(self._recount, INTERVAL_MS)
 
     def step(self, state: ClusterState) -> None:
         counter = self._current_counter()
@@ -55,19 +42,13 @@ class ConnectionRecount(Feature):
             self._job.stop()
             self._counter = counter
             self._tables = {}
-        if not self._job.is_running:
-            tables = self._current_tables()
-            if tables != self._tables:
-                self._tables = tables
-                self._job.request()
-            elif tables:
-                self._job.repeat(INTERVAL_S)
-        self._job.advance()
+        if not self._job.is_running and self._current_tables() != self._tables:
+            self._job.request()
+
+    def _recount(self) -> Steps[None]:
+        """Count the flows. After the last such service has gone, one more recount removes its counts."""
+        counter, before, self._tables = self._counter, self._tables, self._current_tables()
+        if before or self._tables:
+            yield from counter.recount(self._tables)
         message = f"least_connections has no room for {counter.left_out} members" if counter.left_out else ""
         self._conditions.report(NO_CAPACITY.because(message, "their flows are distributed by hash"))
-
-    def idle_ms(self, now_ms: int) -> float:
-        return self._job.idle_ms
-
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions

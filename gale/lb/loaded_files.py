@@ -6,7 +6,7 @@ from pathlib import Path
 import structlog
 
 from gale.codec.changes import decode_loaded, encode_loaded
-from gale.core.services.file_edits import FileVersion
+from gale.core.changes.file_edits import FileVersion
 from gale.files import write_durably
 
 log = structlog.get_logger()

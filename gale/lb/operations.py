@@ -13,7 +13,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.open_connections import OpenConnectionCounter
 from gale.runner import in_slices
-from gale.types import Counters, Explanation, PacketQuery, Reached, Traffic
+from gale.types import Counters, Explanation, NextHopStatus, PacketQuery, Traffic
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited", "cookie_unproved")
 """A client's packet gets one of these verdicts if it is from the middle of an unknown flow."""
@@ -29,8 +29,10 @@ class Operations:
         self._reconciler = controller.reconciler
         self.address = controller.address
         self.local_status = controller.local_status
+        self.awaits_check = controller.health.awaits_check
         self.verify = self._reconciler.verify
         self.hand_over = self._consensus.hand_over
+        self.recover = self._consensus.recover
         self.stream_flows = floating.exchange.stream
         self.open_connections = OpenConnectionCounter(lambda: self.flows, lambda: self.state).get
 
@@ -64,7 +66,7 @@ class Operations:
             return await self.explain(replace(question, opening=True))
         return question, explanation
 
-    def reached(self, node: str) -> Sequence[Reached]:
+    def reached(self, node: str) -> Sequence[NextHopStatus]:
         committed = self.state.nodes.get(node)
         return self._dataplane.inspection.nodes.reached(committed.number) if committed else ()
 

@@ -16,18 +16,18 @@ from gale.contracts import Clock, DataplaneControl
 from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
+from gale.core.member_replacement import view_during_replacement
 from gale.core.plan import SetServices, Write, plan
+from gale.core.problems import LOADING
 from gale.core.round_robin import with_weights
-from gale.core.services.member_replacement import view_during_replacement
 from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.view import View
 from gale.errors import DataplaneError
-from gale.lb.checks.drain import DrainCounter
+from gale.lb.drain_counts import DrainCounter
 from gale.log import LogRateLimiter
-from gale.pacing import Period
-from gale.runner import run_slice
+from gale.runner import Job, run_slice
 
 log = structlog.get_logger()
 
@@ -73,6 +73,8 @@ class Reconciler:
         """This is the generation of the view that the maps hold."""
         self.attached = False
         """This is true once this process's programs forward. Their maps held the committed view by then."""
+        self.held_back = False
+        """While this is true, the programs are not attached for the first time (first_restore.py)."""
         self.floating: tuple[FloatingAddress, ...] | None = None
         """These are the floating addresses in the order that the data plane uses, or None until they are written."""
         self.repairs = 0
@@ -83,7 +85,8 @@ class Reconciler:
         self._viewing: tuple[object, Steps[View]] | None = None  # an unfinished computation of a view, and its inputs
         self._rules = FlowRules()  # They follow from the wanted view and the newest state that has this view.
         self._complete_since_ms: int | None = None  # when the maps first held a committed view
-        self._neighbours = Period(NEIGHBOURS_MS)
+        # After a failure every step tries again, so no step without a refresh can end the problem.
+        self._neighbours = Job(self._refresh_neighbours, every_ms=NEIGHBOURS_MS, retry_s=0, clock=self._now_s)
         self._interfaces_checked_ms = 0
         self._verified_ms: int | None = None
         self._next_hop_lines = LogRateLimiter("further changes of next hops were not logged")
@@ -108,7 +111,7 @@ class Reconciler:
         if self._dataplane.floating_address_missing:
             yield ADDRESS_MISSING
         if self._dataplane.loading:
-            yield CHANGE_PENDING.because("it is loading new programs for a change")
+            yield CHANGE_PENDING.because(LOADING)
 
     def flows_left(self, state: ClusterState, node: str) -> int | None:
         """Return how many flows a draining node still has here, or None if that is not known yet."""
@@ -167,16 +170,17 @@ class Reconciler:
             if self.attached:
                 with self._conditions.catching(FLOWS_NOT_ENDED):
                     self._dataplane.inspection.flows.follow(self._rules)
-            if self._neighbours.is_due(now_ms):
-                changes = self._dataplane.refresh_neighbours()
-                for change in changes:
-                    if self._next_hop_lines.allows(now_ms):
-                        log.info("next hop changed", change=str(change))
+            self._neighbours.advance()
             self._conditions.clear(WRITE_FAILED)
-        except DataplaneError as error:
+        except (DataplaneError, OSError) as error:
             self._conditions.report(
                 WRITE_FAILED.because("the committed state cannot be written to the kernel", str(error))
             )
+
+    def _refresh_neighbours(self) -> None:
+        for change in self._dataplane.refresh_neighbours():
+            if self._next_hop_lines.allows(self._clock.monotonic_ms()):
+                log.info("next hop changed", change=str(change))
 
     def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
         """Decide whether to attach the programs now.
@@ -184,9 +188,11 @@ class Reconciler:
         While the programs of the previous gale-lb forward, this one waits until next hops are known and nodes are
         prepared. It waits no longer than `checks_timeout` or ATTACH_MS, whichever is longer.
         """
+        if self.held_back:
+            return False
         if self._complete_since_ms is None:
             self._complete_since_ms = now_ms
-        waits_for = self._dataplane.missing_preparation(self._health.detector.seen_addresses())
+        waits_for = self._dataplane.inspection.missing_preparation(self._health.detector.seen_addresses())
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False

@@ -8,53 +8,86 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from gale.core.host_port import host_of
 from gale.core.readiness import REMOVED
-from gale.errors import RemoteError
+from gale.errors import ErrorKind, RemoteError
 from gale.files import read_bounded, write_durably
 from gale.lb.controller import Controller
-from gale.net.tls import REVOKED, Credentials
+from gale.lb.feature import Feature
+from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status
+from gale.runner import Run
 
 RECORD = "removed"
 """This file in the state directory has the identifier of the revoked key, and means nothing for any other key."""
-POLL_S = 0.5
+FORMAT = 1  # The file is one line with this number and the identifier. Version 0.5 wrote only the identifier.
+POLL_MS = 500
 ASK_S = 2.0
 
 
-async def watch_for_removal(controller: Controller, credentials: Credentials, directory: Path, api_port: int) -> None:
-    """Report the condition REMOVED once this load balancer's key is revoked. Run until cancelled."""
-    record, key = directory / RECORD, credentials.who.key.encode()
-    removed = False
-    with suppress(OSError):
-        removed = read_bounded(record) == key
-    while not removed:
-        await asyncio.sleep(POLL_S)
-        removed = credentials.who.key in controller.state.revoked or await _refused(controller, credentials, api_port)
-    controller.conditions.report(
-        REMOVED.because(
-            "this load balancer was removed from the cluster, so it takes no floating address and follows no changes",
-            "stop gale-lb and run gale-lb --detach, or add it again with gale-ctl cluster join",
+class RemovalMonitor(Feature):
+    """The RemovalMonitor reports the condition REMOVED once this load balancer's key is revoked."""
+
+    name = "removal check"
+
+    def __init__(self, controller: Controller, credentials: Credentials, directory: Path, api_port: int) -> None:
+        super().__init__(controller.clock)
+        self._controller = controller
+        self._credentials = credentials
+        self._directory = directory
+        self._api_port = api_port
+        self.add_job(self._check, POLL_MS, early=True)
+        if is_recorded(directory, credentials.who.key):
+            self._report_removal()
+
+    def _check(self) -> Run:
+        if self._controller.conditions.text_of(REMOVED):
+            return None
+        if self._credentials.who.key in self._state.revoked:
+            self._report_removal()
+            return None
+        return None if self._controller.consensus.status().quorum else self._ask_others()
+
+    async def _ask_others(self) -> None:
+        if await _refused(self._controller, self._credentials, self._api_port):
+            self._report_removal()
+
+    def _report_removal(self) -> None:
+        self._controller.conditions.report(
+            REMOVED.because(
+                "this load balancer was removed from the cluster, so it takes no floating address and follows no"
+                " changes",
+                "run gale-ctl cluster reset here; after that, gale-ctl cluster join can add it again",
+            )
         )
-    )
-    with suppress(OSError):  # Without the record, the next start asks the others again.
-        write_durably(record, key)
-    await asyncio.Event().wait()
+        with suppress(OSError):  # Without the record, the next start asks the others again.
+            write_durably(self._directory / RECORD, _record_of(self._credentials.who.key))
+
+
+def is_recorded(directory: Path, key: str) -> bool:
+    """Return whether the state directory records that this key is revoked. A file that is unusable does not."""
+    try:
+        return read_bounded(directory / RECORD) in (_record_of(key), key.encode())
+    except OSError:
+        return False
+
+
+def _record_of(key: str) -> bytes:
+    return f"{FORMAT} {key}\n".encode()
 
 
 async def _refused(controller: Controller, credentials: Credentials, api_port: int) -> bool:
-    """Return whether there is no quorum, and another load balancer says that this one's certificate is revoked."""
-    if controller.consensus.status().quorum:
-        return False
-    state = controller.state
+    """Return whether another load balancer says that this one's certificate is revoked."""
+    status, state = controller.consensus.status(), controller.state
 
     async def refuses(address: str) -> bool:
         known = state.load_balancers.get(address)
-        api = known.api if known else f"{address.rpartition(':')[0]}:{api_port}"
+        api = known.api if known else f"{host_of(address)}:{api_port}"
         try:
             await fetch_local_status(Server(api, credentials), ASK_S)
         except RemoteError as error:
-            return REVOKED in str(error)
+            return error.kind is ErrorKind.REVOKED
         return False
 
-    others = {*state.roster.addresses, *controller.me.members} - {controller.address}
+    others = {*state.roster.addresses, *controller.me.members, *status.ignored} - {controller.address}
     return any(await asyncio.gather(*map(refuses, others)))

@@ -9,41 +9,44 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 
 DISK_FAULT = Condition("disk")
+RAFT_FAILS = Condition("raft")
 DIVERGED = Condition("diverged")
+TWO_LEADERS = Condition("two_leaders")
 OUTDATED = Condition("outdated", severity=Severity.STATE, blocks_readiness=True)
 STATE_REPLACED = Condition("replaced_state")
 POLL_MS = 2_000
 
 
 class ReplicaMonitor(Feature):
-    """The ReplicaMonitor reports a failing disk, a diverged state, and a state that had to be replaced.
+    """The ReplicaMonitor reports a failing disk or Raft tick, a diverged or replaced state, and a second leader.
 
     `directory` is the state directory, where the replica saves each state before replacing it. That problem lasts until
     an operator moves the saved file away.
     """
 
+    name = "replica"
+
     def __init__(self, controller: Controller, directory: Path) -> None:
+        super().__init__(controller.clock)
         self._controller = controller
         self._consensus = controller.consensus
         self._directory = directory
         self._replacements = 0
-        self._poll_at_ms = 0
+        self._looking = self.add_job(self._look_for_saved_states, POLL_MS)
 
     def step(self, state: ClusterState) -> None:
-        """Replan the maps after the state was replaced, and look for saved states every two seconds."""
-        now_ms = self._controller.clock.monotonic_ms()
+        """Replan the maps after the state was replaced."""
         replacements = self._consensus.status().replacements
         if replacements != self._replacements:
             self._replacements = replacements
-            self._poll_at_ms = now_ms
+            self._looking.request()
             # The new state may have the same generation as the old one, so the reconciler would not notice it.
             self._controller.reconciler.plan_again()
-        if now_ms < self._poll_at_ms:
-            return
-        self._poll_at_ms = now_ms + POLL_MS
+
+    def _look_for_saved_states(self) -> None:
         if kept := max(self._directory.glob("replaced-*.backup"), default=None):
             message = (
-                f"its state differed from the majority's and was replaced. {kept} has the former state: compare them"
+                f"its state differed from the cluster's and was replaced. {kept} has the former state: compare them"
                 " with gale-ctl restore --force --dry-run, and then move that file elsewhere"
             )
             self._controller.conditions.report(STATE_REPLACED.because(message))
@@ -57,5 +60,9 @@ class ReplicaMonitor(Feature):
         """
         status = self._consensus.status()
         yield DISK_FAULT.because(status.disk)
+        yield RAFT_FAILS.because(
+            status.error and "Raft fails, so this load balancer may follow no changes", status.error
+        )
         yield DIVERGED.because(status.diverged)
+        yield TWO_LEADERS.because(status.two_leaders)
         yield OUTDATED.because(status.outdated)

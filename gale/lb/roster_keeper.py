@@ -1,6 +1,5 @@
 """Does one load balancer's part in changing a list of load balancers that the log holds (gale/core/roster.py)."""
 
-import asyncio
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -8,6 +7,7 @@ from dataclasses import replace
 
 from gale.core.commands import SetRoster
 from gale.core.conditions import Condition, Severity
+from gale.core.readiness import KEEPS_ADDRESS
 from gale.core.roster import RosterEntry, failure_tolerance_warning
 from gale.core.roster_changes import next_roster
 from gale.core.state import ClusterState
@@ -18,6 +18,7 @@ from gale.lb.proposer import Proposer
 
 TWO_VOTERS = Condition("two load balancers", severity=Severity.WARNING)
 UNFINISHED = Condition("unfinished change of load balancers", severity=Severity.WARNING)
+NOT_LISTED = Condition("not listed", blocks_readiness=True, blocks_addresses=True)
 NO_CONTACTS = Condition("no log", blocks_readiness=True)
 
 
@@ -30,12 +31,13 @@ class RosterKeeper(Feature):
     name = "list of load balancers"
 
     def __init__(self, controller: Controller, key: str, founded: Callable[[], None] = lambda: None) -> None:
+        super().__init__(controller.clock)
         self._controller = controller
         self._consensus = controller.consensus
         self._me = RosterEntry(controller.address, key)
         self._founded: Callable[[], None] | None = founded
         self._proposer = Proposer(controller.consensus, lambda command, outcome: controller.wake())
-        self._handing_over: asyncio.Task[None] | None = None
+        self.add_job(lambda: self._hand_over() if self._must_hand_over() else None, every_ms=0)
 
     def step(self, state: ClusterState) -> None:
         controller, status = self._controller, self._consensus.status()
@@ -44,14 +46,19 @@ class RosterKeeper(Feature):
             self._founded = None
         if self._me.address in state.roster.addresses and controller.me.members != state.roster.addresses:
             controller.announce(replace(controller.me, members=state.roster.addresses))
-        if not status.quorum or status.learner or not self._proposer.idle:
+        if not self._may_act() or self._must_hand_over():
             return
         leads = status.leader == self._me.address
-        if leads and self._me.address in state.roster.leaving:
-            if self._handing_over is None or self._handing_over.done():
-                self._handing_over = asyncio.get_running_loop().create_task(self._hand_over())
-        elif roster := next_roster(state, self._me, leads=leads, forwards=controller.reconciler.attached):
+        if roster := next_roster(state, self._me, leads=leads, forwards=controller.reconciler.attached):
             self._proposer.propose(SetRoster(controller.clock.wall_ms(), roster))
+
+    def _may_act(self) -> bool:
+        status = self._consensus.status()
+        return status.quorum and not status.learner and self._proposer.idle
+
+    def _must_hand_over(self) -> bool:
+        """Return whether this load balancer leaves, and has to find another leader first."""
+        return self._me.address in self._state.roster.leaving and self._controller.leads and self._may_act()
 
     def idle_ms(self, now_ms: int) -> float:
         roster = self._controller.state.roster
@@ -69,6 +76,12 @@ class RosterKeeper(Feature):
                 "it has no log, and knows no other load balancer to copy it from",
                 "add the others to load_balancer_quorum.addresses and restart it",
             )
+        is_removed = self._me.key in self._controller.state.revoked
+        if roster.version and not (roster.entry(self._me.address) or status.learner or status.quorum or is_removed):
+            yield NOT_LISTED.because(
+                f"it runs as {self._me.address}, but the load balancers in its log are {', '.join(roster.addresses)}",
+                KEEPS_ADDRESS,
+            )
         if status.leader not in (None, self._me.address):
             return
         yield TWO_VOTERS.because(failure_tolerance_warning(roster))
@@ -81,7 +94,3 @@ class RosterKeeper(Feature):
             yield UNFINISHED.because(
                 f"{address} is leaving", "it is removed when other load balancers have taken its floating addresses"
             )
-
-    def close(self) -> None:
-        if self._handing_over:
-            self._handing_over.cancel()

@@ -4,6 +4,7 @@ The peers are the other load balancers, which lb.toml lists, and the nodes in th
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface
@@ -11,16 +12,15 @@ from pathlib import Path
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.config.wireguard import WireGuardConfig
 from gale.contracts import Operator
 from gale.core.commands import Rekey
 from gale.core.conditions import Condition, Severity
 from gale.core.outcome import Rejected
-from gale.core.state import MeshNode
+from gale.core.state import ClusterState, MeshNode
 from gale.core.wireguard.nodes import in_use, node_peers, unreachable_nodes
 from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer, own_addresses, peer_changes
-from gale.errors import ConfigError, ConsensusError, HostError
+from gale.errors import ConsensusError
 from gale.lb.feature import Feature
 from gale.lb.identity import own_member
 from gale.linux.netlink.managed_tunnel import ManagedTunnel
@@ -29,8 +29,7 @@ from gale.net.wireguard_keys import public_key, read_key
 
 log = structlog.get_logger()
 
-STEP_S = 0.05
-POLL_S = 1.0
+POLL_MS = 1_000
 """The interface is compared with the log this often while nothing changes."""
 SILENT_S = 3.0
 """After this much silence, a load balancer is contacted at its configured endpoint instead of its last known one."""
@@ -54,7 +53,10 @@ class LoadBalancerWireGuard(Feature):
     Call `open` before anything else, because the load balancer's private address is on this interface.
     """
 
+    name = "wireguard"
+
     def __init__(self, config: WireGuardConfig, interface: str, state_directory: Path) -> None:
+        super().__init__()
         self.config = config
         self._interface = TunnelInterface(interface, state_directory / "wireguard")
         addresses = [member.ip for member in config.members]
@@ -68,7 +70,9 @@ class LoadBalancerWireGuard(Feature):
         self._operator: Operator | None = None
         self._begin_s = time.monotonic()
         self._reached = frozenset[str]()  # These are the keys of the peers that have completed a handshake.
-        self._conditions = ConditionTracker()
+        self._applied: Mapping[str, MeshNode] | None = None  # The peers were last set for these nodes.
+        # The job is early, because the log itself arrives through the interface.
+        self._comparing = self.add_job(self._compare, POLL_MS, early=True, kind=PEERS_NOT_SET)
         self.address6 = ""
         """This is the load balancer's IPv6 address on the interface. It is empty if IPv6 is disabled here."""
 
@@ -109,25 +113,28 @@ class LoadBalancerWireGuard(Feature):
         """Remove the interface. Raises HostError."""
         self.tunnel.remove()
 
-    async def run(self, operator: Operator) -> None:
-        """Keep the peers equal to those in the log, until cancelled."""
+    def serve(self, operator: Operator) -> None:
+        """Commit the key changes of nodes through this operator from now on."""
         self._operator = operator
-        loop = asyncio.get_running_loop()
-        applied: Mapping[str, MeshNode] | None = None
-        compared_s = 0.0
-        while True:
-            members = operator.state.mesh
-            changing = any(member.next_key for member in members.values())
-            if members is not applied or changing or loop.time() - compared_s >= POLL_S:
-                try:
-                    changed = await asyncio.to_thread(self._set_peers, members)
-                    applied, compared_s = members, loop.time()
-                    self._conditions.clear(PEERS_NOT_SET)
-                    for node, key in changed:
-                        self._propose(Rekey(0, node, key, done=True))
-                except (ConfigError, HostError) as error:
-                    self._conditions.report(PEERS_NOT_SET.because(str(error)))
-            await asyncio.sleep(STEP_S)
+
+    def step(self, state: ClusterState) -> None:
+        if self._is_outdated() and not self._comparing.is_running:
+            self._comparing.request()
+
+    def idle_ms(self, now_ms: int) -> float:
+        return 0 if self._is_outdated() else math.inf
+
+    def _is_outdated(self) -> bool:
+        """Return whether the nodes have changed, or one of them may start to use its next key at any moment."""
+        members = self._state.mesh
+        return members is not self._applied or any(member.next_key for member in members.values())
+
+    async def _compare(self) -> None:
+        """Make the peers equal to those in the log."""
+        members = self._state.mesh
+        for node, key in await asyncio.to_thread(self._set_peers, members):
+            self._propose(Rekey(0, node, key, done=True))
+        self._applied = members
 
     def _set_peers(self, members: Mapping[str, MeshNode]) -> Sequence[tuple[str, str]]:
         """Repair the interface and set its peers. Return each node that now uses its next key, with that key."""
@@ -146,7 +153,6 @@ class LoadBalancerWireGuard(Feature):
         return tuple(in_use(members, present))
 
     def conditions(self) -> Iterator[Condition]:
-        yield from self._conditions
         if self._operator is None or time.monotonic() - self._begin_s > AWAITED_S:
             return
         if missing := unreachable_nodes(self._operator.state, self._reached):

@@ -8,6 +8,7 @@ import re
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from gale.config.text import marked_encoding
 from gale.errors import HostError
 from gale.files import read_bounded
-from gale.net.tls import SCHEME, Identity, LoadedCredentials, Role
+from gale.net.identities import SCHEME, Identity, Role
 
 _DER_SEQUENCES = (b"\x30\x81", b"\x30\x82")  # the first bytes of certificates and keys in DER form
 # RFC 7468 allows any text around the blocks. Concatenated files may have byte-order marks in the middle.
@@ -35,6 +36,19 @@ CERTIFICATE_ERRORS = (
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedCredentials:
+    """LoadedCredentials are the authority, the certificate and the key after they have been read and validated."""
+
+    pem: tuple[bytes, bytes, bytes]  # authority, certificate, key
+    who: Identity
+    valid_until: datetime  # This is the earliest expiry in the chain, which may be an authority's.
+    ends_first: Path  # This file has the certificate that expires first.
+    server: ssl.SSLContext  # requires a client certificate
+    optional_client_auth: ssl.SSLContext  # accepts clients without one
+    client: ssl.SSLContext
 
 
 def holder(der: bytes) -> Identity:
@@ -77,7 +91,7 @@ def load(paths: tuple[Path, Path, Path]) -> LoadedCredentials:
     try:
         who = _identity(own)
     except CERTIFICATE_ERRORS as error:
-        raise HostError(f"{cert}: not a certificate of gale: {error}: gale-ctl tls issue makes one") from error
+        raise HostError(f"{cert}: not a certificate of gale: {error}", remedy="gale-ctl tls issue makes one") from error
     valid_until, ends_first = _end_of_chain(ca, authorities, cert, chain)
     try:
         _require_matching_key(cert, own, key, pem[2])
@@ -123,7 +137,7 @@ def _end_of_chain(
         ends.append((last.not_valid_after_utc, remaining[last]))
         remaining = {candidate: path for candidate, path in remaining.items() if candidate not in issuers}
     if len(ends) == 1:
-        raise HostError(f"{cert}: was not issued by {ca}: use files that were issued together")
+        raise HostError(f"{cert}: was not issued by {ca}", remedy="use files that were issued together")
     return min(ends, key=lambda end: end[0])
 
 
@@ -182,7 +196,7 @@ def _require_valid_now(path: Path, certificate: x509.Certificate, remedy: str) -
     if now < begin:
         raise HostError(f"{path}: valid from {begin:%Y-%m-%d %H:%M} UTC only: is this machine's clock right?")
     if now > end:
-        raise HostError(f"{path}: expired on {end:%Y-%m-%d %H:%M} UTC: {remedy}")
+        raise HostError(f"{path}: expired on {end:%Y-%m-%d %H:%M} UTC", remedy=remedy)
 
 
 def _require_matching_key(cert: Path, certificate: x509.Certificate, key: Path, pem: bytes) -> None:

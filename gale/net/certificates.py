@@ -1,13 +1,16 @@
 """Creates gale's certificates: its own authority, and the certificates that it issues. Keys are EC P-256.
 
 Only load balancers' certificates are valid for servers, so the certificate of a compromised node cannot pose as one.
+
+A certificate is valid from 1970, and a renewal never moves its end to an earlier time. So whatever the issuer's clock
+shows, a renewed certificate is valid whenever the one that it replaces was.
 """
 
 import ipaddress
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -26,12 +29,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gale.files import write_durably
 from gale.net.certificate_files import key_id
-from gale.net.tls import Identity, Role, identity
+from gale.net.identities import Identity, Role
+from gale.net.tls import identity
 
 CA_DAYS = 3650
 DAYS = 365
-# A new certificate is valid from this much earlier, for machines whose clocks are behind.
-CLOCK_SKEW = timedelta(minutes=10)
+BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 _WRONG_KEY = "the authority's key is not the key of its certificate"
 
 
@@ -61,13 +64,13 @@ def fingerprint(certificate: x509.Certificate) -> str:
 def make_ca(now: datetime) -> Pair:
     """Create a self-signed certificate authority that is valid for CA_DAYS."""
     key = make_key()
-    return Pair(_self_signed(_common_name("gale ca"), _private_key(key), now), key)
+    return Pair(_self_signed(_common_name("gale ca"), _private_key(key), now + timedelta(days=CA_DAYS)), key)
 
 
 def extend_ca(ca: Pair, now: datetime) -> bytes:
     """Return a new certificate for an authority. Its name and key stay, so all that it has issued stays valid."""
     authority, key = require_authority(ca)
-    return _self_signed(authority.subject, key, now)
+    return _self_signed(authority.subject, key, max(now + timedelta(days=CA_DAYS), authority.not_valid_after_utc))
 
 
 def require_authority(ca: Pair) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
@@ -81,13 +84,19 @@ def require_authority(ca: Pair) -> tuple[x509.Certificate, ec.EllipticCurvePriva
 def issue(ca: Pair, who: Identity, now: datetime, days: int = DAYS, hostnames: Sequence[str] = ()) -> Pair:
     """Create a key, and issue a certificate for it. Raises ValueError as `certify` does."""
     key = make_key()
-    return Pair(certify(ca, who, public_key_of(key), now, days, hostnames), key)
+    return Pair(certify(ca, who, public_key_of(key), now, now + timedelta(days=days), hostnames), key)
 
 
 def certify(
-    ca: Pair, who: Identity, public_key: bytes, now: datetime, days: int = DAYS, hostnames: Sequence[str] = ()
+    ca: Pair,
+    who: Identity,
+    public_key: bytes,
+    now: datetime,
+    end: datetime | None = None,
+    hostnames: Sequence[str] = (),
+    begin: datetime = BEGIN,
 ) -> bytes:
-    """Issue a certificate for a public key in PEM form. It expires no later than the authority.
+    """Issue a certificate for a public key in PEM form. It expires at `end` or after DAYS, or with the authority.
 
     Raises ValueError if `ca` is not an authority with its matching key, or if a host name or the key is invalid.
     """
@@ -99,14 +108,14 @@ def certify(
         key = load_pem_public_key(public_key)
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ValueError("the key to be certified is not an EC P-256 key")
-    end = min(now + timedelta(days=days), authority.not_valid_after_utc)
+    end = min(end or now + timedelta(days=DAYS), authority.not_valid_after_utc)
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(who.uri)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if who.role is Role.LOAD_BALANCER:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         names += [x509.IPAddress(ipaddress.IPv4Address(address)) for address in (who.name, "127.0.0.1")]
         names += [x509.DNSName(hostname) for hostname in ("localhost", *hostnames)]
-    builder = _builder(_common_name(who.name), authority.subject, key, now, end)
+    builder = _builder(_common_name(who.name), authority.subject, key, begin, end)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_key_usage(ca=False), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -116,13 +125,14 @@ def certify(
     return builder.sign(ca_key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
-def recertify(ca: Pair, certificate: x509.Certificate, now: datetime) -> bytes:
+def recertify(ca: Pair, certificate: x509.Certificate, now: datetime, begin: datetime = BEGIN) -> bytes:
     """Issue a certificate with the same holder, host names and key as an earlier one. Raises ValueError."""
     who = identity(certificate.public_bytes(Encoding.DER))
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     hostnames = [name for name in names.get_values_for_type(x509.DNSName) if name != "localhost"]
     key = certificate.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    return certify(ca, who, key, now, hostnames=hostnames)
+    end = max(now + timedelta(days=DAYS), certificate.not_valid_after_utc)
+    return certify(ca, who, key, now, end, hostnames, begin)
 
 
 def write(directory: Path, stem: str, pair: Pair) -> tuple[Path, Path]:
@@ -138,7 +148,7 @@ def _common_name(text: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime, end: datetime
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, begin: datetime, end: datetime
 ) -> x509.CertificateBuilder:
     """Start a certificate with the fields that authorities and leaf certificates have in common."""
     return (
@@ -147,7 +157,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_before(begin)
         .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
@@ -174,8 +184,8 @@ def _private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime) -> bytes:
-    builder = _builder(name, name, key.public_key(), now, now + timedelta(days=CA_DAYS))
+def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey, end: datetime) -> bytes:
+    builder = _builder(name, name, key.public_key(), BEGIN, end)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(ca=True), critical=True)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)

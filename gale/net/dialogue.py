@@ -15,6 +15,7 @@ import re2
 from gale.core.checks.causes import UNEXPECTED
 from gale.core.redaction import REDACTED
 from gale.core.services.check import Check
+from gale.core.services.check_protocols import ERROR_REPLIES, ProtocolStep
 from gale.core.services.check_steps import Step
 
 ANSWER_MAX = 64 * 1024
@@ -25,6 +26,7 @@ INLINE_WORK_MAX = 200_000  # This limits bytes times RE2's instructions, which k
 SLOW_WORK_MIN = 100 * ANSWER_MAX  # Below this, a search takes some 60 ms at worst. Above it, it can take a second.
 QUICK_READS = 16  # After so many pieces of one answer, the check pauses between reads.
 READ_PAUSE_S = 0.01
+_NO_EXTRAS = ProtocolStep()
 
 # RE2 releases the interpreter's lock while it searches. A search cannot be interrupted, so those that may be slow have
 # their own thread, where they cannot use up the time of ordinary checks. More threads would compete with the event
@@ -34,25 +36,57 @@ _slow_searcher = ThreadPoolExecutor(1, "slow-check-patterns")
 
 
 class Dialogue:
-    """A Dialogue is one run of a check's steps."""
+    """A Dialogue is one run of a check's steps. `start_tls` selects those that switch to TLS on the way."""
 
-    def __init__(self, check: Check) -> None:
+    def __init__(self, check: Check, start_tls: bool = False) -> None:
         self._check = check
+        self._steps = list(check.steps_to_run(start_tls))  # those that are left
         self._number = 0  # the number of the current step, from 1
         self._answer = b""
         self._ended = False  # The server has closed the connection, or the answer is a datagram.
+        self.connected = False  # The caller sets it once the server's kernel has accepted the connection.
+        self.said_goodbye = False  # The last step has only sent something, such as QUIT.
+        self.wants_tls = False  # The server has refused a login that it may accept over TLS.
 
-    async def run(self, send: Callable[[bytes], object], receive: Callable[[int], Awaitable[bytes]]) -> str:
+    async def run(
+        self,
+        send: Callable[[bytes], object],
+        receive: Callable[[int], Awaitable[bytes]],
+        start_tls: Callable[[], Awaitable[None]] | None = None,
+    ) -> str:
         """Run all steps. Return the problem of the first one that fails, or an empty string. Raises OSError."""
-        for number, step in enumerate(self._check.dialogue, 1):
-            self._number = number
+        while self._steps:
+            step = self._steps.pop(0)
+            self._number += 1
+            extras = step if isinstance(step, ProtocolStep) else _NO_EXTRAS
             if data := step.data:
                 self._answer = b""
                 self._ended = False
                 send(data)
-            if step.expects and (problem := await self._expect(step, receive)):
+            problem = await self._expect(step, receive) if step.expects else ""
+            self.said_goodbye = not step.expects and not self._steps
+            self.wants_tls |= bool(extras.wants_tls) and self._matches(extras.wants_tls)
+            if problem:
                 return problem
+            if extras.starts_tls and start_tls:
+                await start_tls()
+            self._steps[:0] = extras.then(self._answer)
         return ""
+
+    def was_turned_away(self, timed_out: bool) -> bool:
+        """Return whether a ready-made check has failed in a way that shows that the server is alive.
+
+        Such a server answers with an error, or closes the connection, as a full Redis does before the TLS handshake.
+        A full Postfix lets new connections wait for their greeting. Any other silence may be a hung server.
+        """
+        if not self.connected or self._check.protocol not in ERROR_REPLIES:
+            return False
+        if timed_out:
+            return self._check.protocol == "smtp"
+        return not self._answer or self._matches(ERROR_REPLIES[self._check.protocol])
+
+    def _matches(self, pattern: str) -> bool:
+        return compile_pattern(pattern).search(self._answer) is not None
 
     def unfinished(self) -> str:
         """Return the problem if the time has run out in the middle of an answer, or else an empty string."""

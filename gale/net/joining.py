@@ -22,9 +22,11 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from gale.errors import ConfigError, NoAnswerError, RefusedError, RemoteError
+from gale.core.host_port import split_host_port
+from gale.errors import ConfigError, ErrorKind, NoAnswerError, RefusedError, RemoteError
 from gale.net.certificate_files import CERTIFICATE_ERRORS
 from gale.net.certificates import fingerprint
+from gale.net.released_texts import kind_of_refusal
 
 REQUEST_MAX = 4 << 10
 REPLY_MAX = 16 << 20  # A load balancer is sent the shared part of lb.toml.
@@ -53,6 +55,11 @@ class Token:
             )
         return cls(*match.groups())
 
+    @staticmethod
+    def resembles(text: str) -> bool:
+        """Return whether a text contains a token, for example because it was typed in the wrong place."""
+        return bool(_TOKEN.search(text))
+
     @property
     def text(self) -> str:
         return f"{self.id}.{self.secret}.{self.authority}"
@@ -75,6 +82,9 @@ class JoinRequest(msgspec.Struct, tag="join", frozen=True):
 class RenewalRequest(msgspec.Struct, tag="renew", frozen=True):
     """A RenewalRequest asks for a new certificate with the name and key of the connection's client certificate."""
 
+    # gale-node 0.5 takes the lifetime from the certificate, so it would renew one that begins in 1970 without end.
+    accepts_any_begin: bool = False
+
 
 Request = AuthorityRequest | JoinRequest | RenewalRequest
 
@@ -83,6 +93,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     """A Reply answers any request. It has either a refusal, or those fields that the request needs."""
 
     refusal: str = ""
+    kind: str = ""  # This is the ErrorKind of the refusal.
     authority: str = ""  # This and the next two fields are in PEM form.
     certificate: str = ""
     authority_key: str = ""  # Only a new load balancer gets it.
@@ -94,11 +105,11 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
 
 async def ask(address: str, context: ssl.SSLContext, request: Request, source: str = "") -> Reply:
     """Send one request to the join port at "IP:PORT". Raises RemoteError, also if the reply is a refusal."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
-                host, int(port), ssl=context, limit=REPLY_MAX, local_addr=(source, 0) if source else None
+                host, port, ssl=context, limit=REPLY_MAX, local_addr=(source, 0) if source else None
             )
             try:
                 writer.write(msgspec.json.encode(request) + b"\n")
@@ -111,15 +122,16 @@ async def ask(address: str, context: ssl.SSLContext, request: Request, source: s
         raise RemoteError(f"{address}: its certificate is not accepted ({error.verify_message}): {remedy}") from error
     except (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, asyncio.IncompleteReadError) as error:
         remedy = "it admits only a few attempts at once, so wait a moment and try again; its log has the reason"
-        raise RemoteError(f"{address}: it has closed the connection: {remedy}") from error
+        raise RemoteError(f"{address}: it has closed the connection: {remedy}", kind=ErrorKind.TRY_AGAIN) from error
     except (ssl.SSLError, msgspec.DecodeError, asyncio.LimitOverrunError) as error:
         raise RemoteError(f"{address}: it does not answer like the join port of a gale-lb: {error}") from error
     except OSError as error:
         remedy = "does a gale-lb of the cluster run there, and is the port open in its firewall?"
+        remedy += " Give a load balancer's own private address, not a floating address"
         what = "no answer in time" if isinstance(error, TimeoutError) else "no connection"
         raise NoAnswerError(f"{address}: {what}: {remedy}") from error
     if reply.refusal:
-        raise RefusedError(f"refused: {reply.refusal}", server=address)
+        raise RefusedError(f"refused: {reply.refusal}", server=address, kind=kind_of_refusal(reply.kind, reply.refusal))
     return reply
 
 

@@ -14,7 +14,7 @@ import struct
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from http import HTTPStatus
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
@@ -22,6 +22,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 import h11
 
 from gale.config.text import printable
+from gale.core.checks.causes import ALIVE
 from gale.core.redaction import REDACTED, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
 from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
@@ -35,9 +36,13 @@ SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
 SECRET_MIN = 4  # Shorter values are not redacted, because they would also match ordinary words.
 CLOSE_TIMEOUT_S = 0.25  # This limits reading the rest of a response, and the TLS shutdown.
 ICMP_WAIT_S = 0.02  # A report of a closed UDP port may arrive this much later than the reply to a ping.
-RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
+RESET_AT_CLOSE, ORDERLY_CLOSE = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)  # for SO_LINGER
 # This header of PROXY protocol version 2 says that the connection has no client behind it.
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
+TLS_SERVERS_MAX = 10_000
+
+# These databases, each an address with its check, have refused a login without TLS and then accepted one with TLS.
+_tls_servers = set[tuple[str, Check]]()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +61,39 @@ async def probe(
 
     `timeout_s` applies unless the check has a timeout of its own. `source` provides a load balancer's source address
     and ports, and is None in gale-node. `proxy_version` is that of the PROXY header that the server expects, or 0.
+
+    A database that asks for TLS gets a second attempt with it. It logs every refused login, so later checks begin
+    with TLS for as long as that works.
     """
-    timeout_s = check.timeout_ms / 1_000 or timeout_s
-    error_number = 0
-    dialogue = Dialogue(check)
+
+    async def attempt(dialogue: Dialogue) -> Result:
+        run = _Probe(check, str(address), source, proxy_version, AsyncExitStack(), dialogue)
+        result = await _result_of(run, check.timeout_ms / 1_000 or timeout_s)
+        if result.problem and dialogue.was_turned_away(result.error_number == errno.ETIMEDOUT):
+            return replace(result, problem=f"{ALIVE}: {result.problem}")
+        return result
+
+    server = address, check
+    with_tls = bool(check.protocol) and server in _tls_servers
+    result = await attempt(first := Dialogue(check, with_tls))
+    if with_tls and result.problem:
+        _tls_servers.discard(server)
+    elif first.wants_tls and not (with_tls or check.tls or (await attempt(Dialogue(check, True))).problem):
+        if len(_tls_servers) >= TLS_SERVERS_MAX:
+            _tls_servers.clear()
+        _tls_servers.add(server)
+        return Result()
+    return result
+
+
+async def _result_of(run: "_Probe", timeout_s: float) -> Result:
+    """Run a probe within its time, and word whatever goes wrong."""
+    check, error_number = run.check, 0
     try:
-        async with AsyncExitStack() as cleanup, asyncio.timeout(timeout_s):
-            return await _Probe(check, str(address), source, proxy_version, cleanup, dialogue).run()
+        async with run.cleanup, asyncio.timeout(timeout_s):
+            return await run.run()
     except TimeoutError:
-        problem = dialogue.unfinished() or f"no answer within {timeout_s:.3g} s"
+        problem = run.dialogue.unfinished() or f"no answer within {timeout_s:.3g} s"
         error_number = errno.ETIMEDOUT
     except ssl.SSLCertVerificationError as error:
         problem = f"its certificate is refused: {error.verify_message}; verify = false takes any"
@@ -97,7 +126,7 @@ class _Probe:
     dialogue: Dialogue
 
     async def run(self) -> Result:
-        """Run the check by its kind. Network errors are raised, and `probe` turns them into results."""
+        """Run the check by its kind. Network errors are raised, and `_result_of` turns them into results."""
         check = self.check
         if check.http:
             return await self._http_check(check.url(self.address))
@@ -111,11 +140,24 @@ class _Probe:
         elif check.is_bare:
             (await self._connect(check.tcp, bare=True)).close()
         else:
-            reader, writer = await self._open(check.probed_port, self.address, secure=bool(check.tls))
-            if check.tcp:
-                self.cleanup.push_async_callback(_with_close_timeout, partial(_close_in_order, reader, writer))
-            return Result(await self.dialogue.run(writer.write, reader.read))
+            return await self._tcp_check()
         return Result()
+
+    async def _tcp_check(self) -> Result:
+        """Run the steps over TCP or TLS."""
+        check = self.check
+        reader, writer = await self._open(check.probed_port, self.address, secure=bool(check.tls))
+        self.cleanup.push_async_callback(_with_close_timeout, partial(_close_in_order, reader, writer, self.dialogue))
+        try:
+            start_tls = partial(writer.start_tls, _unverified_context()) if check.protocol else None
+            problem = await self.dialogue.run(writer.write, reader.read, start_tls)
+        except asyncio.CancelledError:
+            if check.protocol == "mysql":
+                writer.transport.abort()
+            raise
+        if check.protocol == "mysql" and not writer.is_closing():
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, ORDERLY_CLOSE)
+        return Result(problem)
 
     async def _udp_check(self) -> Result:
         """Run the steps over UDP, where each `send` and each answer is one datagram.
@@ -152,6 +194,9 @@ class _Probe:
         try:
             if bare:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            # Once a stalled MySQL runs again, it counts each check that has given up as a broken handshake, and
+            # blocks this address. It cannot learn the address of a connection that was reset.
+            if bare or self.check.protocol == "mysql":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
             if self.source:
                 self.source.bind(connection)
@@ -175,6 +220,7 @@ class _Probe:
         opening = partial(asyncio.open_connection, limit=LINE_MAX)
         reader, writer = await (opening(host, port) if by_url else opening(sock=await self._connect(port)))
         self.cleanup.callback(writer.transport.abort)
+        self.dialogue.connected = True
         if self.proxy_version:
             writer.write(_text_header(writer) if self.proxy_version == 1 else PROXY_LOCAL)
         if context:
@@ -273,11 +319,15 @@ async def _read_body(http: h11.Connection, reader: asyncio.StreamReader, status_
     return bytes(body[: ANSWER_MAX + 1])
 
 
-async def _close_in_order(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Close this side, and read until the server closes too. Closing with unread data would reset the connection."""
-    if writer.is_closing():
+async def _close_in_order(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, dialogue: Dialogue) -> None:
+    """Close this side, and read until the server closes too. Closing with unread data would reset the connection.
+
+    TLS cannot close only one side. There, the check waits only if it has asked the server to close.
+    """
+    if writer.is_closing() or not (writer.can_write_eof() or dialogue.said_goodbye):
         return
-    writer.write_eof()
+    if writer.can_write_eof():
+        writer.write_eof()
     size = 0
     while size < RESPONSE_MAX and (data := await reader.read(LINE_MAX)):
         size += len(data)
@@ -318,7 +368,10 @@ async def _with_close_timeout(work: Callable[[], Awaitable[None]]) -> None:
 
 @cache
 def _verifying_context() -> ssl.SSLContext:
-    return ssl.create_default_context()
+    context = ssl.create_default_context()
+    # These are curl's rules. Python 3.13 adds VERIFY_X509_STRICT, which refuses many private authorities.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 @cache

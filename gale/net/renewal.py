@@ -6,7 +6,7 @@ The key stays the same, so a renewal replaces a single file in one step. `Creden
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -15,16 +15,31 @@ from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition
 from gale.errors import GaleError, HostError
 from gale.files import write_durably
+from gale.net.certificate_files import CERTIFICATE_ERRORS
 
 CHECK_S = 5.0
 RETRY_S = 30.0
 NOT_RENEWED = Condition("certificate")
 
 
-def is_due(certificate: x509.Certificate, now: datetime) -> bool:
-    """Return whether less than a third of a certificate's lifetime is left."""
-    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return end - now < (end - begin) / 3
+def is_due(certificate: x509.Certificate, now: datetime, days: int) -> bool:
+    """Return whether less than a third of a lifetime of `days` is left, or the certificate is not valid yet.
+
+    Version 0.5 let certificates begin when they were issued, which may have been by a clock that was ahead.
+    """
+    return now < certificate.not_valid_before_utc or certificate.not_valid_after_utc - now < timedelta(days=days) / 3
+
+
+def extends(pem: bytes, present: x509.Certificate, now: datetime) -> bool:
+    """Return whether a new certificate is better than the present one: it has begun, and it is valid for longer."""
+    try:
+        new = x509.load_pem_x509_certificate(pem)
+    except CERTIFICATE_ERRORS:
+        return False
+    if new.not_valid_before_utc > now:
+        return False
+    gain = new.not_valid_after_utc - present.not_valid_after_utc
+    return gain >= timedelta(days=0 if now < present.not_valid_before_utc else 1)
 
 
 def require_replaceable(path: Path) -> None:

@@ -1,23 +1,23 @@
-"""Looks up the addresses of a host name, first in /etc/hosts and then in DNS, without blocking the event loop."""
+"""Looks up the addresses of a host name as the C library does: first in /etc/hosts, and then in DNS.
+
+The C library itself cannot do the job, because it reports no TTL, reads only the files in /etc, and blocks.
+tests/packet/test_resolver.py compares the two.
+"""
 
 import asyncio
 import os
-from collections.abc import Mapping
-from contextlib import suppress
+import socket
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from importlib import import_module
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from gale.core.dns.tracking import Reply
-
-if TYPE_CHECKING:
-    import dns.asyncresolver
-    import dns.resolver
+from gale.core.dns.tracking import RECORDS_MAX, Reply
+from gale.core.services.service import ip_version
+from gale.net.resolver_files import parse_hosts, parse_resolv_conf
 
 HOSTS_TTL_S = 5  # A name from /etc/hosts is looked up again after this time.
-QUERY_S = 8.0  # One query may take this long, with its retries at all DNS servers.
-RECORDS_MAX = 512  # This many records of each type are taken from a reply.
-UDP_BYTES = 1_232  # Larger replies come over TCP.
 
 
 class Resolver:
@@ -27,96 +27,61 @@ class Resolver:
     """
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
-        self._hosts_path = Path(environment.get("GALE_HOSTS") or "/etc/hosts")
-        self._resolv_conf = Path(environment.get("GALE_RESOLV_CONF") or "/etc/resolv.conf")
+        self._environment = environment
+        self._paths = (
+            Path(environment.get("GALE_HOSTS") or "/etc/hosts"),
+            Path(environment.get("GALE_RESOLV_CONF") or "/etc/resolv.conf"),
+        )
         self._lock = asyncio.Lock()
         self._versions: object = None  # of the files that were read last
         self._hosts: dict[str, list[str]] = {}
-        self._dns: dns.asyncresolver.Resolver | None = None
+        self._conf = parse_resolv_conf(b"", {}, "")
+        self._unreadable: list[str] = []  # These are the reasons why files count as empty.
+        self._silent: dict[str, set[str]] = {}  # the name servers that did not reply in a name's last lookup
 
-    async def look_up(self, name: str) -> Reply:
-        """Return the name's IPv4 and IPv6 addresses, or the reason why there are none."""
-        try:
-            async with self._lock:
-                await asyncio.to_thread(self._read_files)
-        except OSError as error:
-            return Reply(error=f"{error.filename} cannot be read: {error.strerror}")
-        if addresses := self._hosts.get(name.removesuffix(".")):
-            return Reply(tuple(addresses[:RECORDS_MAX]), HOSTS_TTL_S)
-        if self._dns is None:
-            return Reply(error=f"{self._hosts_path} does not have it, and {self._resolv_conf} has no valid nameserver")
-        return await _ask(self._dns, name)
+    async def look_up(self, name: str, versions: Collection[int]) -> Reply:
+        """Return the name's addresses of these IP versions, or the reason why there are none."""
+        async with self._lock:
+            await asyncio.to_thread(self._read_files)
+        listed = [address for address in self._hosts.get(name.removesuffix("."), ()) if ip_version(address) in versions]
+        from_hosts = Reply(tuple(listed[:RECORDS_MAX]), HOSTS_TTL_S)
+        # Debian lists the machine's own name at 127.0.1.1, which is of no use to a load balancer.
+        if not all(ip_address(address).is_loopback for address in listed):
+            return from_hosts
+        from gale.net.dns_client import DnsClient
+
+        client = DnsClient(self._conf, self._silent.pop(name, set()))
+        reply = await client.search(name, versions)
+        if reply.addresses:
+            if client.silent:
+                self._silent[name] = client.silent
+            return reply
+        if listed:
+            return from_hosts
+        return replace(reply, error="; ".join((reply.error, *self._unreadable))) if reply.error else reply
 
     def _read_files(self) -> None:
-        """Read the files if they have changed. The library is imported only here, because that slows a start down."""
-        import dns.asyncresolver
-        import dns.exception
-
-        versions = _version(self._hosts_path), _version(self._resolv_conf)
-        if versions == self._versions and self._dns:
+        """Read the files if they have changed. The DNS library is imported only here, because it slows a start down."""
+        import_module("gale.net.dns_client")
+        versions = *map(_version, self._paths), socket.gethostname()
+        if versions == self._versions and not self._unreadable:
             return
-        self._hosts = parse_hosts(self._hosts_path.read_text(errors="replace")) if versions[0] else {}
-        try:
-            resolver = dns.asyncresolver.Resolver(str(self._resolv_conf))
-        except (dns.exception.DNSException, ValueError):
-            self._dns = None
-        else:
-            resolver.use_edns(0, payload=UDP_BYTES)
-            self._dns = resolver
-        self._versions = versions
+        contents, unreadable = [], []
+        for path in self._paths:
+            try:
+                contents.append(path.read_bytes())
+            except OSError as error:
+                contents.append(b"")
+                unreadable.append(f"{path} cannot be read: {error.strerror}")
+        self._hosts = parse_hosts(contents[0])
+        self._conf = parse_resolv_conf(contents[1], self._environment, socket.gethostname())
+        self._versions, self._unreadable = versions, unreadable
 
 
 def _version(path: Path) -> object:
-    """Return a value that changes when the file does, or None if there is no such file."""
+    """Return a value that changes when the file does."""
     try:
         status = os.stat(path)
-    except FileNotFoundError:
+    except OSError:
         return None
-    return status.st_ino, status.st_mtime_ns, status.st_size
-
-
-def parse_hosts(text: str) -> dict[str, list[str]]:
-    """Return the addresses of each name in a hosts file. Malformed lines are skipped."""
-    hosts: dict[str, list[str]] = {}
-    for line in text.splitlines():
-        words = line.partition("#")[0].split()
-        with suppress(ValueError, IndexError):
-            address = str(ip_address(words[0]))
-            for name in words[1:]:
-                hosts.setdefault(name.lower().removesuffix("."), []).append(address)
-    return hosts
-
-
-async def _ask(resolver: "dns.asyncresolver.Resolver", name: str) -> Reply:
-    """Ask for the A records, and then for the AAAA records of the name that the search domains have led to."""
-    import dns.exception
-    import dns.resolver
-
-    servers = ", ".join(map(str, resolver.nameservers))
-    try:
-        ipv4 = await resolver.resolve(name, "A", search=True, raise_on_no_answer=False, lifetime=QUERY_S)
-    except dns.resolver.NXDOMAIN:
-        return Reply(error="DNS says that there is no such name", is_negative=True)
-    except dns.exception.Timeout:
-        return Reply(error=f"no DNS server replies ({servers})")
-    except dns.resolver.NoNameservers as error:
-        causes = sorted({str(cause)[:100] or type(cause).__name__ for _, _, _, cause, _ in error.kwargs["errors"]})
-        return Reply(error=f"all DNS servers fail ({servers}): {', '.join(causes)}")
-    except (dns.exception.DNSException, OSError) as error:
-        return Reply(error=f"the lookup fails: {type(error).__name__}")
-    answers = [ipv4]
-    with suppress(dns.exception.DNSException, OSError):
-        answers.append(await resolver.resolve(ipv4.qname, "AAAA", raise_on_no_answer=False, lifetime=QUERY_S))
-    addresses = tuple(address for answer in answers for address in _addresses(answer))
-    if not addresses and len(answers) == 1:
-        return Reply(error="it has no A record, and the query for AAAA records fails")
-    if not addresses:
-        return Reply(error="DNS has no address for it", is_negative=True)
-    ttl_s = min(answer.chaining_result.minimum_ttl for answer in answers if answer.rrset)  # It includes aliases.
-    return Reply(addresses, ttl_s, lacks_ipv6=len(answers) == 1)
-
-
-def _addresses(answer: "dns.resolver.Answer") -> list[str]:
-    """Return the addresses in an order that does not depend on the reply's, so that the same ones are cut off."""
-    texts = sorted(record.address for record in answer.rrset or ())
-    return [str(ip_address(text)) for text in texts[:RECORDS_MAX]]
+    return status.st_ino, status.st_ctime_ns, status.st_size

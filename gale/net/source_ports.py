@@ -1,8 +1,8 @@
 """Chooses the source ports of a load balancer's own connections to nodes.
 
-In mode l4, clients' flows reach the nodes from the same address, with source ports from 1024 upwards. A reply to such a
-port is forwarded to that flow's client. The load balancer's own connections therefore use lower ports, which require
-CAP_NET_BIND_SERVICE.
+In mode l4, clients' flows reach the nodes from the same address, with source ports from 1024 upwards. Under heavy load
+they borrow even the kernel's ephemeral ports (bpf/nat/snat_port.h). Health checks must not fail then, so they use lower
+ports, which require CAP_NET_BIND_SERVICE.
 """
 
 import errno

@@ -30,7 +30,8 @@ async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
 async def run_command(command: tuple[str, ...], output: int = asyncio.subprocess.DEVNULL) -> tuple[int, bytes]:
     """Run a command, and return its exit code and the first line of its output.
 
-    The command gets a process group of its own, and whatever remains of that group is killed afterwards.
+    The command gets a process group of its own, and whatever remains of that group is killed afterwards. It does
+    not keep the raised priority that gale-lb has under systemd.
     """
     process = await asyncio.create_subprocess_exec(
         *command,
@@ -39,6 +40,8 @@ async def run_command(command: tuple[str, ...], output: int = asyncio.subprocess
         stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,
     )
+    with suppress(OSError):  # It may have ended already.
+        os.setpriority(os.PRIO_PGRP, process.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
     try:
         line = await process.stdout.readline() if process.stdout else b""
         code = await process.wait()

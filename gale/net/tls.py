@@ -1,67 +1,35 @@
-"""Provides mutual TLS 1.3 between gale's programs: the identities in certificates, and the TLS contexts.
+"""Provides mutual TLS 1.3 between gale's programs: the credentials of a program, and its TLS contexts.
 
-A certificate names its holder in one URI: gale:lb:192.168.1.2, gale:node:web-1, gale:operator:NAME or gale:reader:NAME.
 Only certificates issued by the configured `ca` are accepted. Replaced files are picked up without a restart.
 
-Many modules need the types here, so whatever needs the large cryptography library is in certificate_files.py.
+Many modules need this one, so whatever needs the large cryptography library is in certificate_files.py.
 """
 
-import ipaddress
+import math
 import ssl
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from enum import StrEnum
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import structlog
 
 from gale.config.reading import TlsFiles
-from gale.core.names import is_name
 from gale.errors import HostError
+from gale.net.identities import Identity, Role
+from gale.net.released_texts import REVOKED
+
+if TYPE_CHECKING:
+    from gale.net.certificate_files import LoadedCredentials
 
 log = structlog.get_logger()
 
-SCHEME = "gale"
-REVOKED = "its certificate is revoked"
-"""A load balancer recognises by these words in a refusal that it was removed, so they must not change."""
 RELOAD_INTERVAL_S = 1.0
+RETRY_INTERVALS = 5  # Files that were rejected are tried again after this many intervals.
 EXPIRES_SOON = timedelta(days=30)
 REMIND_S = 86_400.0
-
-
-class Role(StrEnum):
-    """A Role says what kind of program or person a certificate belongs to."""
-
-    LOAD_BALANCER = "lb"
-    NODE = "node"
-    OPERATOR = "operator"
-    READER = "reader"
-
-
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """An Identity is the role and name in a certificate. Creating one raises ValueError for a malformed name."""
-
-    role: Role
-    name: str  # for a load balancer, its IP address in the quorum
-    key: str = field(default="", compare=False, repr=False)  # the `key_id` of the certificate, if it comes from one
-
-    def __post_init__(self) -> None:
-        if self.role is Role.LOAD_BALANCER:
-            if not _is_ipv4(self.name):
-                raise ValueError(f"{self.name[:64]!r}: a load balancer is named by its private IPv4 address")
-        elif not is_name(self.name):
-            raise ValueError(f"{self.name[:64]!r}: a name has 1 to 64 letters, digits, dots, dashes and underscores")
-
-    @property
-    def uri(self) -> str:
-        return f"{SCHEME}:{self.role}:{self.name}"
-
-    def __str__(self) -> str:
-        return f"{self.role} {self.name}"
 
 
 def identity(der: bytes) -> Identity:
@@ -71,32 +39,12 @@ def identity(der: bytes) -> Identity:
     return holder(der)
 
 
-def _is_ipv4(text: str) -> bool:
-    try:
-        return str(ipaddress.IPv4Address(text)) == text
-    except ValueError:
-        return False
-
-
-@dataclass(frozen=True, slots=True)
-class LoadedCredentials:
-    """LoadedCredentials are the authority, the certificate and the key after they have been read and validated."""
-
-    pem: tuple[bytes, bytes, bytes]  # authority, certificate, key
-    who: Identity
-    valid_until: datetime  # This is the earliest expiry in the chain, which may be an authority's.
-    ends_first: Path  # This file has the certificate that expires first.
-    server: ssl.SSLContext  # requires a client certificate
-    optional_client_auth: ssl.SSLContext  # accepts clients without one
-    client: ssl.SSLContext
-
-
 class Credentials:
     """Credentials are this program's certificate and key, and the authority that it trusts.
 
     Creating them raises HostError if the files cannot be used. Afterwards the files are checked for replacements at
-    most once a second. If the new ones cannot be used, the previous ones stay in force. The class is thread-safe,
-    because gRPC calls it from its own threads.
+    most once a second. If the new ones cannot be used, the previous ones stay in force, and the new ones are tried
+    again, because the clock may have been wrong. The class is thread-safe, because gRPC calls it from its own threads.
     """
 
     optional = False
@@ -114,7 +62,8 @@ class Credentials:
         self._seen = _file_signatures(self._paths)
         self._loaded = _load(self._paths)
         self._polled_s = time.monotonic()
-        self._warned_s = float("-inf")
+        self._rejection, self._retry_s = "", math.inf
+        self._warned_s = -math.inf
         self._warn_of_expiry()
 
     @property
@@ -145,14 +94,14 @@ class Credentials:
         """Return the authority, the certificate and the key, each in PEM form."""
         return self._current().pem
 
-    def _current(self) -> LoadedCredentials:
+    def _current(self) -> "LoadedCredentials":
         """Return the loaded files, after reloading them if they have changed."""
         with self._lock:
             now_s = time.monotonic()
             if now_s - self._polled_s >= self._reload_interval_s:
                 self._polled_s = now_s
                 signatures = _file_signatures(self._paths)
-                if signatures != self._seen:
+                if signatures != self._seen or now_s >= self._retry_s:
                     self._seen = signatures
                     self._reload()
                 self._warn_of_expiry()
@@ -166,9 +115,11 @@ class Credentials:
                     f"{self._paths[1]}: names {new.who}, but this is {self.who}: changing the identity needs a restart"
                 )
         except Exception as error:  # No content of the files may stop the program.
-            log.error("the new certificate is not used, the last good one is", reason=str(error))
+            if str(error) != self._rejection:
+                log.error("the new certificate is not used, the last good one is", reason=str(error))
+            self._rejection, self._retry_s = str(error), self._polled_s + RETRY_INTERVALS * self._reload_interval_s
             return
-        self._loaded = new
+        self._loaded, self._rejection, self._retry_s = new, "", math.inf
         log.info("certificate renewed", certificate=str(new.who), valid_until=f"{new.valid_until:%Y-%m-%d}")
 
     def _warn_of_expiry(self) -> None:
@@ -182,18 +133,25 @@ class Credentials:
 
 
 def credentials(
-    files: TlsFiles | None, role: Role, names: Collection[str], optional: bool = False
+    files: TlsFiles | None, role: Role, names: Collection[str], optional: bool = False, if_misnamed: str = ""
 ) -> Credentials | None:
     """Load the credentials of a configuration's [tls] table, or return None if there is no such table.
 
-    Raises HostError if they cannot be used, or if they were issued for another role or name.
+    Raises HostError if they cannot be used, or if they were issued for another role or name. `if_misnamed` is the
+    remedy for the latter, where a new certificate would not help.
     """
     if files is None:
         return None
-    own = Credentials(files.ca, files.cert, files.key)
+    try:
+        own = Credentials(files.ca, files.cert, files.key)
+    except HostError as error:
+        if error.remedy and files.remedy:
+            raise HostError(error.summary, remedy=files.remedy) from error
+        raise
     if own.who.role is not role or own.who.name not in names:
         expected = " or ".join(f"{role} {name}" for name in names)
-        raise HostError(f"{files.cert}: is for {own.who}, and this is {expected}: gale-ctl tls issue makes one")
+        remedy = if_misnamed or (files.remedy if role is Role.NODE else "") or "gale-ctl tls issue makes one"
+        raise HostError(f"{files.cert}: is for {own.who}, and this is {expected}", remedy=remedy)
     own.optional = optional
     return own
 
@@ -210,7 +168,7 @@ def _file_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None
     return tuple(signatures)
 
 
-def _load(paths: tuple[Path, Path, Path]) -> LoadedCredentials:
+def _load(paths: tuple[Path, Path, Path]) -> "LoadedCredentials":
     from gale.net.certificate_files import load
 
     return load(paths)

@@ -15,11 +15,13 @@ import structlog
 import gale
 from gale.conditions import ConditionTracker
 from gale.config import NodeConfig
+from gale.core.host_port import split_host_port
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.log import Refusals
+from gale.net.identities import Role
 from gale.net.renewal import NOT_RENEWED, keep_renewed
-from gale.net.tls import Credentials, Role, credentials
+from gale.net.tls import Credentials, credentials
 from gale.node.drain import wait_until_drained
 from gale.node.load_balancers import LoadBalancerList, state_directory
 from gale.node.prepare.preparer import PreparationLoop, Preparer
@@ -27,6 +29,7 @@ from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
 from gale.node.renewal import renew_if_due
 from gale.node.session import GOODBYE_S, LoadBalancerSession
+from gale.node.status_line import status_line
 from gale.node.weight_command import WeightCommand
 from gale.node.wireguard import NodeWireGuard
 from gale.reload import reload_node, reread
@@ -192,7 +195,7 @@ class NodeAgent:
             await renew_if_due(tls, self._credentials, [session.server for session in self._sessions], now)
 
     def _status_line(self) -> str:
-        parts = service_status(self._config.name, self._sessions), self._conditions.text_of(NOT_RENEWED)
+        parts = status_line(self._config.name, self._sessions), self._conditions.text_of(NOT_RENEWED)
         return "; ".join(filter(None, parts))
 
     def _stop_or_hurry(self) -> None:
@@ -239,15 +242,6 @@ async def loop_turned() -> None:
     """Prove to the watchdog that the event loop runs. That is enough, as all tasks only wait for other programs."""
 
 
-def service_status(name: str, sessions: Sequence[LoadBalancerSession]) -> str:
-    """Return the status line that `systemctl status gale-node` shows."""
-    phases = [session.phase for session in sessions if session.phase]
-    if not phases:
-        return "no load balancer answers"
-    counts = ", ".join(f"{phase} at {phases.count(phase)}" for phase in sorted(set(phases)))
-    return f"{name}: {counts} of {len(sessions)} load balancers"
-
-
 def snapshot(
     sessions: Sequence[LoadBalancerSession],
     prober: Prober,
@@ -281,8 +275,7 @@ def snapshot(
 def local_address(load_balancers: Sequence[str]) -> str:
     """Return this machine's source address towards the first load balancer that it has a route to. Raises HostError."""
     for address in load_balancers:
-        host, _, port = address.rpartition(":")
         with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
-            probe.connect((host, int(port)))  # This sends nothing. The kernel only looks up the route.
+            probe.connect(split_host_port(address))  # This sends nothing. The kernel only looks up the route.
             return str(probe.getsockname()[0])
     raise HostError(f'web.address: "private": there is no route to {" or ".join(load_balancers)}: name an address')

@@ -13,6 +13,7 @@ import msgspec
 import structlog
 
 from gale.core.membership import MEMBERS_MAX
+from gale.errors import HostError
 from gale.files import make_directory, read_bounded, write_durably
 
 log = structlog.get_logger()
@@ -34,6 +35,14 @@ class _Record(msgspec.Struct, frozen=True):
 def state_directory() -> Path:
     """Return the directory that systemd has made for gale-node, or the usual one."""
     return Path(os.environ.get("STATE_DIRECTORY", "/var/lib/gale-node").partition(":")[0])
+
+
+def forget(directory: Path) -> None:
+    """Delete the remembered list, so that the next start uses the addresses in node.toml. Raises HostError."""
+    try:
+        (directory / FILE).unlink(missing_ok=True)
+    except OSError as error:
+        raise HostError(f"{directory / FILE}: cannot be deleted: {error.strerror}") from error
 
 
 class LoadBalancerList:

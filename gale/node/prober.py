@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import structlog
 
+from gale.core.checks.causes import shows_life
 from gale.core.node_counters import Timing
 from gale.core.services.check import PROBE_REASON_PREFIX, Check
 from gale.net.probe import Result, probe
@@ -25,6 +26,7 @@ class Prober:
         self._proxy_ports: Mapping[str, int] = {}
         self.set_probe(check, interval_s, timeout_s)
         self._passed = self._failed = 0  # These count consecutive results.
+        self._lifeless = 0  # This counts consecutive failures that do not show that the service is alive.
         self.serving = check is None
         self.reason = "" if self.serving else UNSEEN
         self.drains = False  # It is set while the service replies with a `drain_status`.
@@ -69,6 +71,9 @@ class Prober:
             self._passed += 1
             self._failed = 0
         is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
+        # The load balancers keep the connections of a full server, so they must learn when it fails in another way.
+        self._lifeless = self._lifeless + 1 if failure and not shows_life(failure) else 0
+        is_unchanged &= not (shows_life(self.reason) and self._lifeless >= self._fall)
         if is_unchanged or self._needs_more_results():
             return
         self.serving = failure is None
@@ -81,10 +86,13 @@ class Prober:
         self.changed.set()
         self.changed = asyncio.Event()
 
+    @property
+    def _fall(self) -> int:
+        return (self._probe.fall if self._probe else 0) or FAILS
+
     def _needs_more_results(self) -> bool:
         """Return whether the latest results contradict the service's health, but are too few to change it."""
         if self.serving:
-            fall = self._probe.fall if self._probe else 0
-            return 0 < self._failed < (fall or FAILS)
+            return 0 < self._failed < self._fall
         rise = self._probe.rise if self._probe else 0
         return 0 < self._passed < rise

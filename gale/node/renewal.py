@@ -5,10 +5,12 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from gale.config.node import NodeTls
+from gale.core.host_port import host_of
 from gale.errors import RemoteError
 from gale.net.certificate_files import read_certificates
+from gale.net.certificates import DAYS
 from gale.net.joining import RenewalRequest, ask
-from gale.net.renewal import is_due, replace_certificate, require_replaceable
+from gale.net.renewal import extends, is_due, replace_certificate, require_replaceable
 from gale.net.tls import Credentials
 
 
@@ -19,14 +21,18 @@ async def renew_if_due(tls: NodeTls, own: Credentials, load_balancers: Iterable[
     because load balancers extend it.
     """
     require_replaceable(tls.cert)
-    if not is_due(read_certificates(tls.cert)[0], now):
+    present = read_certificates(tls.cert)[0]
+    if not is_due(present, now, DAYS):
         return
-    errors = []
+    errors, request = [], RenewalRequest(accepts_any_begin=True)
     for address in load_balancers:
         try:
-            reply = await ask(f"{address.rpartition(':')[0]}:{tls.join_port}", own.client_context(), RenewalRequest())
+            reply = await ask(f"{host_of(address)}:{tls.join_port}", own.client_context(), request)
         except RemoteError as error:
             errors.append(str(error))
+            continue
+        if not extends(reply.certificate.encode(), present, now):
+            errors.append(f"{address}: its new certificate is no better: compare the clocks of both machines")
             continue
         await asyncio.to_thread(replace_certificate, tls.ca, reply.authority.encode())
         await asyncio.to_thread(replace_certificate, tls.cert, reply.certificate.encode())

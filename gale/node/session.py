@@ -5,7 +5,6 @@ import random
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol
 
 import structlog
 
@@ -14,13 +13,14 @@ from gale.config import NodeConfig
 from gale.core.backoff import backoff_s
 from gale.core.node_counters import CheckCounters
 from gale.core.state import Phase
-from gale.errors import RemoteError
+from gale.errors import ErrorKind, RemoteError
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
 from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.prober import Prober
+from gale.node.wireguard import NodeWireGuard
 from gale.rpc.client import NodeLink, Server, node_link
 from gale.rpc.v1 import node_pb2 as pb
 
@@ -30,15 +30,7 @@ CONNECT_S = 2.0
 GOODBYE_S = 3.0  # A load balancer gets this long to commit the goodbye.
 CHECKS_PER_ANSWER = 3  # A check that repeats the previous one only asks for a reply every third time.
 RETRY_MAX_S = 5.0
-
-
-class NodeKeys(Protocol):
-    """NodeKeys is what a session needs to rotate the node's WireGuard key. NodeWireGuard implements it."""
-
-    @property
-    def offered(self) -> str: ...
-
-    def on_check_reply(self, load_balancer: str, accepted: str, renew: bool) -> None: ...
+LOGGED_FAILURES_MAX = 10
 
 
 class LoadBalancerSession:
@@ -59,7 +51,7 @@ class LoadBalancerSession:
         preparation: PreparationLoop,
         leaving: asyncio.Event,
         stop: asyncio.Event,
-        keys: NodeKeys | None = None,
+        keys: NodeWireGuard | None = None,
         load_balancers: LoadBalancerList | None = None,
     ) -> None:
         self._load_balancers = load_balancers
@@ -78,6 +70,8 @@ class LoadBalancerSession:
         self._revision = ""  # This identifies the settings that the load balancer sent last.
         self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
+        self._logged_failures = set[str]()
+        self.failure = ""  # This says why the last connection has failed.
         self.weight: int | None = None  # node.weight_command sets this to override the configured weight.
         self.goodbye_taken = False  # It is set once the load balancer has committed the goodbye.
         self.flows: int | None = None  # These flows are left there. It is None while the node may get new ones.
@@ -99,6 +93,11 @@ class LoadBalancerSession:
     def phase(self) -> str:
         """Return the node's phase in the last reply, or an empty string while the load balancer does not reply."""
         return self._last_status[0] if self._last_status and self._attempt == 0 else ""
+
+    @property
+    def refusal(self) -> str:
+        """Return why the load balancer refuses this node's checks, or an empty string."""
+        return self._last_status[1] if self._last_status and self.phase else ""
 
     def reload(self, config: NodeConfig) -> None:
         """Open a new stream at once, with the new weight and services, and without a goodbye."""
@@ -126,14 +125,22 @@ class LoadBalancerSession:
                 continue
             if failure:
                 self.counted.failed += 1
-                if self._attempt == 0:
-                    log.warning("load balancer lost, trying again", load_balancer=self.server, reason=failure)
+                self._note_failure(failure)
             else:
                 log.info("load balancer has ended the stream: connecting again", load_balancer=self.server)
             pause_s = backoff_s(self._attempt, random.random(), most_s=self._retry_max_s)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), pause_s)
             self._attempt += 1
+
+    def _note_failure(self, failure: str) -> None:
+        """Log each different reason once during an outage. The first is often just that the connection has broken."""
+        self.failure = failure
+        if self._attempt == 0:
+            self._logged_failures.clear()
+        if failure not in self._logged_failures and len(self._logged_failures) < LOGGED_FAILURES_MAX:
+            self._logged_failures.add(failure)
+            log.warning("load balancer lost, trying again", load_balancer=self.server, reason=failure)
 
     async def _connect(self) -> str:
         """Run one connection from GetConfig to the end of the stream. Return what went wrong, or an empty string."""
@@ -150,6 +157,9 @@ class LoadBalancerSession:
                 await self._preparation.set_config(self.server, relevant_config(config, self._prepared_services))
                 await self._send_checks(link, config.interval_ms / 1000, config.checks_timeout_ms / 1000)
         except RemoteError as error:
+            tls = self._config.tls
+            if tls and tls.remedy and error.kind in (ErrorKind.CERTIFICATE, ErrorKind.REVOKED):
+                return f"{error}; if the cluster was made anew or the certificate has expired, {tls.remedy}"
             return str(error)
         except TimeoutError:
             return "its answer is overdue"

@@ -118,7 +118,7 @@ class NodeWireGuard:
             try:
                 await asyncio.to_thread(self._repair)
                 conditions.clear(INTERFACE_FAILED)
-            except HostError as error:
+            except (HostError, OSError) as error:  # It may have run out of file descriptors.
                 conditions.report(INTERFACE_FAILED.because(str(error)))
 
     def _repair(self) -> None:

@@ -9,7 +9,8 @@ small interfaces, so the simulator in tests/sim runs this very code.
 Start with consensus.py, the interface for the controller. replica.py connects the library with the cluster's state, and
 voting.py adds to its elections. transport.py carries messages over tcp.py and udp.py, and corrects them by the rules in
 append_entries.py. journal.py and snapshots.py keep the log on the disk. comparison.py and recovery.py detect and repair
-a state that has diverged. leases.py exchanges the leases of floating addresses over the same connections.
+a state that has diverged or is obsolete. leases.py exchanges the leases of floating addresses over the same
+connections.
 """
 
 # The library replaces socket.inet_ntop by a function for Windows, on every system. The original is restored here.

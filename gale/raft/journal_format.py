@@ -60,7 +60,7 @@ def damaged(file: Path, why: str) -> HostError:
     return HostError(
         f"{file}: {why}; stop this load balancer, move {file.parent} aside and start it again. It then copies the log"
         " from the others, and votes again afterwards. Keep the old directory. If there is no other load balancer,"
-        " restore a backup (docs/OPERATING.md)"
+        " restore a backup (docs/RECOVERY.md)"
     )
 
 

@@ -2,51 +2,66 @@
 
     MAC (16 bytes) | kind | term | the sender's time | the other side's last time | ...       big-endian
     request: ... | why the sender is ineligible, as text
+    lagging: ... | how far the sender's copies of flows lag behind | why it is ineligible
     grant:   ... | how long ago a majority confirmed the leader | assignments, 8 bytes each
 
+The reports of gale/core/floating/link_check.py travel in the same way, between all load balancers:
+
+    MAC (16 bytes) | kind | the sender's time | whether it has contact
+
 The MAC is computed as for heartbeats (heartbeat.py), which have another length. Versions without floating addresses
-drop these datagrams.
+drop these datagrams, and versions before 0.6.0 drop link reports and the request of a sender that lags.
 """
 
 import struct
 from hmac import compare_digest
 
 from gale.core.floating.lease import LeaseGrant, LeaseRequest
+from gale.core.floating.link_check import LinkReport
 from gale.raft.heartbeat import MAC_BYTES, compute_mac
 
-REQUEST, GRANT = 16, 17
+REQUEST, GRANT, LAGGING, LINK_REPORT = 16, 17, 18, 19
 TEXT_MAX = 200
 REQUEST_FORMAT = struct.Struct(">BQQQ")
-GRANT_FORMAT = struct.Struct(">BQQQQ")
+GRANT_FORMAT = LAGGING_FORMAT = struct.Struct(">BQQQQ")
+LINK_REPORT_FORMAT = struct.Struct(">BQ?")
+_FORMATS = {REQUEST: REQUEST_FORMAT, GRANT: GRANT_FORMAT, LAGGING: LAGGING_FORMAT, LINK_REPORT: LINK_REPORT_FORMAT}
 INDEX_BYTES = 8
 
-LeaseMessage = LeaseRequest | LeaseGrant
+LeaseMessage = LeaseRequest | LeaseGrant | LinkReport
 
 
 def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
     """Return the authenticated datagram. `key` is the receiver's key followed by the sender's."""
     match message:
-        case LeaseRequest(term, sent_ms, leader_ms, ineligible):
-            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms) + ineligible.encode()[:TEXT_MAX]
+        case LeaseRequest(term, sent_ms, leader_ms, ineligible, lag_ms):
+            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms)
+            if lag_ms:
+                content = LAGGING_FORMAT.pack(LAGGING, term, sent_ms, leader_ms, lag_ms)
+            content += ineligible.encode()[:TEXT_MAX]
         case LeaseGrant(term, sent_ms, request_ms, age_ms, assignments):
             content = GRANT_FORMAT.pack(GRANT, term, sent_ms, request_ms, age_ms)
             content += struct.pack(f">{len(assignments)}Q", *assignments)
+        case LinkReport(sent_ms, has_contact):
+            content = LINK_REPORT_FORMAT.pack(LINK_REPORT, sent_ms, has_contact)
     return compute_mac(key, content) + content
 
 
 def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     """Return the message, or None if the datagram is something else or was not made with this key."""
     mac, content = datagram[:MAC_BYTES], datagram[MAC_BYTES:]
-    if not content or content[0] not in (REQUEST, GRANT) or not compare_digest(mac, compute_mac(key, content)):
+    if not content or content[0] not in _FORMATS or not compare_digest(mac, compute_mac(key, content)):
         return None
-    layout = REQUEST_FORMAT if content[0] == REQUEST else GRANT_FORMAT
+    layout = _FORMATS[content[0]]
     if len(content) < layout.size:
         return None
     _, *times = layout.unpack_from(content)
     rest = content[layout.size :]
-    if content[0] == REQUEST:
-        term, sent_ms, leader_ms = times
-        return LeaseRequest(term, sent_ms, leader_ms, rest.decode(errors="replace"))
+    if content[0] == LINK_REPORT:
+        return LinkReport(*times)
+    if content[0] != GRANT:
+        term, sent_ms, leader_ms, *lag_ms = times
+        return LeaseRequest(term, sent_ms, leader_ms, rest.decode(errors="replace"), *lag_ms)
     if len(rest) % INDEX_BYTES:
         return None
     term, sent_ms, request_ms, age_ms = times

@@ -55,11 +55,15 @@ class Contacts:
     def __init__(self, me: str, configured: tuple[str, ...]) -> None:
         self._me = me
         self._configured = configured
-        self.version = 0
-        self.addresses = configured
+        self.restart("")
+
+    def restart(self, birth: str, version: int = 0, addresses: tuple[str, ...] = ()) -> None:
+        """Forget the list, because the log with this name counts from now on. Its versions may be lower."""
+        self.birth, self.version, self.addresses = birth, version, addresses or self._configured
 
     def take_hello(self, hello: Hello) -> None:
-        if self._me in hello.members:
+        if self._me in hello.members and hello.birth and self.birth in ("", hello.birth):
+            self.birth = hello.birth
             self._take(hello.roster_version, hello.members)
 
     def peers(self, rosters: list[Roster], learner: bool) -> set[str]:

@@ -1,4 +1,4 @@
-"""Notices when a replica cannot write its disk or has diverged, and replaces a state that the majority contradicts.
+"""Notices when a replica cannot write its disk or has diverged, and replaces a state that is wrong or obsolete.
 
 The replaced state is first saved as a backup in the state directory, because it may be the only copy of some changes.
 """
@@ -25,6 +25,9 @@ RETRY_S = 2.0
 REPLACEMENTS_MAX = 3  # since the start; a replica that keeps diverging has a fault that this does not repair
 
 DIVERGED = Condition("diverged", event="this load balancer's state has diverged", log_changes=False)
+TWO_LEADERS = Condition(
+    "two_leaders", event="the cluster has split", cleared_event="there is no second leader any more", log_changes=False
+)
 PEER_DIVERGED = Condition("peer diverged", severity=Severity.NOTICE)
 LOG_FAILS = Condition(
     "disk",
@@ -35,7 +38,7 @@ LOG_FAILS = Condition(
 
 
 class Recovery:
-    """Recovery watches one replica. Its texts `disk`, `diverged` and `outdated` are empty while nothing is wrong."""
+    """Recovery watches one replica. Its public texts are empty while nothing is wrong."""
 
     def __init__(self, replica: Replica, disk: Disk, codec: ReplicaCodec, clock: Clock) -> None:
         self._replica = replica
@@ -52,16 +55,18 @@ class Recovery:
         self.disk = ""  # why it cannot write its disk
         self.diverged = ""  # how its state differs from that of its peers
         self.outdated = ""  # why clients are better served by the other load balancers
+        self.two_leaders = ""  # who leads beside its own leader
+        self._obsolete = ""  # why `former` was obsolete
 
     def recover(self) -> None:
         """Take the next steps of a replacement, if one is due. Raises DiskError."""
         replica = self._replica
         if self.former and replica.caught_up:
             log.info("this load balancer has the same state as the others again", index=replica.applied_index)
-            self.former = None
+            self.former, self._obsolete = None, ""
             self.replacements += 1
-        may_start = self.replacements < REPLACEMENTS_MAX and replica.now_s >= self._retry_s
-        if self._work is None and may_start and self._outvoted_by():
+        is_due = replica.obsolete or (self.replacements < REPLACEMENTS_MAX and self._outvoted_by())
+        if self._work is None and is_due and replica.now_s >= self._retry_s:
             self._work = self._replacing()
             self._retry_s = replica.now_s + RETRY_S
         work, self._work = self._work, None  # An error abandons the replacement.
@@ -73,16 +78,41 @@ class Recovery:
         comparison = self._replica.comparison
         if not comparison.differing:
             return frozenset()
+        if self._replica.lacks_roster:  # It cannot know who the majority is, but they have committed more than it has.
+            return frozenset(comparison.differing)
         differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
         return contradicting_majority(differing, self._replica.decide_without_me)
 
     def _replacing(self) -> Steps[None]:
         """Save the state as a backup, and then drop it, unless the majority has come to agree in the meantime."""
-        state, origin = self._replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)
+        replica = self._replica
+        state, origin = replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)
         name = dated_name("replaced", origin.time_ms)
-        content = yield from self._codec.pack_backup(state, origin)
-        if not (majority := self._outvoted_by()):
+        # An obsolete log is not applied any further after a start, although its last entries may have been committed.
+        saved = (yield from replica.state_after_log()) if replica.obsolete else state
+        content = yield from self._codec.pack_backup(saved, origin)
+        if not ((majority := self._outvoted_by()) or replica.obsolete):
             return
+        backup = self._save(name, content) if saved.reference else "none, because it had no state"
+        if replica.obsolete:
+            self._obsolete = replica.obsolete[0]
+            log.error(
+                "this load balancer's log is obsolete: it keeps a backup, and starts over without a log",
+                reason=self._obsolete,
+                backup=backup,
+            )
+        else:
+            log.error(
+                "this load balancer's state has diverged from the majority's: it keeps a backup, and takes their state",
+                majority=", ".join(sorted(majority)),
+                reason=replica.comparison.differing[min(majority)],
+                backup=backup,
+            )
+        replica.start_over()
+        self.former = self.former or state
+
+    def _save(self, name: str, content: bytes) -> str:
+        """Write a file to the state directory, and return its path. Raises DiskError."""
         try:
             self._disk.start_replacement(name)
             self._disk.append_to_replacement(name, content)
@@ -90,27 +120,26 @@ class Recovery:
         except DiskError:
             self._disk.abort_replacement(name)
             raise
-        log.error(
-            "this load balancer's state has diverged from the majority's: it keeps a backup, and takes their state",
-            majority=", ".join(sorted(majority)),
-            reason=self._replica.comparison.differing[min(majority)],
-            backup=str(self._disk.path / name),
-        )
-        self._replica.start_over()
-        self.former = self.former or state
+        return str(self._disk.path / name)
 
     def update_status(self) -> None:
         """Bring the texts up to date, and log each fault when it begins and ends."""
         replica, leader = self._replica, self._replica.leader()
         self._update_disk_status()
-        differing = replica.comparison.differing
-        if not (differing or self._log_fails or any(self._conditions)):  # This is so in almost every tick.
-            self.diverged = self.outdated = ""
+        differing, rival = replica.comparison.differing, replica.comparison.other_leader
+        self.diverged = self.two_leaders = ""
+        self.outdated = replica.obsolete[0] if replica.obsolete else self._obsolete
+        if not (differing or rival or self._log_fails or any(self._conditions)):  # This is so in almost every tick.
             return
+        if rival:
+            self.two_leaders = (
+                f"there are two leaders, {leader} and {rival}, and both may answer for the same addresses: follow"
+                " docs/reference/repairs.md#two-leaders"
+            )
+        self._conditions.report(TWO_LEADERS.because(self.two_leaders))
         # The majority is not at fault when a peer differs from it. That peer reports the problem itself.
         agreeing = replica.comparison.reports.keys() - differing.keys()
         in_majority = bool(differing) and replica.has_majority(agreeing)
-        self.diverged = ""
         if differing and not in_majority:
             self.diverged = (
                 f"its state differs from that of {', '.join(sorted(differing))}: {differing[min(differing)]}"
@@ -122,7 +151,6 @@ class Recovery:
             PEER_DIVERGED, [PEER_DIVERGED.because(of_peers, subject=peers, load_balancer=peers)]
         )
         # It counts as outdated only if another load balancer does better. Otherwise clients would find none at all.
-        self.outdated = ""
         if self._log_fails and leader not in (None, self._me):
             self.outdated = self.disk
         elif self.diverged and (leader in differing or self._outvoted_by()):

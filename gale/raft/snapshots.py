@@ -89,6 +89,13 @@ class Snapshots:
         self._pieces = []
         self._adopt()
 
+    def install(self, pieces: list[bytes], loaded: tuple[ClusterState, Entry, Entry]) -> None:
+        """Replace the snapshot by one that was made here, and encodes `loaded`. Raises DiskError."""
+        self._outgoing = self._incoming = None
+        self._disk.replace(SNAPSHOT, b"".join(pieces))
+        self._pieces, self.loaded = pieces, loaded
+        self._adopt()
+
     # Called by the library to write a snapshot.
 
     def serialize(self, data: tuple[object, Entry, Entry, object], id: int) -> None:

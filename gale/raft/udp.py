@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 
+from gale.core.host_port import split_host_port
 from gale.errors import HostError
 
 
@@ -59,8 +60,8 @@ class Datagrams:
         try:
             # With SO_REUSEADDR, any local user could bind the port too, and take the heartbeats away.
             link.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            link.bind(_split(self._me))
-            link.connect(_split(peer))
+            link.bind(split_host_port(self._me))
+            link.connect(split_host_port(peer))
         except OSError as error:
             link.close()
             raise HostError(f"Raft cannot bind the UDP port of {self._me}: {error.strerror}") from error
@@ -96,8 +97,3 @@ class _Receiver(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, _: object) -> None:
         self._datagrams.on_datagram(self._peer, data)
-
-
-def _split(address: str) -> tuple[str, int]:
-    ip, _, port = address.rpartition(":")
-    return ip, int(port)

@@ -34,6 +34,11 @@ ELECTION_MIN_S = 0.3
 ELECTION_MAX_S = 0.6
 LEADER_CONTACT_S = 0.25
 """A leader that was in contact within this time counts as working. Its heartbeats come five times as often."""
+LISTEN_S, LISTEN_MAX_S = 1.0, 10.0
+"""After its start, a replica waits so long for the hellos of others, which may show that its log is obsolete.
+
+The second time applies while somebody keeps calling, because TLS handshakes time out on a machine that is busy booting.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +99,15 @@ class Voter(SyncObj):
     def fresh(self) -> bool:
         return self.term == 0 and self.journal[-1][1] == 1
 
+    @property
+    def votes(self) -> bool:
+        raise NotImplementedError
+
+    @property
+    def lacks_roster(self) -> bool:
+        """Return whether a peer has reported a committed roster that is not in this log, so that it must not lead."""
+        raise NotImplementedError
+
     def rosters(self) -> list[Roster]:
         """Return the applied roster, and the later ones in the log."""
         raise NotImplementedError
@@ -147,7 +161,8 @@ class Voter(SyncObj):
         return agreed(peers, self.state.members, self._members)
 
     def _step_down_without_majority(self) -> None:
-        if self.leads and not self.has_majority(self.replied_within(self._getConf().leaderFallbackTimeout)):  # type: ignore[attr-defined]
+        timeout_s = self._getConf().leaderFallbackTimeout  # type: ignore[attr-defined]
+        if self.leads and (self.lacks_roster or not self.has_majority(self.replied_within(timeout_s))):
             self.step_down()
 
     @contextmanager
@@ -221,10 +236,10 @@ class Voter(SyncObj):
     def _run_prevote(self) -> bool:
         """Start a pre-vote if the election timeout has passed. Return whether an election must still wait."""
         if self.alone:
-            return False
+            return self._is_listening
         if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
             return True
-        if self.journal.learner or not self.journal.healthy or self._is_joining:
+        if self.journal.learner or not self.journal.healthy or self._is_joining or self._is_listening:
             self._postpone_election()
         elif self._may_campaign or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
             self._may_campaign = False
@@ -233,10 +248,21 @@ class Voter(SyncObj):
             self._postpone_election()
             self._forget_leader()
             self._prevotes = {self.selfNode.id}
-            request = {"type": "canvass", **self._log_position_fields()}
+            request = {"type": "prevote", **self._log_position_fields()}
             for peer in sorted(self.otherNodes, key=lambda peer: str(peer.id)):
                 self.transport.send(peer, request)
         return True
+
+    @property
+    def _is_listening(self) -> bool:
+        """Return whether it has just started, and may not have heard yet from a load balancer that knows more.
+
+        If it is alone on its roster, it cannot know whom to wait for.
+        """
+        limit_s = LISTEN_MAX_S if self.transport.is_being_called else LISTEN_S
+        if self.isReady() or library_s() - self.transport.started_s >= limit_s:
+            return False
+        return (self._managed and self.alone) or not self.transport.has_heard_all
 
     @property
     def _is_joining(self) -> bool:
@@ -280,7 +306,7 @@ class Voter(SyncObj):
     def _SyncObj__onBecomeLeader(self) -> None:
         """Become the leader if both lists agree. The library calls this for each vote from its majority on."""
         term, votes = self._votes
-        if self.has_majority(votes if term == self.term else set()):
+        if self.has_majority(votes if term == self.term else set()) and not self.lacks_roster:
             super()._SyncObj__onBecomeLeader()  # type: ignore[misc]
 
     # For the transport (TransportOwner).
@@ -300,11 +326,11 @@ class Voter(SyncObj):
             replied_s[node] = max(replied_s.get(node, 0.0), min(asked_s, library_s()))
 
     def on_prevote_message(self, node: Node, message: Message) -> Message | None:
-        if message["type"] == "canvass":
+        if message["type"] == "prevote":
             candidate = LogPosition(message["term"], message["last_log_term"], message["last_log_index"])
             mine = LogPosition(**self._log_position_fields(), has_leader=self._has_leader_contact(LEADER_CONTACT_S))
-            yes = would_vote(candidate, mine) and not self.learner
-            return {"type": "canvass_answer", "yes": yes, "term": self.term, "asked_term": message["term"]}
+            yes = would_vote(candidate, mine) and self.votes
+            return {"type": "prevote_answer", "yes": yes, "term": self.term, "asked_term": message["term"]}
         if message["term"] > self.term:
             self._SyncObj__setCurrentTerm(message["term"], None)  # type: ignore[attr-defined]
             self._SyncObj__setState(0)  # type: ignore[attr-defined]  # follower

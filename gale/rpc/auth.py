@@ -15,10 +15,13 @@ from urllib.parse import unquote
 
 import grpc
 
+from gale.errors import ErrorKind
 from gale.linux.netlink.socket_owner import Endpoint
 from gale.log import Refusals
+from gale.net.identities import Identity, Role
 from gale.net.rate_limit import Limits, Sources
-from gale.net.tls import Identity, Role, identity
+from gale.net.tls import identity
+from gale.rpc.client import KIND
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import relayed_peers
@@ -39,6 +42,7 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetClientBans": NOT_NODES,
     "/gale.v1.ManagementService/CountFlows": NOT_NODES,
     "/gale.v1.ManagementService/GetFlowResets": NOT_NODES,
+    "/gale.v1.ManagementService/Explain": NOT_NODES,
     "/gale.v1.ManagementService/GetServices": EVERYBODY,
     "/gale.v1.ManagementService/GetNode": EVERYBODY,
     "/gale.v1.ManagementService/GetConfiguration": EVERYBODY,
@@ -54,7 +58,6 @@ QUERIES = frozenset(
     {
         *(method for method, roles in ALLOWED.items() if Role.READER in roles),
         "/gale.v1.NodeService/GetConfig",
-        "/gale.v1.ManagementService/Explain",
     }
 )
 
@@ -180,7 +183,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             who = caller(context)
             if self._why_revoked and (reason := self._why_revoked(who)):
-                await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
+                await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason, ErrorKind.REVOKED)
             called_by_node.set(who is not None and who.role is Role.NODE)
         elif self._plain:
             if reason := await self._plain.refusal(method, context.peer()):
@@ -198,10 +201,17 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             raise
         return source
 
-    async def _refuse(self, context: grpc.aio.ServicerContext, code: grpc.StatusCode, source: str, reason: str) -> None:
+    async def _refuse(
+        self,
+        context: grpc.aio.ServicerContext,
+        code: grpc.StatusCode,
+        source: str,
+        reason: str,
+        kind: ErrorKind = ErrorKind.OTHER,
+    ) -> None:
         self._refusals.note(event="call refused", source=source, reason=reason)
         await asyncio.sleep(REFUSED_AFTER_S)  # slows down callers that retry at once
-        await context.abort(code, reason)
+        await context.abort(code, reason, ((KIND, kind.value),))
 
 
 def _is_plain(context: grpc.aio.ServicerContext) -> bool:

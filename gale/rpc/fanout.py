@@ -5,9 +5,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from gale.contracts import Operator
+from gale.core.host_port import host_of
+from gale.core.status.terms import short_names
 from gale.errors import DataplaneError, RemoteError
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, ask, fetch_local_status
+from gale.rpc.patience import patiently
+from gale.rpc.v1 import api_pb2 as pb
 
 ASK_OTHERS_S = 0.5
 ASK_DATAPLANE_S = 2.0
@@ -33,6 +37,11 @@ class Fanout:
         """Return the "IP:PORT" of every load balancer: from the log if that holds the list, or else from lb.toml."""
         return self._operator.state.roster.addresses or self._configured
 
+    @property
+    def names(self) -> dict[str, str]:
+        """Return the names under which the status shows the load balancers, as far as this one has learned them."""
+        return short_names(self._operator.local_status().consensus.host_names)
+
     async def ask_all(
         self,
         method: str,
@@ -40,17 +49,19 @@ class Fanout:
         own: Callable[[str], Awaitable[T]],
         part: Callable[..., T],
         timeout_s: float = ASK_DATAPLANE_S,
+        errors: dict[str, RemoteError] | None = None,
     ) -> list[T]:
         """Return each load balancer's part of a response, sorted by address.
 
         `own` builds this load balancer's part. The others get `request` with `here` set, which makes them answer only
         for themselves. For a load balancer that fails, `part` builds a part that has just its address and the error.
+        The errors themselves are added to `errors`, by address.
         """
         me = self._operator.address
 
         async def own_part() -> T:
             try:
-                return await own(me)
+                return await patiently(lambda: own(me), timeout_s / 2)
             except DataplaneError as error:
                 return part(address=me, error=str(error))
 
@@ -69,22 +80,28 @@ class Fanout:
         local, answers = await asyncio.gather(own_part(), self.ask_others(fetch))
         parts = {me: local}
         for address, answer in answers.items():
-            if isinstance(answer, str):
-                parts[address] = part(address=address, error=answer)
+            if isinstance(answer, RemoteError):
+                parts[address] = part(address=address, error=str(answer))
+                if errors is not None:
+                    errors[address] = answer
             else:
                 parts.update((remote.address, remote) for remote in answer.load_balancers)
         return [parts[address] for address in sorted(parts)]
 
-    async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | str]:
-        """Run `fetch` for every other load balancer. Return each one's response or error text, by Raft address."""
+    async def local_statuses(self) -> dict[str, pb.LocalStatus | RemoteError]:
+        """Return what each other load balancer reports about itself, or why it does not answer, by Raft address."""
+        return await self.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
 
-        async def ask_one(address: str) -> T | str:
+    async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | RemoteError]:
+        """Run `fetch` for every other load balancer. Return each one's response or error, by Raft address."""
+
+        async def ask_one(address: str) -> T | RemoteError:
             load_balancer = self._operator.state.load_balancers.get(address)
-            api = load_balancer.api if load_balancer else f"{address.rpartition(':')[0]}:{self._api_port}"
+            api = load_balancer.api if load_balancer else f"{host_of(address)}:{self._api_port}"
             try:
                 return await fetch(Server(api, self.credentials))
             except RemoteError as error:
-                return str(error)
+                return error
 
         others = [address for address in self.quorum if address != self._operator.address]
         return dict(zip(others, await asyncio.gather(*map(ask_one, others)), strict=True))

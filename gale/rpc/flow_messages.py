@@ -34,6 +34,9 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         ways=flows.ways,
         cookies=flows.cookies,
         splices=flows.splices,
+        sent_ms=message.sent_ms,
+        scanned_ms=message.scanned_ms,
+        mirrored=message.mirrored,
     )
 
 
@@ -55,4 +58,10 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
     flows = SharedFlows(
         listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies, batch.splices
     )
-    return FlowSyncMessage(flows, batch.complete)
+    return FlowSyncMessage(
+        flows,
+        batch.complete,
+        batch.sent_ms if batch.HasField("sent_ms") else None,
+        batch.scanned_ms if batch.HasField("scanned_ms") else None,
+        batch.mirrored if batch.HasField("mirrored") else None,
+    )

@@ -14,11 +14,12 @@ import grpc
 import gale
 from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
+from gale.core.host_port import host_of
 from gale.core.names import is_name
 from gale.core.services.keys import node_address6
 from gale.core.state import ClusterState, NodeInfo
+from gale.net.identities import Identity
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
-from gale.net.tls import Identity
 from gale.rpc.auth import caller, peer_address
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1 import node_pb2_grpc as services
@@ -56,7 +57,10 @@ class KeyExchange(Protocol):
 
 
 class NodeApi(services.NodeServiceServicer):
-    """NodeApi serves the calls of gale-node. `addresses` are this load balancer's private IPv4 and IPv6 addresses."""
+    """NodeApi serves the calls of gale-node.
+
+    `addresses` are this load balancer's private IPv4 and IPv6 addresses, and `key` identifies its certificate's key.
+    """
 
     def __init__(
         self,
@@ -66,7 +70,9 @@ class NodeApi(services.NodeServiceServicer):
         addresses: Collection[str] = (),
         keys: KeyExchange | None = None,
         state: Callable[[], ClusterState] = ClusterState,
+        key: str = "",
     ) -> None:
+        self._key = key
         self._state = state
         self._load_balancer = load_balancer
         self._keys = keys
@@ -109,10 +115,12 @@ class NodeApi(services.NodeServiceServicer):
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy, state = self._gate.policy(), self._state()
-        # A load balancer that is still receiving the log may have a list from before its own time.
-        listed = state.roster.addresses if state.birth and state.roster.entry(self._load_balancer) else ()
+        # A load balancer that is still receiving the log may have a list from before its own time. One that was
+        # removed passes its last list on, because it may be the only load balancer that a returning node knows.
+        is_current = state.roster.entry(self._load_balancer) or self._key in state.revoked
+        listed = state.roster.addresses if state.birth and is_current else ()
         return pb.GetConfigResponse(
-            load_balancers=[address.rpartition(":")[0] for address in listed],
+            load_balancers=[host_of(address) for address in listed],
             roster_version=state.roster.version,
             cluster=state.birth if listed else "",
             version=gale.__version__,

@@ -9,6 +9,7 @@ import socket
 from collections import Counter
 from contextlib import suppress
 
+from gale.core.host_port import split_host_port
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
@@ -26,9 +27,8 @@ class Relay:
     """A Relay listens on the public "IP:PORT" of a gRPC server. Creating it raises HostError if that is in use."""
 
     def __init__(self, address: str, limits: Limits, refusals: Refusals) -> None:
-        ip, _, port = address.rpartition(":")
         try:
-            listener = socket.create_server((ip, int(port)), backlog=socket.SOMAXCONN)
+            listener = socket.create_server(split_host_port(address), backlog=socket.SOMAXCONN)
         except OSError as error:
             raise HostError(f"cannot listen on {address}: {error.strerror}") from error
         connections = limits.connections // 3  # a relayed connection takes three open files
@@ -38,7 +38,7 @@ class Relay:
     @property
     def without_tls(self) -> set[str]:
         """Return the addresses that currently have a connection without TLS."""
-        return set(+self._without_tls)
+        return set(self._without_tls)
 
     def open(self, secure_port: int, plain_port: int) -> None:
         """Start relaying connections to these two loopback ports."""
@@ -48,11 +48,12 @@ class Relay:
                 if not (first := await asyncio.wait_for(reader.read(1), FIRST_BYTE_S)):
                     return
                 plain = first != TLS_HANDSHAKE
-                self._without_tls[source] += plain
+                counted = Counter([source] if plain else [])
+                self._without_tls += counted
                 try:
                     await _relay(first, reader, writer, plain_port if plain else secure_port)
                 finally:
-                    self._without_tls[source] -= plain
+                    self._without_tls -= counted  # This drops an address with its last connection.
 
         self._listener.open(serve)
 

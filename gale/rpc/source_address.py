@@ -5,6 +5,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from gale.core.host_port import split_host_port
 from gale.errors import NoAnswerError
 
 CONNECT_S = 2.0
@@ -17,10 +18,10 @@ async def connect_from(source: str, address: str) -> AsyncIterator[str]:
 
     The socket serves only one connection, so reconnecting needs a new one. Raises NoAnswerError.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
         async with asyncio.timeout(CONNECT_S):
-            remote = await asyncio.open_connection(host, int(port), family=socket.AF_INET, local_addr=(source, 0))
+            remote = await asyncio.open_connection(host, port, family=socket.AF_INET, local_addr=(source, 0))
     except (OSError, TimeoutError) as error:
         why = getattr(error, "strerror", None) or str(error) or "no answer in time"
         raise NoAnswerError(f"{address}: no connection from node.address {source}: {why}") from None

@@ -13,7 +13,7 @@ from gale.core.commands import Drain
 from gale.core.names import is_node_name
 from gale.core.outcome import Rejected
 from gale.errors import ConsensusError
-from gale.net.tls import Identity
+from gale.net.identities import Identity
 from gale.rpc.audit import author
 from gale.rpc.auth import ADMINS
 from gale.web.http import Request, Response

@@ -14,7 +14,7 @@ from gale.net.listener import Bounds
 from gale.net.rate_limit import Limits, Sources
 
 if TYPE_CHECKING:
-    from gale.net.tls import Identity
+    from gale.net.identities import Identity
 
 BOUNDS = Bounds(connections=128, per_source=32, read_ahead=16 * 1024)
 RATE_LIMITS = Limits(calls_per_s=50, burst=100, open_per_source=32, open_total=128, connections=128)

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import tee
 
+from gale.core.checks.failed_members import failed_members
 from gale.core.flow_rules import Reason
 from gale.core.interface_checks import REDIRECTED
 from gale.core.listed_nodes import nodes_to_show
-from gale.core.services.failed_members import Reasons, failed_members
 from gale.core.state import ClusterState, Phase
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.exposition import Family, FamilyRows, Row, one
@@ -28,7 +28,8 @@ APPLIED = Family("gale_raft_applied_index", "The index of the last log entry tha
 CONNECTED = Family("gale_raft_peer_connected", "1 while the other load balancer is connected.", ("load_balancer",))
 DIFFERS = Family(
     "gale_configuration_differs",
-    "1 while a load balancer's configuration differs from the reference in keys that must agree.",
+    "1 while that load balancer has a different list of load balancers. A difference in a shared key counts too, if"
+    " identical files are enforced or it runs a version before 0.5.",
     ("load_balancer",),
 )
 IGNORED = Family(
@@ -49,13 +50,18 @@ NODE_INTERFACE = Family(
     ("interface", "how"),
 )
 HELD = Family("gale_address_held", "1 while this load balancer answers for the floating address.", ("address",))
-ANNOUNCED = Family("gale_routes_announced", "1 while this load balancer announces its routes.")
+ANNOUNCED = Family(
+    "gale_routes_announced", '1 while this load balancer offers its addresses to BGP; only with announce = "route".'
+)
 LEASE = Family(
     "gale_address_lease_seconds",
     "The time for which this load balancer may still answer for the address.",
     ("address",),
 )
-FLOWS_SENT = Family("gale_flows_told_total", "Flows of floating addresses sent to other load balancers, once per peer.")
+FLOWS_SENT = Family(
+    "gale_flows_told_total",
+    "Flows and pinned connections of floating addresses sent to other load balancers, once per peer.",
+)
 FLOWS_RECEIVED = Family("gale_flows_heard_total", "Flows of floating addresses received from other load balancers.")
 NOT_ADOPTED = Family("gale_flows_not_adopted_total", "Received flows that did not fit into the flow table.")
 BEHIND = Family(
@@ -67,16 +73,20 @@ REPAIRED = Family(
     "gale_dataplane_mended_total",
     "Repairs of maps and programs that something other than gale-lb had changed.",
 )
-REFUSED = Family("gale_refused_total", "Connections and calls that were refused.", ("port",))
+REFUSED = Family("gale_refused_total", "Refused connections and calls, by port: raft, checks, api or web.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")
 ENDED = Family("gale_flows_ended_total", "Open flows that this load balancer has ended, by reason.", ("reason",))
 RECORDS = Family(
-    "gale_connection_log_records_total", "Records of the connection log, by what has become of them.", ("outcome",)
+    "gale_connection_log_records_total",
+    "Records of the connection log, by outcome: written, dropped or not_in_journal.",
+    ("outcome",),
 )
 AWAITING_RESET = Family(
     "gale_flows_awaiting_reset", "Ended connections that are not reset yet because their server does not respond."
 )
-CERTIFICATE = Family("gale_certificate_expiry_timestamp_seconds", "When this program's certificate expires.")
+CERTIFICATE = Family(
+    "gale_certificate_expiry_timestamp_seconds", "When this program's certificate expires; only with TLS."
+)
 NODES = Family("gale_nodes", "Nodes that the cluster knows, by phase.", ("phase",))
 DRAINED = Family("gale_nodes_drained", "Nodes that an operator has set to drain.")
 CLIENTS_BANNED = Family("gale_clients_banned", "Addresses and networks of clients that are banned.")
@@ -84,15 +94,27 @@ DEGRADED = Family(
     "gale_nodes_degraded", "Nodes that this load balancer has removed on its own while there is no quorum."
 )
 SERVICE_NODES = Family("gale_service_nodes", "Nodes that get new flows of the service.", ("service",))
-MEMBERS_FAILED = Family("gale_service_members_failed", "Members that are out because a check fails.", ("service",))
+MEMBERS_FAILED = Family(
+    "gale_service_members_failed", "Members that have failed, alone or with their whole node.", ("service",)
+)
 MEMBER_FAILED = Family(
     "gale_member_failed",
     "Always 1: the member is out of its service because a check fails.",
     ("service", "member", "reason"),
 )
-UNANSWERED = Family("gale_service_unanswered", "1 while no new flow of the service is answered.", ("service", "cause"))
-FLOODED = Family("gale_service_syn_flood", "1 while gale answers a SYN flood with cookies.", ("service",))
-PACKETS = Family("gale_packets_total", "Packets by verdict and by the resulting action.", ("verdict", "action"))
+UNANSWERED = Family(
+    "gale_service_unanswered",
+    "1 while no new flow of the service is answered, and otherwise absent.",
+    ("service", "cause"),
+)
+FLOODED = Family(
+    "gale_service_syn_flood", "1 while gale answers a SYN flood with cookies, and otherwise absent.", ("service",)
+)
+PACKETS = Family(
+    "gale_packets_total",
+    "Packets by verdict and by action: redirect, pass, drop, reply or keep.",
+    ("verdict", "action"),
+)
 DIRECTION = ("direction",)
 SERVICE_PACKETS = Family(
     "gale_service_packets_total",
@@ -142,6 +164,7 @@ PROBLEM_CODES = (
     "flows",
     "interfaces",
     "machine",
+    "public link",
     "routes",
     "service addresses",
     "services",
@@ -245,9 +268,7 @@ def _traffic_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
 
 def _member_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     """Yield the metrics of failed members. They are found lazily, so that the search runs in time slices too."""
-    listed, counted = tee(
-        failed_members(snapshot.state, Reasons(snapshot.local.not_serving, snapshot.local.check_reasons))
-    )
+    listed, counted = tee(failed_members(snapshot.state, snapshot.local.reasons))
 
     def counts() -> Iterator[Row]:
         failed = Counter(failure.service for failure in counted)

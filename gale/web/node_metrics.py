@@ -14,9 +14,17 @@ from gale.web.metrics import BUILD, CERTIFICATE, REFUSED
 from gale.web.server import CachedResult, alive, read, readiness
 
 PER_LOAD_BALANCER = ("load_balancer",)
-SENT = Family("gale_checks_sent_total", "Checks that were sent.", PER_LOAD_BALANCER)
-ANSWERS = Family("gale_check_answers_total", "Replies to checks. Only some checks ask for a reply.", PER_LOAD_BALANCER)
-REFUSALS = Family("gale_check_refusals_total", "Replies that refused the check.", PER_LOAD_BALANCER)
+SENT = Family("gale_checks_sent_total", "Heartbeats that were sent.", PER_LOAD_BALANCER)
+ANSWERS = Family(
+    "gale_check_answers_total",
+    "Replies to heartbeats. A load balancer replies when something has changed, and otherwise to one in three.",
+    PER_LOAD_BALANCER,
+)
+REFUSALS = Family(
+    "gale_check_refusals_total",
+    "Replies that refused the heartbeat. The agent's log has the reason.",
+    PER_LOAD_BALANCER,
+)
 FAILED = Family(
     "gale_checks_failed_total",
     "Times that the load balancer could not be reached, closed the connection, or did not answer in time.",
@@ -32,14 +40,18 @@ SERVING = Family(
 PREPARED = Family(
     "gale_prepared", "1 while this machine is configured for the load balancer's listeners.", PER_LOAD_BALANCER
 )
-CHANGES = Family("gale_prepared_changes", "Changes that gale-node has made to this machine and will undo.", ("kind",))
+CHANGES = Family(
+    "gale_prepared_changes",
+    "Changes to this machine that gale-node will undo, by kind: address, program or setting.",
+    ("kind",),
+)
 TUNNEL = Family(
     "gale_tunnel_packets_total",
-    "Packets of mode l3 at this node by verdict and by the resulting action.",
+    "Packets of mode l3 at this node by verdict and action, since gale-node attached its programs.",
     ("verdict", "action"),
 )
 SERVICE_HEALTHY = Family("gale_service_well", "1 while the service passes its probe, or has no probe.")
-PROBES = Family("gale_probes_total", "Probes of the service.", ("result",))
+PROBES = Family("gale_probes_total", "Probes of the service, by result: passed or failed.", ("result",))
 PROBE_SECONDS = Family("gale_probe_seconds_total", "The total time that probes of the service have taken.", ("result",))
 
 KINDS = ("address", "program", "setting")

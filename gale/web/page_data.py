@@ -7,16 +7,25 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from gale.core.listed_nodes import nodes_to_show
-from gale.core.services.failed_members import FailedMember, Reasons, failed_members
 from gale.core.shown_events import redact_event
-from gale.core.state import ClusterState, Node, Phase
+from gale.core.state import ClusterState, Node, Phase, Transition
+from gale.core.status.events import describe_event
+from gale.core.status.nodes import NodeRow
+from gale.core.status.services import ServiceRows
+from gale.core.status.terms import IGNORED, node_state, shown_role, urgency
+from gale.errors import RemoteError
 from gale.linux.bpf.headers import Verdict, verdicts
-from gale.runner import in_slices
+from gale.rpc.management.addresses import address_statuses
+from gale.rpc.management.status import Answers, local_status, status_without_nodes
+from gale.rpc.to_dict import to_dict
+from gale.rpc.verdict import load_balancer_names, verdict_of
+from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
-from gale.web.page_services import OUT_MAX, ServiceRows
+from gale.web.page_services import OUT_MAX, PageServices
 
 NODES_MAX = 100
 EVENTS_MAX = 30
+PROBLEMS_MAX = 200
 FIND_MAX = 64
 WORDS_MAX = 4
 
@@ -31,6 +40,8 @@ class Snapshot:
     counters: Counters
     opened: OpenConnections = field(default_factory=OpenConnections)
     own_addresses: tuple[str, ...] = ()  # Services without addresses of their own are offered at these.
+    peers: Answers = field(default_factory=dict)  # The verdict needs the problems and leases of the others too.
+    unheld: Mapping[str, str] = field(default_factory=dict)  # This is the field of ClusterStatus.
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,18 +77,21 @@ class PageData:
         looks for in server names, because it does not get all of those.
         """
         state, local = snapshot.state, snapshot.local
-        by_service: dict[str, list[FailedMember]] = {}
-        by_node: dict[str, list[FailedMember]] = {}
+        rows = ServiceRows(state, local.reasons)
         async with self._lock:
-            async for failure in in_slices(failed_members(state, Reasons(local.not_serving, local.check_reasons))):
-                by_service.setdefault(failure.service, []).append(failure)
-                by_node.setdefault(failure.node, []).append(failure)
-            rows = ServiceRows(state, local, snapshot.counters, snapshot.opened, by_service)
+            await run_steps(rows.find_failures())
+            page = PageServices(state, local, snapshot.counters, snapshot.opened, rows)
             words = search[:FIND_MAX].lower().split()[:WORDS_MAX]
-            services = [rows.summary(entry, words) async for entry in in_slices(state.shared.services)]
-            details = await rows.details(service)
-        phases, matching, shown = await self._nodes(snapshot, wanted, by_node)
+            services = [page.summary(entry, words) async for entry in in_slices(state.shared.services)]
+            details = await page.details(service)
+        phases, matching, shown = await self._nodes(snapshot, wanted, rows)
+        cluster, addresses = _as_the_api_sees_it(snapshot)
+        names = load_balancer_names(cluster["load_balancers"])
+        verdict = verdict_of(cluster, [health for health, _ in services], addresses)
         return {
+            **verdict._replace(problems=verdict.problems[:PROBLEMS_MAX]).as_dict(),
+            "problem_count": len(verdict.problems),
+            "name": names[local.address],
             "address": local.address,
             "version": local.version,
             "clock_s": snapshot.clock_s,
@@ -94,77 +108,78 @@ class PageData:
                 "revision": state.revision,
                 "interfaces": local.attachments,
             },
-            "load_balancers": [_load_balancer(address, snapshot) for address in _members(snapshot)],
+            "load_balancers": [_load_balancer(lb, names[lb["address"]], snapshot) for lb in cluster["load_balancers"]],
             "without_holder": [name for name, floating in state.floating.items() if not floating.holder],
             "own_addresses": snapshot.own_addresses,
-            "services": services,
+            "services": [row for _, row in services],
             "details": details,
             "verdicts": _counted(self._verdicts, snapshot.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
-            "nodes": [_node(node, snapshot, by_node.get(node.info.id, [])) for node in shown],
+            "nodes": [_node(node, snapshot, rows.nodes.row(node)) for node in shown],
             "events": [
-                asdict(redact_event(event, with_clients=with_clients))
+                _event(redact_event(event, with_clients=with_clients))
                 for event in reversed(state.transitions[-EVENTS_MAX:])
             ],
         }
 
     async def _nodes(
-        self, snapshot: Snapshot, wanted: NodeFilter, failing: Iterable[str]
+        self, snapshot: Snapshot, wanted: NodeFilter, rows: ServiceRows
     ) -> tuple[Counter[Phase], int, list[Node]]:
         """Return the node count of each phase, the number of matching nodes, and up to NODES_MAX of those.
 
-        Nodes with problems come first. Requests take turns, so that many of them delay each other and not the event
+        Failed nodes come first. Requests take turns, so that many of them delay each other and not the event
         loop.
         """
         phases = Counter[Phase]()
-        healthy: list[Node] = []
-        unhealthy: list[Node] = []
+        groups: dict[int, list[Node]] = {}
         matching = 0
-        with_failures = frozenset((*snapshot.local.degraded, *failing))
         async with self._lock:
             async for node in in_slices(nodes_to_show(snapshot.state).values()):
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1
-                    is_healthy = node.phase is Phase.ROUTING and node.info.id not in with_failures
-                    group = healthy if is_healthy else unhealthy
-                    if len(group) < NODES_MAX:
+                    is_removed = node.info.id in snapshot.local.degraded
+                    words = node_state(node.phase, rows.failed_in(node), node.drained, is_removed)
+                    if len(group := groups.setdefault(urgency(words), [])) < NODES_MAX:
                         group.append(node)
-        return phases, matching, [*unhealthy, *healthy][:NODES_MAX]
+        return phases, matching, [node for rank in sorted(groups) for node in groups[rank]][:NODES_MAX]
 
 
-def _members(snapshot: Snapshot) -> list[str]:
-    return sorted({snapshot.local.address, *snapshot.state.load_balancers, *snapshot.state.members})
+def _as_the_api_sees_it(snapshot: Snapshot) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Return the ClusterStatus without its nodes, and each AddressStatus."""
+    state, own = snapshot.state, local_status(snapshot.local)
+    unasked = {*state.load_balancers, *state.members} - {own.address}
+    others = {**dict.fromkeys(unasked, RemoteError("it is not in this load balancer's lb.toml")), **snapshot.peers}
+    answers = [own, *(answer for answer in others.values() if not isinstance(answer, RemoteError))]
+    leases = {address: left_ms for answer in answers for address, left_ms in answer.leases.items()}
+    cluster = {**to_dict(status_without_nodes(state, own, others)), "unheld": snapshot.unheld}
+    return cluster, [to_dict(address) for address in address_statuses(state, leases, {})]
 
 
-def _load_balancer(address: str, snapshot: Snapshot) -> dict[str, Any]:
-    """Return the row of one load balancer, as this one sees it."""
-    state, local = snapshot.state, snapshot.local
-    replicated, raft = state.load_balancers.get(address), local.consensus
-    here = address == local.address
-    ignored = raft.ignored.get(address, "") or (state.differs(address) if state.ignored(address) else "")
+def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict[str, Any]:
+    """Return the row of one load balancer, from its LoadBalancerStatus."""
+    local, address = snapshot.local, lb["address"]
     return {
-        "address": address,
-        "here": here,
-        "leads": address == raft.leader,
-        "heard": here or address in raft.connected,
-        "version": replicated.version if replicated else "",
-        "ignored": ignored,
-        "differs": raft.differs.get(address, "") or state.differs(address),
-        "holds": [name for name, floating in state.floating.items() if floating.holder == address],
-        "drained": address in state.drained,
+        **{key: lb[key] for key in ("address", "reason", "version", "drained")},
+        "name": name,
+        "role": shown_role(lb["role"], lb["in_contact"]),
+        "here": address == local.address,
+        "leads": address == local.consensus.leader,
+        "heard": address == local.address or lb["in_contact"],
+        "ignored": lb["reason"] if lb["role"] == IGNORED else "",
+        "differs": local.consensus.differs.get(address, "") or snapshot.state.differs(address),
+        "holds": lb["addresses"],
     }
 
 
-def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[str, Any]:
+def _event(event: Transition) -> dict[str, Any]:
+    return {**asdict(event), "text": describe_event(event.subject, event.before, event.after, event.cause)}
+
+
+def _node(node: Node, snapshot: Snapshot, row: NodeRow) -> dict[str, Any]:
     """Return the row of one node."""
     name = node.info.id
-    reason = snapshot.local.not_serving.get(name, failed[0].reason if failed else "")
-    if reason:
-        remark = f"does not serve: {reason}"
-    else:
-        remark = node.stop_reason or node.info.why_not_in_all_services(snapshot.state.shared.services)
     return {
         "name": name,
         "addresses": node.info.addresses,
@@ -175,8 +190,9 @@ def _node(node: Node, snapshot: Snapshot, failed: list[FailedMember]) -> dict[st
         "drained": node.drained,
         "fails": node.fails,
         "banned_until_ms": node.banned_until_ms,
-        "why": remark,
-        "failed_in": list(dict.fromkeys(failure.service for failure in failed))[:OUT_MAX],
+        "state": row.state,
+        "why": row.reason,
+        "failed_in": row.failed_in[:OUT_MAX],
         "taken_away": name in snapshot.local.degraded,
         "open": snapshot.opened.nodes.get(name),
         **asdict(snapshot.counters.nodes.get(node.number, Traffic())),

@@ -1,7 +1,7 @@
 """Routes the HTTP requests of a load balancer: the status page, metrics, health probes and drain requests."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -11,6 +11,7 @@ from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
+from gale.rpc.management.status import Answers
 from gale.web.commands import JSON, handle_drain, may_send_commands
 from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
@@ -32,6 +33,7 @@ class Site:
     """The Site answers the HTTP requests of gale-lb. `refusals` counts the refused connections of each port.
 
     `own_addresses` returns the addresses at which this machine offers the services that have none of their own.
+    `ask_peers` and `unheld` return what the verdict needs besides, as they do for the API.
     """
 
     def __init__(
@@ -40,11 +42,15 @@ class Site:
         refusals: Mapping[str, Refusals],
         credentials: Credentials | None = None,
         own_addresses: Callable[[], tuple[str, ...]] = tuple,
+        ask_peers: Callable[[], Awaitable[Answers]] | None = None,
+        unheld: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._operator = operator
         self._refusals = refusals
         self._credentials = credentials
         self._own_addresses = own_addresses
+        self._ask_peers = ask_peers
+        self._unheld = unheld
         self._actions = {verdict.name: verdict.action.value for verdict in verdicts()}
         self._metrics = CachedResult(lambda: self._exposition(nodes=True))
         self._metrics_without_nodes = CachedResult(lambda: self._exposition(nodes=False))
@@ -95,12 +101,12 @@ class Site:
         return not snapshot.state.mesh
 
     async def _take_snapshot(self) -> Snapshot:
+        peers = await self._ask_peers() if self._ask_peers else {}
         opened = await self._operator.open_connections()
         counters = await self._operator.counters()
         now_s = asyncio.get_running_loop().time()
-        return Snapshot(
-            now_s, self._operator.state, self._operator.local_status(), counters, opened, self._own_addresses()
-        )
+        state, local = self._operator.state, self._operator.local_status()
+        return Snapshot(now_s, state, local, counters, opened, self._own_addresses(), peers, self._unheld())
 
     async def _metrics_page(self, request: Request) -> Response:
         match request.query.get("nodes", "yes"):

@@ -4,6 +4,7 @@ The programs are loaded but not attached to any interface. Frames go through BPF
 and change the flow tables directly.
 """
 
+import random
 import socket
 import struct
 from collections.abc import Iterable, Mapping
@@ -75,8 +76,8 @@ TC_ACTIONS = {Action.DROP: 2, Action.KEEP: 2, Action.PASS: 0xFFFFFFFF, Action.RE
 ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
 IN, OUT = (
-    ("forwarded", "opened", "derived", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
-    ("returned", "error_returned", "retry_asked", "wrong_connection"),
+    ("forwarded", "opened", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
+    ("returned", "error_returned", "retry_asked"),
 )
 
 VERIFIED = b"""
@@ -107,7 +108,7 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Entry:
-    """An Entry is a decoded entry of `flows` or `returns`. Its flags have their names from bpf/flow.h."""
+    """An Entry is a decoded entry of `flows` or `returns`. Its flags have their names from bpf/flows/flow.h."""
 
     index: int
     client: str
@@ -172,6 +173,11 @@ class Table:
         return entries
 
 
+def seeded_secrets(settings: DataplaneSettings) -> Secrets:
+    """Return keys that depend on the test run's seed. With other keys each time, flows would sometimes collide."""
+    return Secrets.of(settings, Secrets(random.getrandbits(64), random.getrandbits(64)))
+
+
 class Balancer:
     """A Balancer is the loaded programs and maps of an l4 load balancer.
 
@@ -185,7 +191,7 @@ class Balancer:
         """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
         text, extra = source() + VERIFIED, {"verified_private": "tc"}
         modes = (PROXY, MANY_SERVICES, *(("l2", "l3") if with_dsr else ()))
-        self.program = load(settings, text, extra, secrets=secrets, modes=modes)
+        self.program = load(settings, text, extra, secrets=secrets or seeded_secrets(settings), modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
         self.reset()
@@ -200,7 +206,6 @@ class Balancer:
             "pending_headers",
             "outliers",
             "attempts",
-            "suspects",
             "connection_counts",
             "rounds",
         ):
@@ -208,7 +213,7 @@ class Balancer:
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))
         self.table("answer_rate").clear()
-        self.table("takeover").update(0, 0)
+        clear_globals(self.program.maps, "takeover", "suspects", "address_arrived")
         self.table("identification").update(0, 0)
         self.begin(self._first)
 
@@ -327,6 +332,13 @@ class Balancer:
             leaf.source_port = leaf.client_port = socket.htons(port)
             at = (base + port * (following - base)) % table.max_entries * table.stride
             memory[at : at + table.stride] = bytes(leaf)
+
+
+def clear_globals(maps: Mapping[str, BpfMap], *names: str) -> None:
+    """Fill these fields of the map `globals` with zeroes."""
+    for name in names:
+        field = maps["globals"].field(name)
+        field[:] = bytes(len(field))
 
 
 def hold_for_ever(settings: DataplaneSettings, maps: Mapping[str, BpfMap]) -> None:

@@ -87,7 +87,7 @@ def shipped_builds(name: str, folder: Path, machine: str) -> list[Build]:
 def _load_all(name: str) -> Mapping[str, int]:
     """Load all programs of a build, and return its load-time constants."""
     if name == NODE:
-        return load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
+        return load_source(source("node/decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
     for beside in (explainers, index_program):
         beside(program).close()

@@ -1,4 +1,4 @@
-"""Run single frames through a node's programs (bpf/decap.c), and build tunnel packets for them."""
+"""Run single frames through a node's programs (bpf/node/decap.c), and build tunnel packets for them."""
 
 import re
 from typing import Any
@@ -28,7 +28,7 @@ XDP_DROP, XDP_PASS = 1, 2
 TC_NEXT = (1 << 32) - 1
 """This is TC_ACT_UNSPEC, after which the next filter runs."""
 
-NAMES = [name.lower() for name in re.findall(r"    VERDICT\((\w+), ", (BPF_DIRECTORY / "decap.c").read_text())]
+NAMES = [name.lower() for name in re.findall(r"    VERDICT\((\w+), ", (BPF_DIRECTORY / "node/decap.c").read_text())]
 """These are the names of the node's verdicts."""
 
 ETHER = Ether(src="02:00:00:00:02:01", dst="02:00:00:00:02:11")
@@ -48,7 +48,7 @@ class Node:
     """A Node is the two loaded programs, with their maps filled as gale-node would fill them."""
 
     def __init__(self) -> None:
-        self.program = load_source(source("decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
+        self.program = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
         for address in (BALANCER, BALANCER6):
             self.program.maps["load_balancers"].update(packed(address), 1)
         for address in (NODE, NODE6):

@@ -28,6 +28,7 @@ from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import IPV6_TABLES, SlotPages
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
+from tests.packet.balancer import seeded_secrets
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
 from tests.packet.oracle.slots import flow_hash
@@ -142,7 +143,7 @@ class DsrBalancer:
 
     def __init__(self, settings: DataplaneSettings = SETTINGS) -> None:
         self.settings = settings
-        self.program = load(settings)
+        self.program = load(settings, secrets=seeded_secrets(settings))
         self.maps = self.program.maps
         self._fill_directory()
         for index in (PUBLIC_LINK, PRIVATE_LINK):

@@ -27,8 +27,8 @@ SECRETS = Secrets(17, 42)
 class SyncingBalancer(Balancer):
     """A SyncingBalancer is a Balancer with the part of gale-lb that synchronises flows."""
 
-    def __init__(self, settings: DataplaneSettings) -> None:
-        super().__init__(settings, SECRETS, with_dsr=False)
+    def __init__(self, settings: DataplaneSettings, secrets: Secrets = SECRETS) -> None:
+        super().__init__(settings, secrets, with_dsr=False)
         self.sharing = FlowTransfer(
             self.program, lambda: self.maps.directory, [address.name for address in settings.floating]
         )

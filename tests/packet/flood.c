@@ -9,7 +9,7 @@
 
 #include <uapi/linux/bpf.h>
 #include <linux/if_ether.h>
-#include "hash.h"
+#include "lib/hash.h"
 
 struct clients {
     __u32 next;

@@ -115,6 +115,8 @@ class MovingSlots:
     def advance_time(self, seconds: float) -> None:
         """Let time pass without any traffic."""
         pass_time(self.maps, self.program.maps["strays"], seconds)
+        ticks = jiffies.ticks(seconds)
+        self.pinned.copies = {key: seen - ticks & STAMP for key, seen in self.pinned.copies.items()}
 
     def sweep(self) -> None:
         """Run gale-lb's cleanup of pinned connections and moved slots to its end."""

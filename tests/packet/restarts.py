@@ -75,7 +75,7 @@ def restarted(net: Network, before: BpfDataplane, settings: DataplaneSettings) -
 
 
 def start_of(dataplane: BpfDataplane) -> HotRestart:
-    return dataplane._started
+    return dataplane._takeover
 
 
 WITHIN_S = 2 * WAIT_S

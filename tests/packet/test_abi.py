@@ -2,9 +2,9 @@
 
 import re
 
-from gale.core.services.change import SERVICES_MAX
+from gale.core.changes.validation import FLOATING_MAX
+from gale.core.config_change import SERVICES_MAX
 from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
-from gale.core.services.validation import FLOATING_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
@@ -27,7 +27,7 @@ def test_each_action_is_used() -> None:
 
 
 def test_the_limit_of_a_listener_chain_is_the_same_in_c_and_python() -> None:
-    text = (BPF_DIRECTORY / "listeners.c").read_text()
+    text = (BPF_DIRECTORY / "lookup/listeners.c").read_text()
     assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
 
 

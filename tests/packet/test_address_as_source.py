@@ -41,7 +41,7 @@ def loaded(bpf: None) -> Iterator[Balancer]:
 
 @pytest.fixture
 def balancer(loaded: Balancer) -> Balancer:
-    """Provide a load balancer that has just got the address, and therefore derives the flows that it does not know."""
+    """Provide a load balancer that has just got the address, and therefore awaits the flows that it does not know."""
     loaded.reset()
     set_macs(loaded.program.maps, [MAC], [MAC, bytes(6)])
     now = time.monotonic_ns()
@@ -62,8 +62,8 @@ def test_a_nodes_reply_is_not_taken_for_a_clients_packet(balancer: Balancer, bui
     assert len(balancer.returns.entries()) == 1
 
 
-def test_a_clients_segment_still_derives_its_flow(balancer: Balancer) -> None:
-    assert balancer.public(FrameBuilder().from_client("A")).verdict == "derived"
+def test_a_clients_segment_still_awaits_its_flow(balancer: Balancer) -> None:
+    assert balancer.public(FrameBuilder().from_client("A")).verdict == "flow_awaited"
 
 
 def test_arp_is_answered_once(balancer: Balancer) -> None:

@@ -44,7 +44,7 @@ def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfData
 
 def check_interfaces(net: Network, dataplane: BpfDataplane) -> tuple[str, ...]:
     with namespace(net.balancer):
-        return dataplane.check_attachment()
+        return dataplane.monitor.poll()
 
 
 def inside(net: Network, *command: str) -> None:
@@ -77,7 +77,7 @@ def test_removed_pins_are_restored(net: Network, dataplane: BpfDataplane) -> Non
         (Pins("public").folder / "maps" / "flows").unlink()
         # The kernel sends no event for a removed pin, so this causes one.
         net.ip(net.balancer, "link", "set", "public", "txqueuelen", "500")
-        assert len(dataplane.check_attachment()) == 1
+        assert len(dataplane.monitor.poll()) == 1
         assert (Pins("public").folder / "maps" / "flows").exists()
 
 
@@ -88,10 +88,10 @@ def test_a_foreign_program_in_its_place_is_reported_and_left_attached(net: Netwo
         attach.attach_xdp("public", other.fds["other"], "other")
         for _ in range(2):
             with pytest.raises(DataplaneError, match="another XDP program is attached, 'other': detach it first"):
-                dataplane.check_attachment()
+                dataplane.monitor.poll()
         assert dataplane.attachments == {"private": "tc"}
         attach.detach_xdp("public", "other")
-        assert len(dataplane.check_attachment()) == 1
+        assert len(dataplane.monitor.poll()) == 1
     assert exchange(net, b"hello")[:2] == (b"hello", b"hello")
 
 

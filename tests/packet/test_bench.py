@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench.capacity import RandomClients
-from bench.frames import frames, live_frames_refused
-from bench.growth import compare_loads, compare_minima, growth, open_flows, revision_of_figures, tree_of
+from bench.growth import compare_loads, compare_pairs, growth, open_flows, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
@@ -29,8 +28,10 @@ CASES_OF_L4 = CASES | {"back to the client", "back, verified by the card", "new"
 
 @pytest.mark.parametrize(("case_ns", "too_much"), [(150, False), (154, False), (155, True)])
 def test_a_figure_may_grow_by_a_fifth(case_ns: int, too_much: bool) -> None:
-    """The figure was 100 ns above a floor of 30 ns. Rounding is allowed for, and the minimum of the runs counts."""
-    grown = compare_minima("any", [(130, 31), (190, 60)], [(case_ns + 70, 30), (case_ns, 39)])
+    """The figure was 100 ns above a floor of 30 ns. Rounding is allowed for, and one lucky run changes nothing."""
+    grown = compare_pairs(
+        "any", [(90, 30), (130, 31), (190, 60)], [(case_ns + 70, 30), (case_ns, 30), (case_ns + 60, 29)]
+    )
     assert (grown.then_ns, grown.too_much) == (100, too_much)
 
 
@@ -72,15 +73,6 @@ def test_every_figure_is_there() -> None:
             measured = {(case, flows) for m, v, p, case, flows in rows if (m, v, p) == (mode, version, protocol)}
             assert {case for case, _ in measured} >= cases
             assert {flows for case, flows in measured if case == "established"} == {1, 10_000, 1 << 17, 1 << 20}
-
-
-@pytest.mark.usefixtures("bpf")
-def test_live_frames_are_forwarded_over_links() -> None:
-    if reason := live_frames_refused():
-        pytest.skip(f"this kernel makes no live frames for a test run: {reason}")
-    measured = dict(frames(1, quick=True))
-    assert measured.keys() == {"gale l2", "gale l3", "gale l4", "bare redirect", "nftables", "none"}
-    assert min(measured.values()) > 0
 
 
 READS_A_TABLE = """

@@ -123,7 +123,7 @@ def test_a_sum_that_has_to_be_folded_three_times(balancer: Balancer) -> None:
 
 
 def carries_twice(header: bytes, client: IPv4Address) -> bool:
-    """Return whether bpf/csum.h's sum for this client's IPv4 header still has a carry after two folds.
+    """Return whether bpf/lib/csum.h's sum for this client's IPv4 header still has a carry after two folds.
 
     The words are added in this machine's byte order.
     """

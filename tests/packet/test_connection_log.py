@@ -1,23 +1,29 @@
 """Test which records the packet path keeps of connections, frame by frame."""
 
+import socket
 import struct
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
 
 from gale.core.connection_log import ENDING_NUMBERS, Connection, Query
 from gale.core.flow_rules import Reason
+from gale.core.steps import at_once
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords, copy_open_records
 from gale.dataplane.flows.table import table_slices
+from gale.dataplane.programs import program
 from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.linux.bpf.headers import BPF_DIRECTORY
-from tests.packet import floating
+from tests.packet import floating, live, needs
 from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.network import Network
 from tests.packet.packets import CLIENT, NODE_A, SPORT, TLS, VIP, WEB, WEB_ON_NODES, FrameBuilder
+from tests.packet.restarts import OpenConnections, restarted, start_of
 
 pytestmark = pytest.mark.thorough("loads programs of its own")
 
@@ -128,6 +134,15 @@ def test_the_record_names_the_side_that_closed_first(log: Log, frames: list[tupl
     assert log.endings() == [(ending, 0, 0)]
 
 
+def test_a_fin_accounts_for_the_bytes_that_went_through_another_load_balancer(log: Log) -> None:
+    log.connect()
+    log.client("FA", 216)
+    log.node("FA", 300, 217)
+    log.client("FA", 216, 301)
+    log.balancer.idle(1)
+    assert log.endings() == [("client_closed", 216, 300)]
+
+
 def test_a_forged_reset_and_a_half_close_do_not_end_the_record(log: Log) -> None:
     log.connect()
     log.node("A")
@@ -180,6 +195,119 @@ def test_a_flow_that_gale_ends_has_the_reason(log: Log, reason: Reason) -> None:
         if part.used:
             assert log.tables.kill(part, dict.fromkeys(part.used, reason))
     assert log.endings() == [(reason, 0, 0)]
+
+
+@pytest.mark.parametrize("builder", [TCP, UDP, FrameBuilder(6, "tcp"), FrameBuilder(6, "udp")], ids=str)
+@pytest.mark.parametrize("ending", ["evicted", "operator", "idle_timeout"])
+def test_a_record_catches_up_with_the_fast_paths(log: Log, builder: FrameBuilder, ending: str) -> None:
+    """No FIN makes up for the last bytes of these flows."""
+    log.connect(builder)
+    for number in range(5):
+        log.client("PA", 10 * number, size=10, builder=builder)
+        log.node("PA", 300 * number, size=300, builder=builder)
+        log.balancer.idle(1.2 * (number == 2))
+    ((_, logged),) = log.balancer.table("logged_flows").entries()
+    assert sum(logged.record.bytes) < 1_550, "the fast paths leave the record alone"
+    if ending == "evicted":
+        log.balancer.forget_flows()
+    elif ending == "idle_timeout":
+        log.balancer.idle(3 * 3_600)
+    else:
+        (part,) = (part for part in table_slices(log.balancer.table("returns")) if part.used)
+        assert log.tables.kill(part, dict.fromkeys(part.used, Reason.OPERATOR))
+    assert log.endings() == [(ending, 50, 1_500)]
+
+
+def test_a_udp_record_ends_with_its_last_datagram(log: Log) -> None:
+    log.connect(UDP)
+    log.client("", builder=UDP)
+    time.sleep(0.1)
+    log.node("", builder=UDP)
+    after_ms = time.time_ns() // 1_000_000
+    time.sleep(0.2)
+    log.balancer.idle(200)
+    (record,) = log.take()
+    assert record.duration_ms >= 70
+    assert record.start_ms + record.duration_ms <= after_ms + 100
+
+
+def test_gigabytes_are_counted_once_and_a_stray_segment_is_not(log: Log) -> None:
+    """Each segment stands for the 20 MB before it, so the sequence numbers wrap around."""
+    log.connect()
+    step, steps = 20_000_000, 220
+    for sent in range(step, (steps + 1) * step, step):
+        log.client("PA", sent - 10, size=10)
+        if sent % (20 * step) == 0:
+            log.client("PA", sent - 1_000, size=10)
+            log.client("PA", sent + 2**30, size=10)
+    log.node("A", 0, steps * step)
+    log.client("R", steps * step)
+    log.balancer.idle(1)
+    assert log.endings() == [("client_reset", steps * step, 0)]
+
+
+def test_the_running_total_of_a_udp_flow_may_wrap_around(log: Log) -> None:
+    log.client("", builder=UDP)
+    ((key, logged),) = log.balancer.table("logged_flows").entries()
+    logged.next[0] = 2**32 - 25
+    log.balancer.table("logged_flows").update(key, logged)
+    log.node("", builder=UDP)
+    for _ in range(6):
+        log.client("", size=10, builder=UDP)
+    ((_, logged),) = log.balancer.table("logged_flows").entries()
+    assert logged.record.bytes[0] < 60, "the fast path counts again"
+    log.balancer.idle(200)
+    assert log.endings() == [("idle_timeout", 60, 0)]
+
+
+def test_data_after_a_forged_reset_reopens_the_record(log: Log) -> None:
+    log.connect()
+    log.node("A")
+    log.client("PA", size=1)
+    log.client("R", 2**30)
+    for sent in range(1, 4):
+        log.client("PA", sent, size=1)
+    log.node("RA", 0, 4)
+    log.balancer.idle(1)
+    assert log.endings() == [("server_reset", 4, 0)]
+
+
+def test_flows_that_compete_for_one_counter_keep_their_own_bytes(bpf: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(program, "BYTE_COUNTERS", 1)
+    log = Log(Balancer(logging(SETTINGS), with_dsr=False))
+    counter = log.balancer.table("byte_counters").Leaf.from_buffer(log.balancer.table("byte_counters").mmap())
+    owners = []
+    for first, second in ((0, 1), (1, 0), (0, 1)):
+        for number in (first, first, first, second, second, first, second):
+            log.balancer.public(UDP.from_client(sport=SPORT + number, payload=bytes(1 + number)))
+            log.balancer.private(UDP.from_node(dport=SPORT + number, payload=bytes(100 + number)))
+        owners.append(socket.ntohs(counter.client_port) - SPORT)
+        counter.seen = log.balancer.jiffies(-21)
+        log.balancer.idle(21)
+    assert owners == [0, 1, 0]
+    log.balancer.idle(200)
+    assert sorted(log.endings()) == [("idle_timeout", 11, 1_100), ("idle_timeout", 20, 1_010)]
+
+
+@needs.NAMESPACES
+@pytest.mark.parametrize("flows", [live.SETTINGS.flows, 2 * live.SETTINGS.flows], ids=["same tables", "larger tables"])
+def test_a_restart_keeps_the_bytes_that_no_record_has_yet(net: Network, flows: int) -> None:
+    listeners = tuple(replace(listener, options=ListenerOption.LOGGED) for listener in live.SETTINGS4.listeners)
+    settings = replace(live.SETTINGS4, listeners=listeners)
+    dataplane = live.started(net, settings)
+    with ExitStack() as stack:
+        connections = OpenConnections(net, stack)
+        for _ in range(9):
+            connections.assert_alive()
+        settings = replace(settings, flows=flows)
+        start = start_of(stack.enter_context(closing(restarted(net, dataplane, settings))))
+        for _ in range(10):
+            connections.assert_alive()
+        kernel = KernelRecords(start.program, lambda: FlowClassifier(FlowTables(start.program, start.maps, settings)))
+        at_once(kernel.sweep())
+        records = [record for batch in kernel.peek() for _, record in batch.matching(Query())]
+    counted = sorted((record.protocol, record.bytes_in, record.bytes_out) for record in records)
+    assert counted == [("tcp", *[20 * len("hello")] * 2), ("udp", *[20 * len("question")] * 2)]
 
 
 def test_turning_the_log_on_and_off_records_the_part_in_between(log: Log) -> None:
@@ -236,7 +364,7 @@ def test_a_failover_leaves_one_record_on_each_holder(bpf: None) -> None:
 
 
 def test_python_and_the_packet_path_agree_on_the_endings() -> None:
-    text = (BPF_DIRECTORY / "connection_log.h").read_text().partition("enum ending {")[2].partition("};")[0]
+    text = (BPF_DIRECTORY / "flows/connection_log.h").read_text().partition("enum ending {")[2].partition("};")[0]
     renamed = {"still_open": "open", "went_idle": "idle_timeout"}
     names = [line.split(",")[0].strip().lower() for line in text.strip().splitlines()]
     assert [ENDING_NUMBERS[renamed.get(name, name)] for name in names] == list(range(len(names)))

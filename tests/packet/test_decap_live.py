@@ -29,7 +29,7 @@ SYN_ACK = 0x12
 @pytest.fixture(scope="module")
 def net(bpf: None) -> Iterator[Network]:
     """Provide a node that has VIP and the programs. The load balancer's namespace acts as its client."""
-    program = load_source(source("decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
+    program = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
     fill(program)
     with network() as net:
         for address, through in ((VIP, NODE), (VIP6, NODE6)):

@@ -4,7 +4,7 @@ import socket
 import struct
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 
@@ -19,34 +19,32 @@ HEADER = struct.Struct("=IHHII")
 DONE, INTERRUPTED = 3, 0x10
 
 
-def message(kind: int, flags: int, body: bytes) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body
+def message(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
+    return HEADER.pack(HEADER.size + len(body), kind, flags, sequence, 0) + body
 
 
-@contextmanager
-def kernel(*answers: bytes) -> Iterator[socket.socket]:
-    """Provide a socket that returns these datagrams, whatever is sent to it."""
+def dumped(*answers: bytes) -> list[bytes]:
+    """Return the entries of a dump from a socket that returns these datagrams, whatever is sent to it."""
     client, server = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with client, server:
+    with client, server, mock.patch("gale.linux.netlink.client.open_socket", return_value=client):
         client.settimeout(WAIT_S)
         for answer in answers:
             server.send(answer)
-        yield client
+        return [entry.head for entry in dumps.dump(18, bytes(4))]
 
 
 @pytest.mark.parametrize("marked", ["an entry", "the end"])
 def test_an_interrupted_dump_is_repeated(marked: str) -> None:
     entry, end = (INTERRUPTED, 0) if marked == "an entry" else (0, INTERRUPTED)
-    broken = message(16, entry, b"one!") + message(DONE, end, bytes(4))
-    whole = message(16, 0, b"one!") + message(16, 0, b"two!"), message(DONE, 0, bytes(4))
-    with kernel(broken, *whole) as asked:
-        assert dumps.dump(18, b"", asked) == [b"one!", b"two!"]
+    broken = message(16, entry, 1, b"one!") + message(DONE, end, 1, bytes(4))
+    whole = message(16, 0, 2, b"one!") + message(16, 0, 2, b"two!"), message(DONE, 0, 2, bytes(4))
+    assert dumped(broken, *whole) == [b"one!", b"two!"]
 
 
 def test_dumps_that_are_always_interrupted_are_merged() -> None:
-    turns = [message(16, INTERRUPTED, name) + message(DONE, 0, bytes(4)) for name in (b"one!", b"two!") * 5]
-    with kernel(*turns) as asked:
-        assert set(dumps.dump(18, b"", asked)) == {b"one!", b"two!"}
+    names = enumerate((b"one!", b"two!") * 5, 1)
+    turns = [message(16, INTERRUPTED, turn, name) + message(DONE, 0, turn, bytes(4)) for turn, name in names]
+    assert set(dumped(*turns)) == {b"one!", b"two!"}
 
 
 @pytest.fixture

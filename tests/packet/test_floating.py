@@ -197,65 +197,40 @@ def test_a_last_fragment_of_two_bytes(balancer: Floating, builder: FrameBuilder)
         assert balancer.public(part).verdict == "forwarded"
 
 
-def derived(balancer: Floating, builder: FrameBuilder, flags: str = "A") -> None:
-    """Send a packet of a connection that another load balancer has opened, and check that its flow is derived."""
-    balancer.lease(came_s_ago=1)
-    source = SOURCE if builder.version == 4 else SOURCE6
-    sent = to_source(builder.to_node(flags, ack=7000, seq=5), source)
-    balancer.public(builder.from_client(flags, ack=7000, seq=5)).must_be("derived", sent)
-
-
-def to_source(frame: Packet, source: str) -> Packet:
-    """Give the frame the floating address's source address."""
-    layer = frame[IPv6] if IPv6 in frame else frame["IP"]
-    layer.src = source
-    return frame
-
-
 def from_node(builder: FrameBuilder, flags: str = "A", **more: Any) -> Packet:
     return builder.from_node(flags, to=SOURCE if builder.version == 4 else SOURCE6, **more)
 
 
 @both_versions
-def test_a_derived_flow_is_established_by_its_nodes_reply(balancer: Floating, builder: FrameBuilder) -> None:
-    derived(balancer, builder)
-    (flow,) = balancer.returns.entries()
-    assert (flow.source_port, "established" in flow.flags) == (SPORT, False)
-    assert balancer.private(from_node(builder, seq=7000 + (1 << 30), payload=b"secret")).verdict == "flow_awaited"
-    assert "established" not in balancer.returns.entries()[0].flags, "that is no reply to the client"
-    balancer.private(from_node(builder, seq=7000)).must_be("returned", builder.to_client("A", seq=7000))
-    assert "established" in balancer.returns.entries()[0].flags
-    assert balancer.public(builder.from_client()).verdict == "forwarded"
-    assert "established" in balancer.flows.entries()[0].flags
-
-
-@both_versions
-@pytest.mark.parametrize(("flags", "seq", "ack"), [("A", 1 << 30, 5), ("A", 7000, 1 << 30), ("FA", 1 << 31, 1 << 31)])
-def test_a_derived_flow_that_reaches_another_connection_resets_its_client(
-    balancer: Floating, builder: FrameBuilder, flags: str, seq: int, ack: int
-) -> None:
-    derived(balancer, builder)
-    reset = builder.to_client("R", seq=7000, ack=0)
-    balancer.private(from_node(builder, flags, seq=seq, ack=ack)).must_be("wrong_connection", reset)
-    assert (balancer.flows.entries(), balancer.returns.entries()) == ([], []), "the port is left to its owner"
-
-
-@both_versions
-def test_a_derived_flow_ends(balancer: Floating, builder: FrameBuilder) -> None:
-    """The first packet that this load balancer sees may be the client's last."""
-    derived(balancer, builder, "FA")
-    balancer.private(from_node(builder, "FA", seq=7000))
-    assert "ended" in balancer.returns.entries()[0].flags
-
-
-@both_versions
-def test_only_segments_that_continue_a_connection_derive_a_flow(balancer: Floating, builder: FrameBuilder) -> None:
-    balancer.lease(came_s_ago=1)
+def test_segments_without_a_flow_are_dropped_just_after_a_move(balancer: Floating, builder: FrameBuilder) -> None:
+    balancer.lease(came_s_ago=0)
+    assert balancer.public(builder.from_client("A")).verdict == "flow_awaited"
     assert balancer.public(builder.from_client("R")).verdict == "no_flow"
     assert balancer.public(builder.from_client("SA")).verdict == "no_flow"
     assert balancer.public(builder.from_client("S")).verdict == "opened"
-    balancer.lease(came_s_ago=61)
+    balancer.lease(came_s_ago=3)
     assert balancer.public(builder.from_client("A", sport=9)).verdict == "no_flow"
+
+
+@both_versions
+def test_data_of_an_unknown_connection_reaches_no_client(balancer: Floating, builder: FrameBuilder) -> None:
+    """The flow has got a port at which its node still has a connection that was never replicated."""
+    balancer.public(builder.from_client("S"))
+    assert balancer.private(from_node(builder, payload=b"secret")).verdict == "wrong_connection"
+    assert balancer.private(from_node(builder)).verdict == "returned", "the client's RST will free the port"
+
+
+@both_versions
+def test_a_handshake_of_another_load_balancer_reaches_no_former_client(
+    balancer: Floating, builder: FrameBuilder
+) -> None:
+    """The SYN has passed the former holder, and the SYN/ACK arrives here, where its port has an ended flow."""
+    balancer.public(builder.from_client("S"))
+    balancer.private(from_node(builder, "SA", seq=9))
+    balancer.public(builder.from_client("R"))
+    balancer.idle(1)
+    assert balancer.private(from_node(builder, "SA", seq=70_000)).verdict == "wrong_connection"
+    assert balancer.private(from_node(builder, "SA", seq=9)).verdict == "returned"
 
 
 def test_a_lease_that_is_renewed_late_does_not_count_as_a_move(balancer: Floating) -> None:
@@ -278,7 +253,7 @@ def test_a_lease_that_is_renewed_late_does_not_count_as_a_move(balancer: Floatin
 def test_node_packets_for_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
     packet = from_node(builder)
     balancer.private(packet).must_be("not_a_reply", packet)
-    balancer.lease(came_s_ago=1)
+    balancer.lease(came_s_ago=0)
     balancer.private(packet).must_be("flow_awaited", packet)
     to_check = Ether(bytes(packet))
     to_check.dport = 1023
@@ -411,15 +386,22 @@ def test_known_flows_are_forwarded_without_the_lease(balancer: Floating) -> None
     balancer.public(TCP4.from_client("S", sport=9)).must_be("not_held", TCP4.from_client("S", sport=9))
 
 
-def test_a_flow_that_ended_under_a_previous_lease_is_derived_again(balancer: Floating) -> None:
-    """The client has reused its port at the load balancer that held the address in between."""
+def test_a_syn_at_a_standby_leaves_the_copy_of_its_flow_alone(balancer: Floating) -> None:
+    """The SYN may be forged, and the connection may need the copy at the next failover."""
     balancer.public(TCP4.from_client("S"))
-    balancer.public(TCP4.from_client("R"))
-    balancer.idle(30)
+    balancer.lease(ends_in_s=-10)
+    assert balancer.public(TCP4.from_client("S")).verdict == "not_held"
     assert balancer.public(TCP4.from_client("A")).verdict == "forwarded"
-    balancer.idle(30)
-    balancer.lease(came_s_ago=10)
-    assert balancer.public(TCP4.from_client("A")).verdict == "derived"
+
+
+def test_a_holder_whose_lease_has_just_lapsed_lets_connections_close(balancer: Floating) -> None:
+    """That happens during the election of a new leader."""
+    balancer.public(TCP4.from_client("S"))
+    balancer.private(from_node(TCP4, "FA"))
+    balancer.public(TCP4.from_client("FA"))
+    assert "ended" in balancer.returns.entries()[0].flags
+    balancer.lease(ends_in_s=-0.1)
+    assert balancer.public(TCP4.from_client("FA")).verdict == "forwarded"
 
 
 def test_the_lease_is_written_before_announcements_to_nodes_and_then_clients(

@@ -13,16 +13,20 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.flows import inherited
+from gale.dataplane.flows.table import state_of, table_slices
 from gale.dataplane.host.setup import detach
 from gale.dataplane.packets import announcements
 from gale.dataplane.settings import DataplaneSettings
+from gale.linux.bpf import jiffies
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests import timeouts
 from tests.packet import needs
-from tests.packet.live import WEB, WEB_ON_NODES, started, verdicts_since
-from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
+from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
+from tests.packet.restarts import start_of
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -33,12 +37,15 @@ from tests.packet.two_balancers import (
     Pair,
     in_ms,
     mac_of,
+    mirror_between,
     resolve_mac,
     settled,
     start,
     switched,
 )
 from tests.timeouts import WAIT_S
+
+TCP_REPAIR = 19
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
@@ -64,8 +71,9 @@ def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
 def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
     """Provide the address's holder. Both flow tables are empty, so that every flow gets its client's port."""
     for balancer in both:
-        for name in ("flows", "returns", "killed_flows"):
+        for name in ("flows", "returns"):
             balancer._program.maps[name].clear()
+    mirror_between(*both, is_on=False)
     both[1].serve_address(0, 0)
     both[0].serve_address(0, FOR_EVER_MS)
     settled(pair, pair.first)
@@ -172,15 +180,16 @@ def test_the_kernel_answers_pings(pair: Pair, first: BpfDataplane, address: str)
 def test_connections_survive_a_move_of_their_address(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
-    """The second load balancer has not received their flows, and must derive them."""
+    """No gale-lb runs, so the second load balancer has only what the first one's kernel has sent."""
+    mirror_between(first, second)
+    before = second.verdicts()
     with ExitStack() as stack:
         pairs = connections(pair, stack, MANY, address)
-        before = second.verdicts()
         moves(pair, first, second)
         for client, node in pairs:
             assert_alive(client, node)
         counted = verdicts_since(second, before)
-        assert counted["derived"] == MANY
+        assert counted["flow_mirrored"] == MANY
         assert counted["returned"] >= MANY
 
 
@@ -201,7 +210,7 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         assert [second.sharing.adopt(part) for part in first.sharing.everything() if part.entries] == [0]
         moves(pair, first, second)
         until, _ = struct.unpack("=2Q", second._program.maps["leases"].lookup(1))
-        # The address was acquired long ago, so no flow is derived.
+        # The address was acquired long ago, so no flow is awaited.
         second._program.maps["leases"].update(1, struct.pack("=2Q", until, 0))
         with namespace(pair.second.balancer):
             assert asyncio.run(second.flows.kill(FlowChoice())) == 1
@@ -211,7 +220,7 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
 
 
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
-def test_a_flow_that_is_killed_is_not_derived_again(
+def test_a_flow_that_is_killed_just_after_a_move_is_reset(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
     moves(pair, first, second)
@@ -219,63 +228,82 @@ def test_a_flow_that_is_killed_is_not_derived_again(
         ((client, node),) = connections(pair, stack, 1, address)
         assert_alive(client, node)
         with namespace(pair.second.balancer):
-            assert asyncio.run(second.flows.kill(FlowChoice()))
+            assert asyncio.run(kill_and_wait(second, client, node))
         for end in (client, node):
             with pytest.raises(ConnectionResetError):
                 end.recv(1)
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
-@pytest.mark.parametrize("is_closed", [True, False], ids=["TIME-WAIT", "open"])
-def test_a_client_is_reset_if_its_flow_is_derived_onto_the_port_of_another(
-    pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str, is_closed: bool
-) -> None:
-    """Two clients use the same port, so the later one gets a random SNAT port. The next holder cannot know that."""
-    net = pair.first
-    own, neighbour = (CLIENT6, "2001:db8:1::8") if ":" in address else (CLIENT, "198.51.100.8")
-    net.ip(net.client, "address", "add", neighbour, "dev", "eth0", *(["nodad"] if ":" in address else []))
-    with ExitStack() as stack:
-        stack.callback(
-            net.ip, net.client, "address", "del", f"{neighbour}/{128 if ':' in address else 32}", "dev", "eth0"
-        )
-        listening = stack.enter_context(net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
-
-        def connect_from(source: str, port: int) -> tuple[socket.socket, socket.socket]:
-            with namespace(net.client):
-                client = stack.enter_context(socket.create_connection((address, WEB), WAIT_S, (source, port)))
-            node = stack.enter_context(listening.accept()[0])
-            node.settimeout(WAIT_S)
-            assert_alive(client, node)
-            return client, node
-
-        owner, owners_node = connect_from(own, 0)
-        port = owner.getsockname()[1]
-        latecomer, _ = connect_from(neighbour, port)
-        if is_closed:
-            owners_node.close()
-            assert owner.recv(1) == b""
-            owner.close()
-            eventually(lambda: "TIME-WAIT" in run("ip", "netns", "exec", net.node, "ss", "-Htan", f"dport = :{port}"))
-        before = second.verdicts()
-        moves(pair, first, second)
-        latecomer.sendall(b"hello")
-        with pytest.raises(ConnectionResetError):
-            latecomer.recv(1)
-        assert verdicts_since(second, before)["wrong_connection"]
-        if not is_closed:
-            assert_alive(owner, owners_node)
+async def kill_and_wait(balancer: BpfDataplane, *ends: socket.socket) -> int:
+    """Kill all flows, and let gale repeat its probes until these sockets have got something."""
+    killed = await balancer.flows.kill(FlowChoice())
+    await timeouts.eventually(lambda: all(map(timeouts.is_readable, ends)))
+    return killed
 
 
-def test_a_node_that_speaks_first_is_not_reset(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
+def test_a_client_that_only_waits_gets_its_answer(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
+    mirror_between(first, second)
     with ExitStack() as stack:
         ((client, node),) = connections(pair, stack, 1)
-        before = second.verdicts()
         moves(pair, first, second)
         node.sendall(b"push")
-        eventually(lambda: verdicts_since(second, before).get("flow_awaited", 0) > 0)
-        client.sendall(b"hello")
-        assert node.recv(100) == b"hello"
         assert client.recv(100) == b"push"
+
+
+def states(balancer: BpfDataplane) -> dict[int, str]:
+    """Return the state of each flow in the table, by its client's port."""
+    return {
+        socket.ntohs(part.entry(index).client_port): state_of(part.words[index], socket.IPPROTO_TCP, jiffies.now(), 0)
+        for part in table_slices(balancer._program.maps["returns"])
+        for index in part.used
+    }
+
+
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@pytest.mark.parametrize("is_streamed", [False, True], ids=["mirrored", "streamed"])
+async def test_the_new_holder_finds_out_which_silent_connections_are_open(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str, is_streamed: bool
+) -> None:
+    """Nobody tells it about the ends and the FIN that pass the former holder."""
+    mirror_between(first, second)
+    with ExitStack() as stack, namespace(pair.second.balancer):
+        idle, used, by_client, by_node, half = pairs = connections(pair, stack, 5, address)
+        ports = [client.getsockname()[1] for client, _ in pairs]
+        used[1].sendall(bytes(30_000))
+        assert len(used[0].recv(30_000, socket.MSG_WAITALL))
+        for part in first.sharing.everything() if is_streamed else ():
+            assert not second.sharing.adopt(part)
+        for closer, other in (by_client, by_node[::-1]):
+            closer.close()
+            assert other.recv(1) == b""
+            other.close()
+        half[0].shutdown(socket.SHUT_WR)
+        assert half[1].recv(1) == b""
+        first.serve_address(0, 0)
+        second.serve_address(0, FOR_EVER_MS)
+        expected = dict(zip(ports, ["established", "established", "ended", "ended", "established"], strict=True))
+        await timeouts.eventually(lambda: states(second) == expected)
+        assert_alive(*idle)
+        half[1].close()
+        await timeouts.eventually(lambda: states(second)[ports[-1]] == "ended")
+
+
+async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two ends in TIME-WAIT answer like these, and then vanish without a packet."""
+    monkeypatch.setattr(inherited, "TIME_WAIT_S", 2.0)
+    monkeypatch.setattr(inherited, "FIRST_ROUND_S", 1.2)
+    mirror_between(first, second)
+    with ExitStack() as stack, namespace(pair.second.balancer):
+        (ends,) = connections(pair, stack, 1, FLOATING)
+        first.serve_address(0, 0)
+        second.serve_address(0, FOR_EVER_MS)
+        await timeouts.eventually(lambda: set(states(second).values()) == {"established"})
+        for end in ends:
+            end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # In this mode, closing sends nothing.
+            end.close()
+        await timeouts.eventually(lambda: set(states(second).values()) == {"ended"})
 
 
 def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
@@ -453,6 +481,18 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Network) -> No
     net.bridge("bridge0", "public", (PUBLIC, PUBLIC6))
     net.offload(net.client, "tso", "off", "gso", "off")
     works(net, replace(FIRST, public_interface="bridge0"), {"bridge0": "generic", "private": "tc"})
+
+
+def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> None:
+    """After a reboot, clients still send their packets for the floating address to this machine."""
+    net.ip(net.client, "neigh", "replace", FLOATING, "lladdr", mac_of(net), "dev", "eth0")
+    dataplane = loaded(net, FIRST)
+    for step in start_of(dataplane).steps():
+        with namespace(net.balancer):
+            step()
+        with namespace(net.client), pytest.raises(TimeoutError):
+            socket.create_connection((FLOATING, WEB), timeout=0.1)
+    dataplane.close()
 
 
 def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Network) -> None:

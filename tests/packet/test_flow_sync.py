@@ -9,7 +9,7 @@ import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
-from gale.core.floating.flow_sharing import LATE_EXPORT_MS
+from gale.dataplane.counters import ForwardedPackets
 from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.programs.program import FLOW_WAYS
 from gale.dataplane.settings import ListenerOption
@@ -125,6 +125,17 @@ def test_the_end_of_a_flow_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer]
         assert "ended" not in table.entries()[0].flags
 
 
+def test_a_late_end_spares_the_next_attempt_from_the_same_port(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    first.exported()
+    first.public(TCP4.from_client("R", seq=2))
+    second.hold()
+    assert second.public(TCP4.from_client("S", seq=5_000)).verdict == "opened"
+    adopt(second, first.exported())
+    assert "ended" not in second.returns.entries()[0].flags
+
+
 def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
     """Two clients use the same port, so one of them gets another SNAT port."""
     first, second = pair
@@ -145,29 +156,6 @@ def test_only_the_holder_sends_flows(pair: tuple[SyncingBalancer, SyncingBalance
     assert first.exported() == first.exported(everything=True) == []
 
 
-def end_lease(balancer: SyncingBalancer, ago_s: float) -> None:
-    balancer.program.maps["leases"].update(1, struct.pack("=2Q", time.monotonic_ns() - int(ago_s * 1e9), 0))
-
-
-def test_a_former_holder_sends_the_flows_that_it_opened_during_the_move(
-    pair: tuple[SyncingBalancer, SyncingBalancer],
-) -> None:
-    """The client has sent its request and only waits, so the new holder could not derive the flow."""
-    first, second = pair
-    second.hold()
-    establish(second, TCP4, SPORT + 1)
-    assert adopt(first, second.exported()) == [0]
-    establish(first, TCP4)
-    end_lease(first, LATE_EXPORT_MS / 1_000)
-    assert first.exported() == [], "it is too late"
-    end_lease(first, 0)
-    late = first.exported()
-    assert [part.count for part in late] == [1], "copies of the new holder's flows are not sent back"
-    assert first.exported() == [], "once is enough"
-    assert adopt(second, late) == [0]
-    assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
-
-
 def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(
     pair: tuple[SyncingBalancer, SyncingBalancer],
 ) -> None:
@@ -179,6 +167,37 @@ def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(
     second.public(TCP4.from_client("R", seq=2))
     assert adopt(second, late) == [0]
     assert "ended" in second.returns.entries()[0].flags
+
+
+@every_builder
+def test_a_late_copy_does_not_take_the_port_of_another_client(
+    pair: tuple[SyncingBalancer, SyncingBalancer], builder: FrameBuilder
+) -> None:
+    """The former holder's gale-lb has stalled, and the new holder has given the same source port to somebody else."""
+    first, second = pair
+    establish(first, builder)
+    late = first.exported()
+    second.hold()
+    other = "198.51.100.99"
+    second.public(builder.from_client("S", client=other, seq=1))
+    second.private(builder.from_node("SA", to=source_of(builder), seq=9, ack=2))
+    before = second.returns.entries()
+    assert adopt(second, late) == [1]
+    assert [flow.client for flow in second.returns.entries()] == [flow.client for flow in before]
+    reply = Ether(second.private(builder.from_node(to=source_of(builder))).packet)
+    assert reply.payload.dst == before[0].client != first.returns.entries()[0].client
+
+
+def test_a_late_copy_does_not_move_a_client_to_another_node(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    first, second = pair
+    establish(first, TCP4)
+    late = first.exported()
+    second.hold()
+    second.set_slots(NODE_B)
+    second.public(TCP4.from_client("S", seq=1))
+    second.set_flag("established")
+    assert adopt(second, late) == [1]
+    assert Ether(second.public(TCP4.from_client()).packet).payload.dst == NODE_B
 
 
 def test_flows_of_addresses_that_do_not_float_are_not_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
@@ -227,11 +246,11 @@ def test_copies_are_killed_and_not_counted(pair: tuple[SyncingBalancer, SyncingB
     adopt(second, first.exported())
     with flow_admin(first) as admin:
         assert asyncio.run(admin.count(FlowChoice())) == {("web", "tcp", 1, "established"): 1}
-        assert len(asyncio.run(admin.some(FlowChoice(), 10))[0]) == 1
+        assert len(asyncio.run(admin.list_flows(FlowChoice(), 10))[0]) == 1
     with flow_admin(second) as admin:
         assert asyncio.run(admin.count(FlowChoice())) == {}
         assert asyncio.run(admin.count(FlowChoice(held=frozenset({FLOATING.floating[0].name})))), "it awaits a lease"
-        assert asyncio.run(admin.some(FlowChoice(), 10)) == ([], False)
+        assert asyncio.run(admin.list_flows(FlowChoice(), 10)) == ([], False)
         assert asyncio.run(admin.kill(FlowChoice())) == admin.killed == 0
     assert second.returns.entries() == second.flows.entries() == []
 
@@ -356,3 +375,21 @@ async def test_only_the_holder_ends_an_idle_connection_and_its_copies_go_with_it
     assert second.returns.entries()
     assert adopt(second, first.exported()) == [0]
     assert second.returns.entries() == second.flows.entries() == []
+
+
+def test_each_packet_that_changes_a_flow_shows_that_a_scan_is_needed(
+    pair: tuple[SyncingBalancer, SyncingBalancer],
+) -> None:
+    holder, _ = pair
+    holder.hold()
+    forwarded = ForwardedPackets(holder.program.maps)
+    for send, packet in (
+        (holder.public, TCP4.from_client("S", seq=99)),
+        (holder.private, TCP4.from_node("SA", to=SOURCE, seq=9, ack=100)),
+        (holder.public, TCP4.from_client(seq=100, ack=10)),
+        (holder.private, TCP4.from_node("R", to=SOURCE, seq=10)),
+    ):
+        before = forwarded.read()
+        assert forwarded.read() == before
+        send(packet)
+        assert forwarded.read() != before

@@ -82,7 +82,7 @@ def connections(net: Network, many: int = 1, service: str = PUBLIC) -> Iterator[
 
 
 def listed(dataplane: BpfDataplane, choice: FlowChoice = EVERY, most: int = 100) -> list[Flow]:
-    return asyncio.run(dataplane.flows.some(choice, most))[0]
+    return asyncio.run(dataplane.flows.list_flows(choice, most))[0]
 
 
 @pytest.mark.parametrize(("service", "client"), [(PUBLIC, CLIENT), (PUBLIC6, CLIENT6)])
@@ -119,7 +119,7 @@ def test_flows_are_chosen_and_counted(net: Network, dataplane: BpfDataplane) -> 
             FlowChoice(state="opening"),
         ]
         assert [listed(dataplane, choice) for choice in none] == [[]] * 4
-        assert asyncio.run(dataplane.flows.some(EVERY, 1))[1], "there is more"
+        assert asyncio.run(dataplane.flows.list_flows(EVERY, 1))[1], "there is more"
         remove_node(dataplane)
         assert {flow.node for flow in listed(dataplane)} == {None}
         assert listed(dataplane, FlowChoice(node=1)) == []
@@ -156,7 +156,7 @@ def table_words(dataplane: BpfDataplane, name: str) -> list[bool]:
 
 
 def test_a_flow_that_has_been_idle_for_too_long_is_listed_as_ended(net: Network, dataplane: BpfDataplane) -> None:
-    """The timeouts for each protocol and state are those of bpf/flow_timeout.h."""
+    """The timeouts for each protocol and state are those of bpf/flows/flow_timeout.h."""
     assert (idle_timeouts_s()["opening"], idle_timeouts_s()["established"]) == (60, 7440)
     assert (idle_timeouts_s()["unanswered"], idle_timeouts_s()["answered"]) == (30, 180)
     table = dataplane._program.maps["returns"]
@@ -186,7 +186,7 @@ def test_without_l4_there_are_no_flows(dataplane: BpfDataplane) -> None:
     maps = Maps(program, direct)
     none = FlowAdmin(FlowTables(program, maps, direct), pinned_connections(program, maps))
     with pytest.raises(DataplaneError, match="no service uses mode l4"):
-        asyncio.run(none.some(EVERY, 1))
+        asyncio.run(none.list_flows(EVERY, 1))
     assert asyncio.run(none.count(EVERY)) == {}
 
 
@@ -250,7 +250,7 @@ def test_a_million_flows_do_not_block_the_event_loop(full: FlowAdmin, monkeypatc
     states = {state: many for (*_, state), many in counted.items()}
     assert states == {"opening": opening, "established": ENTRIES - opening}
     assert taken >= parts - 1
-    (flows, more), taken = asyncio.run(turns(full.some(FlowChoice(port=2), 10_000)))
+    (flows, more), taken = asyncio.run(turns(full.list_flows(FlowChoice(port=2), 10_000)))
     assert (len(flows), more) == (10_000, True)
     assert taken >= len(flows) // ENTRIES_PER_STEP
     killed, taken = asyncio.run(turns(full.kill(FlowChoice(state="opening"))))

@@ -16,7 +16,7 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS, SPLICING_MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
-from tests.sampling import first_half, sampled
+from tests.sampling import first_of, sampled
 
 WITHIN_S = 1_200
 """The timeout is long because these tests run at idle priority, beside others."""
@@ -24,13 +24,14 @@ WITHIN_S = 1_200
 PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_FOR_A_MUTANT = 200
 """The hardest mutant takes 4 epochs on average to detect, so about one run in 10²⁰ would miss it."""
-FLOATING = {"derived", "to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
+FLOATING = {"to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
 REFUSED = {"banned", "denied"}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
 SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
 SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
 RARE = {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
-"""These verdicts need full tables, a change of layout or several load balancers. Other tests cover them."""
+RARE |= {"flow_mirrored", "mirror_refused", "derived"}
+"""These verdicts need full tables, a change of layout or several load balancers, or no longer occur."""
 
 
 thorough = pytest.mark.thorough("a million frames")
@@ -67,7 +68,7 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("part", first_half(PARTS))
+@pytest.mark.parametrize("part", first_of(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
     elsewhere = RARE | PROXY | REFUSED | SPLICING
@@ -86,7 +87,7 @@ def test_smaller_configurations_agree_with_the_model(name: str) -> None:
 @thorough
 @pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"derived", "to_holder"})])
+@pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"to_holder"})])
 def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never

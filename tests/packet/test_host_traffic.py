@@ -5,7 +5,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
@@ -15,7 +15,7 @@ from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
 from gale.dataplane.own_ports import RESERVED, conflicts
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.settings import Listener
+from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
 from tests.packet import needs
@@ -29,6 +29,7 @@ from tests.packet.live import (
     datagrams,
     exchange,
     remove_node,
+    send_both_directions,
     started,
 )
 from tests.packet.network import (
@@ -69,14 +70,14 @@ def test_nodes_behind_another_interface_are_served(net: Network, interface: str)
         assert exchange(net, DATA) == (DATA, DATA, PRIVATE)
         run("tc", "qdisc", "del", "dev", interface, "clsact")
         lost = [f"{interface}: the filter {name} was not attached" for name in ("gale_answers", "gale_hairpin")]
-        assert sorted(dataplane.check_attachment()) == lost
+        assert sorted(dataplane.monitor.poll()) == lost
         assert exchange(net, DATA, PUBLIC6) == (DATA, DATA, PRIVATE6)
         assert datagrams(net, PUBLIC, 4, 100) == 4
-        web = dataplane.handshake_counts("web")
+        web = dataplane.handshakes.take("web")
         for kind in ("TCP over IPv4", "TCP over IPv6"):
             assert web[kind].keys() >= {"begun", "answered", "confirmed"}
-        assert dataplane.handshake_counts("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
-        assert [dataplane.handshake_counts("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
+        assert dataplane.handshakes.take("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
+        assert [dataplane.handshakes.take("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
     detach("public", "public")
     assert "clsact" not in run("tc", "qdisc")
 
@@ -179,16 +180,128 @@ def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network)
 
 @pytest.mark.thorough("another network")
 def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
-    listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 45_000, "udp", 45_000))
+    listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 25_000, "udp", 25_000))
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
     with (
         one_arm() as net,
         namespace(net.balancer),
         closing(started(net, settings)),
-        net.datagrams(net.client, CLIENT, 45_000) as client,
+        net.datagrams(net.client, CLIENT, 25_000) as client,
         net.datagrams(net.node, NODE, DNS_ON_NODES) as node,
     ):
         client.sendto(b"?", (PUBLIC, DNS))
-        assert node.recvfrom(9)[1] == (PRIVATE, 45_000)
-        node.sendto(b"!", (PRIVATE, 45_000))
+        assert node.recvfrom(9)[1] == (PRIVATE, 25_000)
+        node.sendto(b"!", (PRIVATE, 25_000))
         assert client.recv(9) == b"!"
+
+
+FEW_PORTS = range(40_000, 40_020)
+COOKIES = replace(
+    SETTINGS,
+    listeners=tuple(replace(entry, cookies=Splicing.COOKIES_ALWAYS) for entry in SETTINGS.listeners[:2])
+    + SETTINGS.listeners[2:],
+)
+
+
+def hand_out(ports: range) -> None:
+    run("sysctl", f"net.ipv4.ip_local_port_range={ports[0]} {ports[-1]}")
+
+
+@pytest.mark.parametrize("settings", [SETTINGS, pytest.param(COOKIES, marks=pytest.mark.thorough("other programs"))])
+def test_the_machine_reaches_a_node_while_clients_use_all_its_port_numbers(
+    net: Network, settings: DataplaneSettings
+) -> None:
+    with closing(started(net, settings)) as dataplane, ExitStack() as stack:
+        hand_out(FEW_PORTS)
+        dataplane.refresh_neighbours()
+        with namespace(net.client):
+            hand_out(FEW_PORTS)
+        for service, (address, _) in SIDES.items():
+            server = stack.enter_context(net.listen(WEB_ON_NODES, address=address))
+            name_server = stack.enter_context(net.datagrams(net.node, address, DNS_ON_NODES))
+            pairs = []
+            for place, to in ((net.client, (service, WEB)), (net.balancer, (address, WEB_ON_NODES))):
+                for _ in FEW_PORTS:
+                    with namespace(place):
+                        client = stack.enter_context(socket.create_connection(to, WAIT_S))
+                    pairs.append((client, stack.enter_context(server.accept()[0])))
+            for client, node in pairs:
+                assert send_both_directions(client, node, b"data") == (b"data", b"data")
+            for place, to in ((net.client, (service, DNS)), (net.balancer, (address, DNS_ON_NODES))):
+                for _ in 3 * [*FEW_PORTS]:
+                    with namespace(place), socket.socket(name_server.family, socket.SOCK_DGRAM) as asker:
+                        asker.settimeout(WAIT_S)
+                        asker.sendto(b"?", to)
+                        name_server.sendto(b"!", name_server.recvfrom(9)[1])
+                        assert asker.recv(9) == b"!"
+
+
+@pytest.mark.thorough("another network")
+def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
+    with closing(started(net)):
+        for (service, (address, own)), client_address in zip(SIDES.items(), (CLIENT, CLIENT6), strict=True):
+            with (
+                net.listen(WEB_ON_NODES, address=address) as server,
+                socket.create_connection((address, WEB_ON_NODES), WAIT_S, (own, 5_000)),
+                net.datagrams(net.balancer, own, 123),
+                net.datagrams(net.client, client_address, 123) as client,
+                net.datagrams(net.node, address, DNS_ON_NODES) as node,
+                namespace(net.client),
+                socket.create_connection((service, WEB), WAIT_S, (client_address, 5_000)),
+                server.accept()[0] as first,
+                server.accept()[0] as second,
+            ):
+                assert first.getpeername()[1] == 5_000 != second.getpeername()[1]
+                client.sendto(b"?", (service, DNS))
+                assert node.recvfrom(9)[1][1] != 123
+
+
+@pytest.mark.thorough("waits for flows to be idle")
+def test_a_program_that_takes_the_port_of_an_idle_flow(net: Network) -> None:
+    """That also happens to borrowed ports, and to flows of an older release. Only a TCP flow keeps its port."""
+    with (
+        closing(started(net)),
+        net.datagrams(net.client, CLIENT, 0) as asker,
+        net.datagrams(net.node, NODE, DNS_ON_NODES) as name_server,
+        net.listen(WEB_ON_NODES) as server,
+        net.connect(WEB) as client,
+        server.accept()[0] as node,
+    ):
+        asker.sendto(b"?", (PUBLIC, DNS))
+        name_server.sendto(b"!", flow := name_server.recvfrom(9)[1])
+        assert asker.recv(9) == b"!"
+        time.sleep(1.6)
+        with net.datagrams(net.balancer, *flow) as own:
+            name_server.sendto(b"own", flow)
+            assert own.recv(9) == b"own"
+            own.connect((NODE, DNS_ON_NODES))
+            name_server.sendto(b"connected", flow)
+            assert own.recv(9) == b"connected"
+        with pytest.raises(TimeoutError):
+            socket.create_connection((NODE, WEB_ON_NODES), 0.3, node.getpeername())
+        assert send_both_directions(client, node, b"data") == (b"data", b"data")
+
+
+def test_flows_get_half_of_the_ports_if_the_kernel_has_all(net: Network) -> None:
+    hand_out(range(1_024, 65_536))
+    reserve([*turn(40_000, 40_009), *turn(2_000, 2_000)], Pins("public"))
+    assert RESERVED.read_text() == "1024-33279,40000-40009\n"
+    assert own_ports.machine_ports() == range(33_280, 65_536)
+    detach("public", "private")
+    assert RESERVED.read_text() == "\n"
+
+
+@pytest.mark.thorough("another network")
+def test_on_one_interface_a_flow_works_from_the_port_number_of_a_spliced_service() -> None:
+    spliced = Listener("web", PRIVATE, 8_443, "tcp", WEB_ON_NODES, cookies=Splicing.COOKIES_ALWAYS)
+    listeners = (*COOKIES.listeners, spliced)
+    with (
+        one_arm() as net,
+        namespace(net.balancer),
+        closing(started(net, replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners))),
+        net.listen(WEB_ON_NODES) as server,
+        namespace(net.client),
+        socket.create_connection((PUBLIC, WEB), WAIT_S, (CLIENT, 8_443)) as client,
+        server.accept()[0] as node,
+    ):
+        assert send_both_directions(client, node, DATA) == (DATA, DATA)

@@ -57,7 +57,7 @@ def live(
         try:
             add_node(dataplane)
             dataplane.attach()
-            await until(dataplane, lambda: not dataplane.missing_preparation(()))
+            await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
             await scenario(dataplane)
         finally:
             dataplane.close()

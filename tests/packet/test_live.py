@@ -127,10 +127,10 @@ def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplan
 
 def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
     """The kernel removes the tag before TC sees the frame. The client gets the reply untagged, like its own frames."""
-    with net.listen(WEB_ON_NODES), net.connect(WEB) as client:
+    with net.listen(WEB_ON_NODES) as server, net.connect(WEB) as client, server.accept()[0] as node:
         mac = net.ip(net.balancer, "-br", "link", "show", "private").split()[2]
         before = dataplane.verdicts()
-        reply = IP(src=NODE, dst=PRIVATE) / TCP(sport=WEB_ON_NODES, dport=client.getsockname()[1], flags="A")
+        reply = IP(src=NODE, dst=PRIVATE) / TCP(sport=WEB_ON_NODES, dport=node.getpeername()[1], flags="A")
         with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as seen:
             seen.bind(("eth0", 0))
             seen.settimeout(WAIT_S)
@@ -173,8 +173,8 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(bpf: None) -> None:
 
 @pytest.mark.thorough("more programs to load")
 def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane: BpfDataplane) -> None:
-    with net.listen(WEB_ON_NODES), net.connect(WEB) as client:
-        port = client.getsockname()[1]
+    with net.listen(WEB_ON_NODES) as server, net.connect(WEB) as client, server.accept()[0] as node:
+        port, source_port = client.getsockname()[1], node.getpeername()[1]
         # The first call compiles, which gives the connection time to settle.
         asyncio.run(dataplane.explain(PacketQuery(CLIENT, port, PUBLIC, WEB)))
         before = asyncio.run(dataplane.counters())
@@ -182,7 +182,7 @@ def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane
             PacketQuery(CLIENT, port, PUBLIC, WEB),
             PacketQuery(CLIENT, port + 1, PUBLIC, WEB),
             PacketQuery(CLIENT, port + 1, PUBLIC, WEB, opening=True),
-            PacketQuery(NODE, WEB_ON_NODES, PRIVATE, port),
+            PacketQuery(NODE, WEB_ON_NODES, PRIVATE, source_port),
             PacketQuery(CLIENT, port, PUBLIC, WEB + 1),
         )
         known, unknown, new, reply, other = [asyncio.run(dataplane.explain(query)) for query in queries]
@@ -195,7 +195,7 @@ def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane
     assert (known.verdict, known.mode, known.service, known.node) == ("forwarded", "l4", "web", 1)
     assert known.interface == "private"
     assert known.flow is not None
-    assert (known.flow.source_port, known.flow.state) == (port, "established")
+    assert (known.flow.source_port, known.flow.state) == (source_port, "established")
     assert [header.name for header in known.headers] == ["ethernet", "ipv4", "tcp"]
     assert known.headers[1].fields["destination"] == NODE
     assert (unknown.verdict, unknown.flow, unknown.headers) == ("no_flow", None, ())

@@ -15,8 +15,8 @@ import pytest
 
 from gale import runner
 from gale.clock import SystemClock
+from gale.core.changes.validation import FLOATING_MAX
 from gale.core.flow_rules import FlowRules
-from gale.core.services.validation import FLOATING_MAX
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
@@ -24,7 +24,7 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.settings import Listener
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
-from gale.types import FlowChoice
+from gale.types import FlowChoice, MirrorToken
 from tests.loop_turns import longest_turn_s, run_job
 from tests.packet import needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded
@@ -74,7 +74,7 @@ async def all_background_work(dataplane: BpfDataplane, flows: int) -> None:
     exchange = FlowExchange("me", lambda: dataplane.sharing, lambda: (), SystemClock())
 
     async def send_all_flows() -> None:
-        async with aclosing(exchange.stream("peer")) as messages:
+        async with aclosing(exchange.stream("10.0.0.2:9090", MirrorToken())) as messages:
             async for message in messages:
                 if message.complete:
                     return

@@ -39,7 +39,8 @@ def entries(dataplane: BpfDataplane, name: str) -> int:
 
 
 @pytest.mark.parametrize(
-    ("header", "name"), [("flow.h", "FLOW_WAYS"), ("abi.h", "SERVICES"), ("handshake_counters.h", "HANDSHAKE_KINDS")]
+    ("header", "name"),
+    [("flows/flow.h", "FLOW_WAYS"), ("abi.h", "SERVICES"), ("nat/handshake_counters.h", "HANDSHAKE_KINDS")],
 )
 def test_python_sizes_the_maps_by_the_constants_of_the_headers(header: str, name: str) -> None:
     assert re.findall(rf"#define {name} (\d+)", (BPF_DIRECTORY / header).read_text()) == [str(getattr(program, name))]
@@ -94,17 +95,17 @@ def test_new_programs_have_room_for_the_proxy_protocol_and_for_many_services(net
         assert not first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, proxied)))
         assert first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others[:-1])))
         assert not first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others)))
-    assert first.handshake_counts(others[-2].service) == {}
+    assert first.handshakes.take(others[-2].service) == {}
 
     second = restarted(net, first, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others, proxied)))
     assert (entries(first, "handshakes"), entries(second, "handshakes")) == (1, program.HANDSHAKES)
-    assert second.handshake_counts("proxied") == {}
+    assert second.handshakes.take("proxied") == {}
 
     # Few services are left, but one has a high number. The removed one may have flows that need the PROXY maps.
     third = restarted(net, second, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, others[-1])))
     stack.callback(third.close)
     assert {"handshakes", "pending_headers", "cookie_filter"} <= start_of(third).program.adopted
-    assert third.handshake_counts(others[-1].service) == {}
+    assert third.handshakes.take(others[-1].service) == {}
     connections.assert_alive()
 
 
@@ -123,3 +124,10 @@ def test_the_larger_flow_table_of_a_release_stays_until_the_capacity_changes(net
     assert entries(doubled, "flows") == entries(doubled, "returns") == 8 * SETTINGS4.flows
     connections.assert_alive()
     assert_new_connections_work(net)
+
+
+def test_lru_maps_outgrow_what_many_processors_set_aside() -> None:
+    with patch.object(program, "possible_cpus", lambda: 96):
+        maps = program.load(SETTINGS).maps
+    assert maps["unknown_names"].max_entries >= 256 + 96 * 128
+    assert maps["handshakes"].max_entries == 1

@@ -11,6 +11,7 @@ from gale.dataplane.host.neighbour_retrans import (
     repair_neighbour_retries,
     restore_neighbour_retries,
 )
+from gale.dataplane.programs.pins import Pins
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network
 
@@ -23,6 +24,7 @@ USUAL_MS = 1000
 def net() -> Iterator[Network]:
     with network() as net, namespace(net.balancer):
         yield net
+        Pins("public").remove()
 
 
 def setting(version: str, interface: str = "private") -> Path:
@@ -35,36 +37,41 @@ def settings() -> list[int]:
 
 def test_the_setting_is_changed_and_restored(net: Network) -> None:
     setting("ipv6").write_text("700")
-    with fast_neighbour_retries("private"):
+    with fast_neighbour_retries("public", "private"):
         assert settings() == [RETRANS_MS, RETRANS_MS]
     assert settings() == [USUAL_MS, 700]
 
 
-def test_the_default_is_restored_after_a_killed_gale_lb(net: Network) -> None:
-    """The previous value is unknown, so the default for new interfaces is restored."""
-    for version in ("ipv4", "ipv6"):
-        setting(version).write_text(str(RETRANS_MS))
-    with fast_neighbour_retries("private"):
-        assert settings() == [RETRANS_MS, RETRANS_MS]
-    assert settings() == [USUAL_MS, USUAL_MS]
+@pytest.mark.parametrize("own_ms", [500, RETRANS_MS])
+@pytest.mark.parametrize("starts_again", [True, False])
+def test_the_operators_value_is_restored_after_a_killed_gale_lb(net: Network, own_ms: int, starts_again: bool) -> None:
+    setting("ipv4").write_text(str(own_ms))
+    with fast_neighbour_retries("public", "private"):  # This one has not restored anything yet.
+        if starts_again:
+            with fast_neighbour_retries("public", "private"):
+                assert settings() == [RETRANS_MS, RETRANS_MS]
+        else:
+            restore_neighbour_retries("public", "private")
+        assert settings() == [own_ms, USUAL_MS]
 
 
-def test_detaching_restores_the_default_after_a_killed_gale_lb(net: Network) -> None:
+def test_detaching_restores_the_default_after_a_killed_release_that_recorded_nothing(net: Network) -> None:
+    Pins("public").write_record("clsact", "private")
     setting("ipv4").write_text(str(RETRANS_MS))
     setting("ipv6").write_text("700")
-    restore_neighbour_retries("private")
+    restore_neighbour_retries("public", "private")
     assert settings() == [USUAL_MS, 700]
 
 
 def test_restoring_ignores_an_interface_that_is_gone(net: Network) -> None:
-    with fast_neighbour_retries("private"):
+    with fast_neighbour_retries("public", "private"):
         net.ip(net.balancer, "link", "del", "private")
-    restore_neighbour_retries("private")
+    restore_neighbour_retries("public", "private")
 
 
 def test_a_value_that_others_reset_is_set_again(net: Network) -> None:
     """It is also restored in the end, even on an interface that was recreated."""
-    with fast_neighbour_retries("private"):
+    with fast_neighbour_retries("public", "private"):
         assert repair_neighbour_retries("private") == ()
         setting("ipv6").write_text("1000")
         assert repair_neighbour_retries("private") == (str(setting("ipv6")),)

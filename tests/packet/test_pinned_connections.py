@@ -1,6 +1,6 @@
 """Test that l2 and l3 connections keep their node when their slot moves, and new ones go to the slot's owner.
 
-bpf/pinned_connections.h explains the rules.
+bpf/dsr/pinned_connections.h explains the rules.
 """
 
 import struct

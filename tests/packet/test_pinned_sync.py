@@ -188,8 +188,9 @@ def test_copies_are_neither_counted_nor_sent_as_updates(
     first.sync_to(second)
     assert (first.count(), second.count()) == (1, 0)
     assert second.exported() == []
-    second.advance_time(1)  # From now on, the client's packets arrive here.
-    second.node_for(client.packet())
+    second.advance_time(1)
+    assert second.count() == 0
+    second.node_for(client.packet())  # From now on, the client's packets arrive here.
     assert second.count() == 1
 
 

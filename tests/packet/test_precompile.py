@@ -31,8 +31,8 @@ def test_a_first_start_finds_what_was_compiled_for_the_sample(
         source_address6=None,
         listeners=listeners(config.shared.services, ("203.0.113.2",), "lo"),
         slots=SLOTS,
-        flows=config.flows,
-        learning_s=config.learning_s,
+        flows=config.file.forwarding.flows,
+        learning_s=config.file.forwarding.learning_time / 1_000,
     )
     assert not is_compiled(settings)
     compile_for(config)

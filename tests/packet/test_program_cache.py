@@ -33,14 +33,14 @@ def empty_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def mixed(number: int) -> int:
-    """Mix a number as bpf/hash.h does."""
+    """Mix a number as bpf/lib/hash.h does."""
     number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9 & WORD
     number = (number ^ number >> 27) * 0x94D049BB133111EB & WORD
     return number ^ number >> 31
 
 
 def indexes(entry: Entry, secrets: Secrets) -> set[int]:
-    """Return the indexes at which bpf/flow.h would store this flow."""
+    """Return the indexes at which bpf/flows/flow.h would store this flow."""
     first, second = struct.unpack("=2Q", packed(entry.client))
     (port,) = struct.unpack("=H", struct.pack("!H", entry.client_port))
     rest = (port << 16 | entry.listener) * (secrets.second | 1) & WORD
@@ -106,3 +106,11 @@ def test_a_map_that_the_kernel_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_cache, "compiled", lambda *_: (Compiled({5: large}, {}), None))
     with pytest.raises(DataplaneError, match=r"^bpf/: map large: the kernel refuses it: \w"):
         load_source(b"", [], {})
+
+
+def test_a_clone_on_arm64_compiles_what_a_package_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BCC takes the processor from the variable ARCH, and otherwise from the machine."""
+    text = b"#if defined(__x86_64__) && defined(WEAK_MEMORY_ORDER)\n%s#endif\n" % (TEXT % b"XDP_PASS")
+    monkeypatch.setenv("ARCH", "arm64")
+    monkeypatch.setattr("platform.machine", lambda: "aarch64")
+    assert compiler.compile_text(text, [], ["program"]).programs["program"]

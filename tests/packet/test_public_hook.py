@@ -72,8 +72,8 @@ def test_repairs_and_detaching(net: Network, monkeypatch: pytest.MonkeyPatch) ->
             f"ip link del {DETOUR.near}",
         ):
             run(*damage.split())
-            assert dataplane.check_attachment(), damage
-            assert dataplane.check_attachment() == dataplane.verify() == (), damage
+            assert dataplane.monitor.poll(), damage
+            assert dataplane.monitor.poll() == dataplane.verify() == (), damage
             assert dataplane.attachments == {"public": "tc", "private": "tc"}
             assert_new_connections_work(net)
         detach("public", "private")

@@ -13,7 +13,7 @@ from gale.core.slots import SlotTable, pack_weights, rebalance
 from gale.dataplane.explain import explainers
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import SLOTS, Balancer
+from tests.packet.balancer import SLOTS, Balancer, clear_globals
 from tests.packet.member_selection import eject, open_flows, serve
 from tests.packet.packets import BUILDER, BUILDERS, NODE_A, NODE_B, FrameBuilder, builder_id
 
@@ -23,7 +23,7 @@ def four_nodes(balancer: Balancer) -> None:
     serve(balancer, options=ListenerOption.ROUND_ROBIN)
     for number in (3, 4):
         balancer.set_node(number, f"10.0.0.7{number}")
-    balancer.table("turns").clear()
+    clear_globals(balancer.program.maps, "turns")
 
 
 def weigh(balancer: Balancer, weights: dict[int, int]) -> None:
@@ -33,7 +33,7 @@ def weigh(balancer: Balancer, weights: dict[int, int]) -> None:
 
 
 def turns_taken(balancer: Balancer) -> int:
-    return balancer.table("turns")[0].value
+    return balancer.table("globals").field("turns").cast("Q")[0]
 
 
 def nodes_of_flows(balancer: Balancer) -> list[int]:

@@ -120,32 +120,32 @@ def test_replies_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder
     )
 
 
-@every_builder
-def test_a_flow_is_sent_even_if_its_source_has_moved_first(pair: tuple[Routed, Routed], builder: FrameBuilder) -> None:
-    """That happens when gale-lb stalls for longer than its lease lasts, while its kernel keeps opening flows."""
-    first, second = pair
-    establish(first, builder, source(0, builder))
-    first.hold()
-    second.hold(0, 1)
-    assert [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries] == [0]
-    reply = builder.from_node("A", to=source(0, builder), dport=SPORT, seq=10, ack=2)
-    assert second.private(reply).verdict == "returned"
-    assert not any(part.entries for part in first.sharing.changes())
-    assert any(part.entries for part in first.sharing.everything()), "a peer that reconnects gets it too"
-    assert [first.sharing.adopt(part) for part in second.sharing.everything() if part.entries] == [0]
-    assert not any(part.entries for part in first.sharing.everything()), "the new holder is in charge now"
+@pytest.mark.parametrize("is_replicated", [True, False])
+def test_a_udp_flow_that_misses_the_move_of_its_source_opens_again(
+    pair: tuple[Routed, Routed], is_replicated: bool
+) -> None:
+    first, _ = pair
+    establish(first, UDP4, source(0, UDP4))
+    if is_replicated:
+        list(first.sharing.changes())
+    first.hold(0, 1)
+    assert first.public(UDP4.from_client()).verdict == "forwarded"
+    first.hold(1)
+    verdict, number = ("forwarded", 0) if is_replicated else ("opened", 1)
+    first.public(UDP4.from_client()).must_be(verdict, UDP4.to_node(source=source(number, UDP4)))
 
 
 def test_a_late_flow_does_not_take_the_port_of_one_on_the_new_holder(pair: tuple[Routed, Routed]) -> None:
     first, second = pair
     establish(first, TCP4, source(0, TCP4))
+    late = [part for part in first.sharing.changes() if part.entries]
     first.hold()
     second.hold(1)
     other = "198.51.100.8"
     assert second.public(TCP4.from_client("S", seq=1, client=other)).verdict == "opened"
     second.private(TCP4.from_node("SA", to=source(0, TCP4), dport=SPORT, seq=9, ack=2))
     second.public(TCP4.from_client("A", seq=2, ack=10, client=other))
-    assert [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries] == [1]
+    assert [second.sharing.adopt(part) for part in late] == [1]
     assert [flow.client for flow in second.returns.entries()] == [other]
 
 
@@ -180,6 +180,12 @@ def test_an_unknown_flow_is_awaited_while_updates_are_expected(pair: tuple[Route
     first.expect_flow_updates(60)
     assert first.public(TCP4.from_client("A")).verdict == "flow_awaited"
     assert first.public(TCP4.from_client("S")).verdict == "opened"
+
+
+def test_an_unknown_flow_is_not_reset_once_the_lease_is_no_longer_renewed(pair: tuple[Routed, Routed]) -> None:
+    first, _ = pair
+    first.table("leases").update(1, struct.pack("=2Q", time.monotonic_ns() + S // 10, 0))
+    assert first.public(TCP4.from_client("A")).verdict == "flow_awaited"
 
 
 def test_a_source_keeps_its_number() -> None:

@@ -77,7 +77,7 @@ def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pyt
 
     async def scenario(stack: ExitStack) -> None:
         dataplane = following(stack, agreed)
-        await until(dataplane, lambda: not dataplane.missing_preparation(()))
+        await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
         connections = await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6])
         assert not dataplane.awaits_secret
         agreed[0] = SECRET
@@ -120,7 +120,7 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
         stack.callback(dataplane.close)
         add_node(dataplane)
         dataplane.attach()
-        await until(dataplane, lambda: not dataplane.missing_preparation(()))
+        await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
         connection_sets = [
             await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)
         ]

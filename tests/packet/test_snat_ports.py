@@ -5,6 +5,7 @@ from scapy.layers.inet import TCP, UDP
 from scapy.layers.l2 import Ether
 
 from gale.dataplane.flows import entry_state
+from gale.dataplane.own_ports import write_machine_ports
 from tests.packet.balancer import FLOWS, NUMBERS, Balancer, Outcome
 from tests.packet.packets import (
     BUILDERS,
@@ -32,9 +33,9 @@ HALF_ENDINGS: dict[str, list[tuple[str, str]]] = {
     "node's FIN": [("node", "FA")],
 }
 
-# These are the timeouts of bpf/flow_timeout.h. The first line has those of TCP: after the end, during the handshake and
-# after it. The second has those of UDP before and after a reply, and how long an established flow is safe from
-# eviction. The third has how long a port is held back after a flow of TCP or UDP.
+# These are the timeouts of bpf/flows/flow_timeout.h. The first line has those of TCP: after the end, during the
+# handshake and after it. The second has those of UDP before and after a reply, and how long an established flow is safe
+# from eviction. The third has how long a port is held back after a flow of TCP or UDP.
 LINGER_S, OPENING_S, ESTABLISHED_S = 0.5, 60, 7440
 UNANSWERED_S, ANSWERED_S, ACTIVE_S = 30, 180, 60
 TIME_WAIT_S, UDP_HOLD_S = 60, 120
@@ -445,3 +446,30 @@ def test_ports_come_free_again(balancer: Balancer, builder: FrameBuilder) -> Non
 def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
     """The tests above rely on this."""
     assert 4 * FLOWS == 1 << 16
+
+
+@pytest.mark.thorough("reads a full table")
+@pytest.mark.parametrize("builder", [TCP_ONLY[0], UDP_ONLY[-1]], ids=builder_id)
+def test_flows_borrow_the_machines_ports_only_when_no_other_is_free(balancer: Balancer, builder: FrameBuilder) -> None:
+    machine, maps = range(32_768, 61_000), balancer.program.maps
+
+    def open_flows(client: str) -> set[int]:
+        return {
+            source_port(balancer.public(builder.from_client("S", client=client, sport=SPORT + n))) for n in range(50)
+        }
+
+    establish(balancer, builder)
+    balancer.hold_every_port()
+    held = balancer.returns.entries()
+    write_machine_ports(maps, machine)
+    try:
+        for entry in held:
+            if entry.source_port in machine:
+                balancer.returns.words[entry.index] = 0
+        assert all(port in machine for port in open_flows(NEIGHBOUR))
+        assert maps["uplink"][0].ports_borrowed
+        balancer.reset()
+        ports = open_flows(CLIENT) | open_flows(NEIGHBOUR)
+        assert len(ports.difference(machine, range(1_024))) == 100
+    finally:
+        maps["uplink"].clear()

@@ -10,11 +10,12 @@ from scapy.layers.inet import TCP
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.core.access.networks import AccessList
 from gale.core.connection_log import Query
 from gale.core.round_robin import round_of
+from gale.core.services.networks import AccessList
 from gale.core.shared_config import FloatingAddress
 from gale.core.slots import SlotTable, pack_weights, rebalance
+from gale.core.steps import at_once
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.classifier import FlowClassifier
@@ -24,7 +25,7 @@ from gale.dataplane.flows.sources import write_sources
 from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import balancer as plain
-from tests.packet.balancer import Balancer, Outcome
+from tests.packet.balancer import Balancer, Outcome, clear_globals
 from tests.packet.network import namespace, namespaces
 from tests.packet.packets import (
     CLIENT,
@@ -115,8 +116,9 @@ def programs(bpf: None) -> SplicingBalancer:
 
 @pytest.fixture
 def lb(programs: SplicingBalancer, own_namespace: str) -> Iterator[SplicingBalancer]:
-    for name in ("server_names", "logged_flows", "finished", "uplink", "turns", "cached_splices"):
+    for name in ("server_names", "logged_flows", "finished", "uplink", "cached_splices"):
         programs.table(name).clear()
+    clear_globals(programs.program.maps, "turns", "unproved_segments", "spent_cookies")
     for hello in programs.hellos:
         hello.word = 0
     programs.reset()
@@ -252,7 +254,7 @@ def test_every_segment_of_a_handshake(lb: Balancer, version: int, tags: tuple[Pa
 @pytest.mark.parametrize("name", ["blog.example", "shop.example", "other.example"])
 @pytest.mark.parametrize("padding", [2, 1, 0], ids=["usual", "odd", "first"])
 def test_numbers_are_translated_in_both_directions(lb: Balancer, version: int, name: str, padding: int) -> None:
-    """Timestamps may lie at any offset. The log keeps the service shop off the fast paths."""
+    """Timestamps may lie at any offset. The service shop is logged."""
     ends = Connection(lb, version)
     sent = ends.open(name)
 
@@ -269,6 +271,34 @@ def test_numbers_are_translated_in_both_directions(lb: Balancer, version: int, n
         after = options(9, NODE_STAMP + 4, *(NODE_FIRST + edge for edge in edges))
         frame = ends.from_client("PA", sent, 1, b"odd", options=before)
         lb.public(frame).must_be("forwarded", ends.to_node("PA", sent, 1, b"odd", options=after))
+
+
+@every_version
+@pytest.mark.parametrize("name", ["blog.example", "shop.example"])
+def test_a_segment_after_a_pause_refreshes_its_flow_and_its_return_route(lb: Balancer, version: int, name: str) -> None:
+    ends, router = Connection(lb, version), "02:00:00:00:01:77"
+    sent = ends.open(name)
+    frame = ends.from_client("A", sent)
+    for _ in range(2):  # The first one lets the fast path take over.
+        lb.public(frame)
+    lb.idle(100)
+    frame[Ether].src = router
+    lb.public(frame).must_be("forwarded", ends.to_node("A", sent, 0, options=stamps(CLIENT_STAMP, NODE_STAMP)))
+    assert [entry.age_s < 50 for table in (lb.flows, lb.returns) for entry in table.entries()] == [True, True]
+    assert Ether(lb.private(ends.from_node("A", 0, sent)).packet).dst == router
+
+
+@every_version
+def test_the_log_counts_the_bytes_of_a_spliced_connection(lb: Balancer, version: int) -> None:
+    ends = Connection(lb, version)
+    sent = ends.open("shop.example")
+    for number in range(5):
+        lb.public(ends.from_client("A", sent + 10 * number, data=bytes(10)))
+        lb.private(ends.from_node("A", 300 * number, sent, bytes(300)))
+    kernel = KernelRecords(lb.program, lambda: FlowClassifier(FlowTables(lb.program, lb.maps, lb.settings)))
+    at_once(kernel.sweep())
+    ((_, logged),) = lb.table("logged_flows").entries()
+    assert list(logged.record.bytes) == [sent + 50, 1_500]
 
 
 @every_version
@@ -298,17 +328,35 @@ def test_only_a_right_cookie_with_a_right_checksum_opens_a_flow(lb: Balancer) ->
     assert bytes(tcp_of(ends.accept()).payload) == b"data"
 
 
-def test_a_later_segment_waits_for_the_first_but_not_for_ever(lb: Balancer) -> None:
-    """A client repeats a later segment three times only if the first was acknowledged, as by a previous holder."""
-    ends, seen = Connection(lb), lb.table("unproved_segments")
-    seen.clear()
+@pytest.mark.parametrize(
+    ("data", "after_s", "last"), [(b"later", 2, "no_flow"), (b"", 20, "cookie_unproved"), (b"", 40, "no_flow")]
+)
+def test_a_later_segment_waits_for_the_first_but_not_for_ever(
+    lb: Balancer, data: bytes, after_s: int, last: str
+) -> None:
+    """A client repeats later data three times only if the first was acknowledged, as by a previous holder.
+
+    It also sends a bare ACK for each of that holder's keepalives, while its first segment is still to be repeated.
+    """
+    ends, seen = Connection(lb), lb.table("globals").field("unproved_segments").cast("I")
     ends.syn()
-    for verdict in ("cookie_unproved", "cookie_unproved", "no_flow"):
-        assert ends.send_first(b"later", 1000).verdict == verdict
-        for index, note in seen.entries():
-            if note.count:
-                note.since = lb.jiffies(-2)
-                seen.update(index, note)
+    for verdict in ("cookie_unproved", "cookie_unproved", last):
+        assert ends.send_first(data, 1000).verdict == verdict
+        for at in range(0, len(seen), 3):  # Each entry has a fingerprint, a time and a count.
+            if seen[at + 2]:
+                seen[at + 1] = lb.jiffies(-after_s)
+
+
+def test_an_old_flow_does_not_get_the_acks_of_a_connection_with_a_new_cookie(lb: Balancer) -> None:
+    """Its node would reset the new connection or keep it waiting. After a move, a standby's copy can be such a flow."""
+    old, new = Connection(lb), Connection(lb, first=FIRST + 5_000)
+    sent = old.open()
+    lb.public(old.from_client("FA", sent))
+    lb.private(old.from_node("FA", 0, sent + 1))
+    new.syn()
+    lb.idle(1)
+    assert new.send_first(b"", 216).verdict == "cookie_unproved"
+    assert new.send_first(client_hello("blog.example")).verdict == "opened"
 
 
 @every_version
@@ -413,6 +461,17 @@ def test_neither_a_syn_nor_a_late_copy_of_the_hello_starts_a_connection_again(lb
     assert lb.public(ends.from_client("R", len(hello))).verdict == "forwarded"
     lb.idle(30)
     assert tcp_of(ends.send_first(hello)).flags == "A"
+
+
+@every_version
+@pytest.mark.parametrize("port", [TLS, WEB])
+def test_a_late_copy_of_the_hello_is_not_repeated_after_its_entries_are_reused(
+    lb: Balancer, version: int, port: int
+) -> None:
+    ends = Connection(lb, version, port)
+    for connection in (ends, Connection(lb, version, port, first=5)):
+        assert lb.public(connection.from_client("R", connection.open())).verdict == "forwarded"
+    assert tcp_of(ends.send_first(client_hello("blog.example"))).flags == "A"
 
 
 @pytest.mark.parametrize("port", [TLS, WEB])

@@ -228,6 +228,7 @@ MISSING = [
 )
 def test_a_transfer_survives_loss_whichever_options_the_ends_have(site: Site, host: str, name: str, value: str) -> None:
     net, lose = site.net, "meta l4proto tcp numgen inc mod 23 == 3 drop"
+    lose += "; meta length > 1000 numgen inc mod 1000000 == 9 drop"  # The first rule may happen to hit only ACKs.
     hosts = net.client, net.node
     counters = "TcpRetransSegs", "TcpExtTCPSACKDiscard"
     before = [[statistic(end, counter) for counter in counters] for end in hosts]

@@ -7,12 +7,13 @@ import struct
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from bench.honest_clients import SERVER_NAME, client_hello
 from gale.core.flow_rules import FlowRules
-from gale.core.plan import SetSlots
+from gale.core.plan import SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.splices import has_spliced_flows, has_splices
 from gale.dataplane.settings import DataplaneSettings, Splicing
@@ -21,10 +22,21 @@ from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
 from tests import timeouts
 from tests.packet import needs
-from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded, receive, send_both_directions, started
+from tests.packet.live import (
+    SETTINGS,
+    SLOTS,
+    WEB,
+    WEB_ON_NODES,
+    loaded,
+    reachable,
+    receive,
+    send_both_directions,
+    started,
+)
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.restarts import restarted
 from tests.packet.spliced import client_hello as hello_for
+from tests.packet.spliced import firewall
 from tests.packet.test_ending_flows import assert_reset
 from tests.packet.test_floating_live import moves
 from tests.packet.two_balancers import (
@@ -35,14 +47,16 @@ from tests.packet.two_balancers import (
     SECOND_PRIVATE,
     SECOND_PRIVATE6,
     Pair,
+    mirror_between,
     settled,
     switched,
 )
-from tests.timeouts import WAIT_S
+from tests.timeouts import WAIT_S, is_readable
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
 
 NAMED_PORT, OTHER_ON_NODES = 443, 8443
+OTHER_NODE = "10.0.0.12"
 DATA = bytes(range(256)) * 200
 Ends = tuple[socket.socket, socket.socket]
 
@@ -119,7 +133,7 @@ async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, s
         # Neither end of this one has sent a byte, so its client's ACK still has a valid cookie.
         with net.listen(WEB_ON_NODES) as listening:
             connections.append((stack.enter_context(net.connect(WEB)), stack.enter_context(listening.accept()[0])))
-        flows, _ = await dataplane.flows.some(FlowChoice(state="established"), 10)
+        flows, _ = await dataplane.flows.list_flows(FlowChoice(state="established"), 10)
         assert sorted((flow.service, flow.port) for flow in flows) == 2 * [("shop", NAMED_PORT)] + 3 * [("web", WEB)]
         assert await dataplane.flows.kill(FlowChoice()) == len(connections)
         await assert_reset(*(end for ends in connections for end in ends))
@@ -201,6 +215,7 @@ def held(cluster: tuple[Pair, BpfDataplane, BpfDataplane]) -> tuple[Pair, BpfDat
     for dataplane in (first, second):
         for name in ("flows", "returns"):
             dataplane._program.maps[name].clear()
+    mirror_between(first, second, is_on=False)
     second.serve_address(0, 0)
     first.serve_address(0, FOR_EVER_MS)
     settled(pair, pair.first)
@@ -230,9 +245,71 @@ def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(
     for client, _ in young:
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-    assert not second.verdicts()["derived"]
-    flows, _ = asyncio.run(second.flows.some(FlowChoice(), 10))
+    flows, _ = asyncio.run(second.flows.list_flows(FlowChoice(), 10))
     assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
+
+
+def test_connections_that_only_the_kernel_has_replicated_survive_a_failover(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    pair, first, second = held
+    mirror_between(first, second)
+    young = connect(pair.first, stack, (FLOATING, FLOATING6), (WEB, NAMED_PORT))
+    moves(pair, first, second)
+    assert_transfers(young)
+    flows, _ = asyncio.run(second.flows.list_flows(FlowChoice(), 10))
+    assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
+    assert {flow.state for flow in flows} == {"established"}
+
+
+def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_second_time(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    """The flow is gone, as after the death of its node, but the client's cookie is still valid."""
+    pair, first, second = held
+    mirror_between(first, second)
+    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
+    with namespace(pair.first.client):
+        client = stack.enter_context(socket.create_connection((FLOATING, WEB), WAIT_S))
+    stack.enter_context(listening.accept()[0])
+    moves(pair, first, second)
+    for name in ("flows", "returns"):
+        second._program.maps[name].clear()
+    client.sendall(b"request")
+    with pytest.raises(ConnectionResetError):
+        client.recv(1)
+
+
+@pytest.mark.parametrize("is_mirrored", [True, False], ids=["mirrored", "not replicated"])
+def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_has_served(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack, is_mirrored: bool
+) -> None:
+    """The address moves while a node's SYN/ACK is lost. It is back when that node repeats the SYN/ACK."""
+    pair, first, second = held
+    mirror_between(first, second, is_mirrored)
+    stack.callback(pair.first.ip, pair.first.node, "address", "delete", f"{OTHER_NODE}/24", "dev", "eth0")
+    pair.first.ip(pair.first.node, "address", "add", f"{OTHER_NODE}/24", "dev", "eth0")
+    for net, dataplane in ((pair.first, first), (pair.second, second)):
+        with namespace(net.balancer):
+            dataplane.perform(SetNode(2, OTHER_NODE))
+            eventually(partial(reachable, dataplane))
+    stack.callback(first.perform, SetSlots("web", b"\1\0" * SLOTS))
+    first.perform(SetSlots("web", b"\2\0" * SLOTS))
+    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
+    with firewall(pair.first.node, f"ip saddr {OTHER_NODE} tcp sport {WEB_ON_NODES} drop", "output"):
+        client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
+        client.sendall(b"request")
+        moves(pair, first, second)
+        node = stack.enter_context(listening.accept()[0])
+        assert receive(node, 7) == b"request"
+        node.sendall(b"answer")
+        assert client.recv(9) == b"answer"
+        moves(pair, second, first)
+        before = first.verdicts()["wrong_connection"]
+    eventually(lambda: first.verdicts()["wrong_connection"] > before or is_readable(listening))
+    assert not is_readable(listening), "a second node has got the request"
+    if is_mirrored:
+        assert_transfers([(client, node)])
 
 
 def test_a_port_that_was_reused_for_another_name_survives_a_failover(

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -105,3 +106,16 @@ def test_stripped_tags_are_no_problem_where_tc_will_be_used(net: Network, monkey
         assert check_interfaces("over", hook="auto") == ()
         assert "rxvlan off" in check_interfaces("over", hook="xdp")[0]
         assert "rxvlan off" in check_interfaces("public", hook="auto")[0]
+
+
+def test_large_receive_offload_is_off_on_both_sides_until_detach(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No virtual interface has LRO, so another offload stands in for it."""
+    monkeypatch.setattr("gale.dataplane.host.setup.LARGE_RECEIVE_OFFLOAD", "rx-checksum")
+    sides = ("public", "private")
+    for side in sides:
+        net.offload(net.balancer, "rx", "on", interface=side)
+    with closing(started(net, replace(SETTINGS4, hook="tc"))), namespace(net.balancer):
+        assert not any("rx-checksum" in features(side) for side in sides)
+    with namespace(net.balancer):
+        detach(*sides)
+        assert all("rx-checksum" in features(side) for side in sides)

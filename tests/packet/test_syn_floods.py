@@ -72,7 +72,7 @@ class Site:
 
     def flooded(self) -> set[str]:
         self.counters.decayed = FUTURE + jiffies.now()
-        return FloodCounters(self.balancer.program.maps).over_limit(self.balancer.maps.directory.services)
+        return FloodCounters(self.balancer.program.maps, lambda: self.balancer.maps.directory).over_limit()
 
 
 @pytest.fixture(scope="module")

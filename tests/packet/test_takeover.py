@@ -255,7 +255,7 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
             f"after {steps} steps"
         )
     assert second.verdicts()["no_flow"] == 0
-    assert start.program.maps["takeover"][0].value == 0
+    assert not any(start.program.maps["globals"].field("takeover"))
     second.close()
     first.close()
 

@@ -1,8 +1,11 @@
 """Test forwarding in TC with real sockets whose offloads are on: on the public interface, and in the hairpin."""
 
+import asyncio
+import ctypes
 import json
 import random
 import socket
+import struct
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -13,8 +16,8 @@ import pytest
 from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Dot1Q, Ether
 
-from gale.core.access.networks import AccessList
 from gale.core.connection_log import Query
+from gale.core.services.networks import AccessList
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.classifier import FlowClassifier
@@ -46,7 +49,7 @@ from tests.packet.restarts import start_of
 from tests.packet.spliced import ADDRESSES, Site, statistic
 from tests.packet.test_decap_live import VIP, VIP6, fill
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
-from tests.timeouts import WAIT_S
+from tests.timeouts import WAIT_S, is_readable
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 
@@ -72,6 +75,7 @@ SETTINGS = replace(
 )
 THIS_MACHINE = 2
 ETH_P_ALL, SOL_PACKET, PACKET_AUXDATA = 3, 263, 8
+SO_ATTACH_FILTER, RTM_NEWLINK, REQUEST_WITH_ACK, IFLA_GSO_MAX_SIZE, IFLA_GSO_IPV4_MAX_SIZE = 26, 16, 5, 41, 63
 
 
 @pytest.fixture(scope="module")
@@ -170,6 +174,63 @@ def test_spliced_uploads_stay_whole(site: Site, service: str, address: str) -> N
         assert_stays_whole(site.net, client, server, DetourPair("public"))
 
 
+@contextmanager
+def big_tcp(host: str) -> Iterator[None]:
+    """Let a host send merged segments above 64 KiB for a while. Debian 12's `ip` cannot do that for IPv4."""
+
+    def set_limit(size: int) -> None:
+        with namespace(host), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as netlink:
+            body = struct.pack("=BxHiII", 0, 0, socket.if_nametoindex("eth0"), 0, 0)
+            body += b"".join(struct.pack("=HHI", 8, key, size) for key in (IFLA_GSO_MAX_SIZE, IFLA_GSO_IPV4_MAX_SIZE))
+            netlink.send(struct.pack("=IHHII", 16 + len(body), RTM_NEWLINK, REQUEST_WITH_ACK, 1, 0) + body)
+            assert netlink.recv(4096)[16:20] == bytes(4)
+
+    set_limit(185_000)
+    try:
+        yield
+    finally:
+        set_limit(65_536)
+
+
+@pytest.mark.parametrize(("service", "address"), list(product(("plain", "proxied", "logged", "named"), ADDRESSES)))
+def test_merged_segments_above_64_kib_are_forwarded_and_counted(site: Site, service: str, address: str) -> None:
+    """These have 0 in their length field. The capture shows that both ends have sent some."""
+    net, data = site.net, DATA * 4
+    site.give_slots(service, 1)
+    with ExitStack() as stack:
+        for host in (net.client, net.node):
+            stack.enter_context(big_tcp(host))
+        captures = [stack.enter_context(big_packets_at(net, interface)) for interface in ("public", "private")]
+        if service in ORDINARY:
+            client, server = stack.enter_context(connection(net.client, net.node, address, ORDINARY[service].port))
+        else:
+            client, server = stack.enter_context(site.connection(service, address))
+        if service == "proxied":
+            expect_header(client, server)
+        verdicts, before = site.dataplane.verdicts(), asyncio.run(site.dataplane.counters()).services[service]
+        assert send_both_directions(client, server, data) == (data, data)
+        after = asyncio.run(site.dataplane.counters()).services[service]
+        assert verdicts_since(site.dataplane, verdicts).keys().isdisjoint({"malformed", "too_big", "too_big_quiet"})
+        assert min(after.in_bytes - before.in_bytes, after.out_bytes - before.out_bytes) > len(data)
+        if not all(map(is_readable, captures)):
+            assert address == PUBLIC, "no large packet was sent"
+            pytest.skip("this kernel has no BIG TCP for IPv4")
+
+
+@contextmanager
+def big_packets_at(net: Network, interface: str) -> Iterator[socket.socket]:
+    """Yield a socket that receives the beginning of each frame that is too long for an IP header's length field."""
+    # Classic BPF: load the frame's length, and take 64 bytes if it is larger than that.
+    steps = ((0x80, 0, 0, 0), (0x25, 0, 1, 66_000), (0x06, 0, 0, 64), (0x06, 0, 0, 0))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+    with namespace(net.balancer):
+        capture = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    with capture:
+        capture.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(code)))
+        capture.bind((interface, ETH_P_ALL))
+        yield capture
+
+
 @pytest.mark.parametrize("signature", [b"PROX", b"\r\n\r\n"])
 def test_xdp_checks_merged_segments_that_could_begin_a_proxy_header(site: Site, signature: bytes) -> None:
     """The packet begins harmlessly, but each later segment in it could replay a SYN cookie with a forged header."""
@@ -190,7 +251,8 @@ def test_the_connection_log_counts_merged_segments(site: Site) -> None:
     with connection(site.net.client, site.net.node, PUBLIC, ORDINARY["logged"].port) as (client, server):
         assert_stays_whole(site.net, client, server, DetourPair("public"))
         at_once(records.sweep())
-        (record,) = [record for batch in records.peek() for _, record in batch.matching(Query())]
+        query = Query(client_port=client.getsockname()[1])  # Other tests use the same load balancer.
+        (record,) = [record for batch in records.peek() for _, record in batch.matching(query)]
     assert (record.bytes_in, record.bytes_out) == (len(b"first") + len(DATA),) * 2
 
 
@@ -304,7 +366,7 @@ def test_l2_and_l3(net: Network) -> None:
         net.ip(net.node, "address", "add", address, "dev", "lo")
         net.ip(net.node, "route", "add", client, "via", back)
         net.ip(net.client, "route", "add", address, "via", front)
-    decap = load_source(source("decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
+    decap = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
     fill(decap)
     with namespace(net.node):
         attach_xdp("eth0", decap.fds["gale_decap"], "gale_decap")

@@ -70,7 +70,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
         with namespace(net.balancer):
             eventually(lambda: not reachable(dataplane))
             with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
-                dataplane.check_attachment()
+                dataplane.monitor.poll()
         (hop, _) = dataplane.nodes.next_hops(1)
         assert hop.error == f"its route uses private instead of {NAME}, and gale sends nothing there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
@@ -85,7 +85,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
         assert not any(SECRET in frame for frame in frames)
     tun.open(0)
     with namespace(net.balancer):
-        eventually(lambda: dataplane.check_attachment() != ())
+        eventually(lambda: dataplane.monitor.poll() != ())
         eventually(lambda: reachable(dataplane))
     assert exchange(net, b"hello")[0] == b"hello"
     dataplane.close()

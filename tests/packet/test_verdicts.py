@@ -544,11 +544,11 @@ def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
     """The packet is dropped, so that TCP retransmits it. If it were passed, the kernel would answer with a reset."""
     balancer.public(syn(builder))
     for until, verdict in ((balancer.jiffies(1), "taking_over"), (balancer.jiffies(-1), "no_flow"), (0, "no_flow")):
-        balancer.table("takeover").update(0, until)
+        balancer.table("globals").field("takeover").cast("Q")[0] = until
         other_client = builder.from_client(sport=SPORT + 1)
         balancer.public(other_client).must_be(verdict, other_client)
         balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
-    balancer.table("takeover").update(0, balancer.jiffies(1))
+    balancer.table("globals").field("takeover").cast("Q")[0] = balancer.jiffies(1)
     balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
 
 

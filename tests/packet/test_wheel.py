@@ -12,7 +12,7 @@ COMPILE_SCRIPT = """
 from gale.linux.bpf.compiler import compile_text, source
 from gale.node.prepare.programs import CLAMP, DECAP
 import gale
-made = compile_text(source("decap.c"), [], [DECAP, CLAMP])
+made = compile_text(source("node/decap.c"), [], [DECAP, CLAMP])
 print(gale.__file__, all(made.linked(name, dict.fromkeys(made.maps, 0), {}) for name in (DECAP, CLAMP)))
 """
 
@@ -50,8 +50,8 @@ def test_a_wheel_has_all_that_gale_needs(tmp_path: Path) -> None:
     copy, installed = tmp_path / "copy", tmp_path / "installed"
     copy.mkdir()
     install(copy, installed)
-    files = [path for path in tracked_files("bpf", "gale") if path != Path("gale/bpf")]
-    needed = [path if path.parts[0] == "gale" else "gale" / path for path in files]
+    files = [path for path in tracked_files("bpf", "gale", "gale_lab") if path != Path("gale/bpf")]
+    needed = ["gale" / path if path.parts[0] == "bpf" else path for path in files]
     needed += [Path("gale/units", path.name) for path in tracked_files("systemd")]
     assert not [str(path) for path in needed if not (installed / path).is_file()]
     for program, sample in (("gale-lb", "lb.toml"), ("gale-node", "node.toml")):
@@ -65,7 +65,7 @@ from gale.linux.bpf.compiler import compile_for_package, source
 from gale.linux.bpf.rootless import filter_bpf_calls
 
 filter_bpf_calls(0x00050000 | errno.EPERM)  # This is SECCOMP_RET_ERRNO, as in Docker and systemd-nspawn.
-print(*compile_for_package(sys.executable, platform.machine(), source("decap.c"), []).programs)
+print(*compile_for_package(sys.executable, platform.machine(), source("node/decap.c"), []).programs)
 """
 
 

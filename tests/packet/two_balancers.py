@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import permutations
 from pathlib import Path
 
 from gale.core.shared_config import FloatingAddress
@@ -93,6 +94,21 @@ def start(pair: Pair, settings: DataplaneSettings = FIRST) -> tuple[BpfDataplane
     """Start and attach both load balancers. Neither holds the address yet."""
     second = replace(settings, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
     return started(pair.first, settings), started(pair.second, second)
+
+
+def mirror_between(first: BpfDataplane, second: BpfDataplane, is_on: bool = True) -> None:
+    """Let each load balancer's kernel send its new flows to the other one, or stop that."""
+    ends = {f"{PRIVATE}:9090": first.sharing.mirror, f"{SECOND_PRIVATE}:9090": second.sharing.mirror}
+    for me, peer in permutations(ends):
+        if not is_on:
+            ends[me].update(me, {}, ())
+            continue
+
+        def is_ready(me: str = me, peer: str = peer) -> bool:
+            ends[me].update(me, {peer: ends[peer].invite(me)}, ends)
+            return any(entry.ifindex for entry in ends[me]._state.peers)
+
+        eventually(is_ready)
 
 
 def in_ms(milliseconds: int) -> int:

@@ -25,6 +25,8 @@ MORE = 4
 class NoStreams:
     """NoStreams is the network of a load balancer without peers."""
 
+    unheard_strangers: frozenset[str] = frozenset()
+
     async def serve(
         self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
     ) -> None: ...

@@ -5,12 +5,16 @@ import os
 import shutil
 import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from gale.core.commands import Drain, Proposal, ProposalId
+from gale.core.conditions import problems_by_code
 from gale.core.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
+from gale.lb.replica_monitor import ReplicaMonitor
 from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
 from tests.raft.trio import announce, passed, trio
@@ -24,6 +28,23 @@ async def test_a_proposal_of_any_replica_reaches_all_three(tmp_path: Path) -> No
             assert isinstance(await replica.propose(announce(address)), Applied)
             assert isinstance(await replica.propose(passed(address, f"n{number}", number)), Applied)
         await cluster.all_know("n0", "n1", "n2")
+
+
+@pytest.mark.parametrize("part", ["_replica", "leases"])
+async def test_a_tick_that_keeps_raising_is_a_problem_until_it_works_again(
+    tmp_path: Path, monkeypatch, part: str
+) -> None:
+    async with trio(tmp_path, size=1) as cluster:
+        leader = await cluster.leader()
+        monitor = ReplicaMonitor(Mock(consensus=leader), tmp_path)
+        with monkeypatch.context() as fault, capture_logs() as lines:
+            fault.setattr(getattr(leader, part), "tick", tick := Mock(side_effect=KeyError(7)))
+            await eventually(lambda: tick.call_count > 5)
+            assert problems_by_code(monitor.conditions())["raft"].endswith("no changes: unexpected error KeyError(7)")
+        assert [line["log_level"] for line in lines].count("error") == 1
+        monkeypatch.setattr("gale.raft.consensus.WORKS_AGAIN_MS", 50)
+        await eventually(lambda: not problems_by_code(monitor.conditions()))
+        assert isinstance(await leader.propose(announce(leader._me)), Applied)
 
 
 async def test_a_rejection_is_returned_as_an_outcome(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def submitted(proposal: Proposal) -> bytes:
     """Return the entry that a leader logs for a proposal. Raises ValueError if it is too long."""
     logged: list[bytes] = []
     replica: Any = SimpleNamespace(
-        _has_peers=True,
+        has_peers=True,
         _codec=LogCodec(),
         _applyCommand=lambda command, _, kind: logged.append(bytes([kind]) + command),
     )

@@ -37,7 +37,7 @@ async def give_away(cluster: Trio) -> None:
     """Propose the assignments of the address, as the controllers do."""
     while True:
         for consensus in list(cluster.running.values()):
-            consensus.leases.declare("", lends=True)
+            consensus.leases.set_eligibility("", supports_leader=True)
             if command := consensus.leases.next_assignment(CLOCK.wall_ms()):
                 with suppress(ConsensusError):
                     await consensus.propose(command)
@@ -90,3 +90,18 @@ async def test_a_holder_that_is_cut_off_loses_its_lease_before_another_gets_one(
         cluster.streams[first].cut = False
         await cluster.leader()
         assert len(holders(cluster)) == 1
+
+
+@pytest.mark.thorough("waits for the reports to expire")
+async def test_link_reports_reach_every_peer_and_expire(tmp_path: Path) -> None:
+    async with floating(tmp_path) as cluster:
+        first, second, third = cluster.quorum
+        listener = cluster.running[third].leases
+
+        def reports_arrive() -> bool:
+            cluster.running[first].leases.report_link([second, third], True)
+            cluster.running[second].leases.report_link([first, third], False)
+            return listener.link_reports() == {first: True, second: False}
+
+        await eventually(reports_arrive)
+        await eventually(lambda: not listener.link_reports())

@@ -10,7 +10,8 @@ import pytest
 
 from gale.codec import raft_messages
 from gale.core.handshake import Hello
-from gale.net.tls import Credentials, Role
+from gale.net.identities import Role
+from gale.net.tls import Credentials
 from tests.raft.trio import Trio, announce, passed, trio
 from tests.raft.wire import closed, framed
 from tests.rpc.certificates import Folder

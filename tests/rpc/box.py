@@ -12,8 +12,8 @@ import gale
 from gale.clock import SystemClock
 from gale.config import EffectiveConfig, NodeConfig
 from gale.contracts import FlowSource
+from gale.core.changes.validation import Reserved
 from gale.core.commands import Announce
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import Phase
 from gale.dataplane.settings import Listener

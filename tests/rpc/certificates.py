@@ -10,8 +10,9 @@ import grpc
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo
 from gale.net.certificates import issue, make_ca, write
+from gale.net.identities import Identity, Role
 from gale.net.rate_limit import API_LIMITS, Limits
-from gale.net.tls import Credentials, Identity, Role
+from gale.net.tls import Credentials
 from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server

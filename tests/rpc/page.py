@@ -15,8 +15,10 @@ from gale.core.log_limits import announced
 from gale.core.services.service import Member
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
+from gale.errors import RemoteError
 from gale.log import Refusals
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
+from gale.rpc.management.status import Answers, local_status
 from gale.types import Counters, Flow, Traffic
 from gale.web.http import Request, Response
 from gale.web.server import create_listeners, start_listeners
@@ -108,7 +110,9 @@ def forward(box: Box, times: int) -> None:
 
 
 @asynccontextmanager
-async def shown(folder: Path, rights: bool, shared: SharedConfig = SHARED) -> AsyncIterator[tuple[Box, Page, str]]:
+async def shown(
+    folder: Path, rights: bool, shared: SharedConfig = SHARED, host_names: dict[str, str] | None = None
+) -> AsyncIterator[tuple[Box, Page, str]]:
     """Yield a cluster under traffic, a Chromium page, and the URL of the status page.
 
     With `rights`, requests are treated as if they had an operator's certificate. Chromium only sends a real one after
@@ -116,7 +120,13 @@ async def shown(folder: Path, rights: bool, shared: SharedConfig = SHARED) -> As
     """
     port = int(free_addresses(1)[0].rpartition(":")[2])
     async with cluster(shared) as box:
-        site = Site(box.operator, {}, own_addresses=lambda: ("192.0.2.2",))
+
+        async def ask_peers() -> Answers:
+            own, down = local_status(box.operator.local_status()), RemoteError("no connection")
+            own.host_names.update(host_names or {})
+            return {peer: own if peer in box.consensus.connected else down for peer in (SECOND, THIRD)}
+
+        site = Site(box.operator, {}, own_addresses=lambda: ("192.0.2.2",), ask_peers=ask_peers)
 
         async def answer(request: Request) -> Response:
             if not rights:

@@ -1,4 +1,4 @@
-"""Takes the screenshots of the status page for docs/MONITORING.md: `python -m tests.rpc.pictures docs/pictures`.
+"""Takes the screenshots of the status page for the README and the manual: `python -m tests.rpc.pictures docs`.
 
 They show the real page in Chromium, after a minute of traffic.
 """
@@ -11,9 +11,10 @@ from pathlib import Path
 
 from gale.core.services.service import Member, Service
 from gale.core.state import NodeInfo
-from tests.rpc.page import DNS, SHARED, THIRD, WEB, connect, shown, text
+from tests.rpc.page import DNS, ME, SECOND, SHARED, THIRD, WEB, connect, shown, text
 
 WATCHED_S = 60
+HOST_NAMES = {ME: "lb-0", SECOND: "lb-1", THIRD: "lb-2"}
 DATABASE = (Member("web-1"), Member("web-2", priority=1), Member("web-3", priority=2))
 SERVICES = (
     replace(WEB, addresses=("203.0.113.10",)),
@@ -24,8 +25,8 @@ SERVICES = (
 
 
 async def draw(into: Path) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        async with shown(Path(folder), True, replace(SHARED, services=SERVICES)) as (box, page, url):
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        async with shown(Path(folder), True, replace(SHARED, services=SERVICES), HOST_NAMES) as (box, page, url):
             box.consensus.connected |= {THIRD}
             box.dataplane.attachments = {"eth0": "native", "eth1": "native"}
             box.gate.check(NodeInfo("web-4", "192.168.1.14"), serving=False, reason="GET /health says 503")
@@ -33,14 +34,14 @@ async def draw(into: Path) -> None:
                 connect(box, "web", node, count)
             connect(box, "postgres", "web-1", 64)
             connect(box, "smtp", "web-2", 9)
-            await page.open(url, 1100, 610)
+            await page.open(url, 1100, 598)
             await asyncio.sleep(WATCHED_S)
             await page.until(f"{text('#service-rows')}.includes('Mbit/s')")
-            (into / "page.png").write_bytes(await page.picture(whole=False))
+            (into / "status-page.png").write_bytes(await page.picture(whole=False))
             await page.show_on(390, 844, phone=True, dark=True)
-            (into / "page-phone.png").write_bytes(await page.picture(whole=False))
+            (into / "pictures/page-phone.png").write_bytes(await page.picture(whole=False))
             await page.value("document.querySelector('#nodes').scrollIntoView()")
-            (into / "page-phone-nodes.png").write_bytes(await page.picture(whole=False))
+            (into / "pictures/page-phone-nodes.png").write_bytes(await page.picture(whole=False))
 
 
 if __name__ == "__main__":

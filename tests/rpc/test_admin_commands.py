@@ -215,19 +215,21 @@ CASES = (
     ("node weight web 0", 2, "'0': write 1 to 1000, or \"own\""),
     ("cluster transfer 10.9.9.9", 1, "'10.9.9.9' is not a load balancer: there are 127.0.0.1:9090"),
     ("cluster transfer", 1, "there is nobody to hand over to"),
+    ("cluster transfer lb-0 -o json", 0, '"leader": "127.0.0.1:9090"'),
     ("cluster transfer 127.0.0.1 -o json", 0, '"leader": "127.0.0.1:9090"'),
-    ("events --last 1", 0, "to be another one -> "),
+    ("events --last 1", 0, "is still the leader: it was not handed over"),
     ("node ban web", 0, "node web: banned until unban, weight 2"),
     ("node ban web --for 10m", 0, "node web: banned until 20"),
     ("node ban web --for soon", 2, "'soon': write e.g."),
     ("node ban wbe -o json", 1, '{"error": "SERVER: no node is called wbe", "code": 1}'),
     ("node unban web -o json", 0, '"phase": "joining"'),
     ("events -o json", 0, '"subject": "node web"'),
-    ("cluster status --strong", 0, "of 1 nodes route"),
+    ("cluster status --strong --details", 0, "of 1 nodes route"),
 )
 
 
 async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:
+    box.consensus.host_names[box.consensus.leader] = "lb-0.example"
     for arguments, code, words in CASES:
         command = [*arguments.split(), "--server", str(box.api)]
         result = await asyncio.to_thread(CliRunner().invoke, main, command)

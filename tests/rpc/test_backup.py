@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
 from gale.codec.backup import pack_backup
-from gale.core.access.ban_table import BanTable, ClientBan
 from gale.core.backup import Origin
-from gale.core.services.change import FILE
+from gale.core.ban_table import BanTable, ClientBan
+from gale.core.config_change import FILE
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.steps import at_once
 from gale.rpc.auth import ADMINS, ALLOWED
@@ -79,7 +79,8 @@ async def test_unusable_files_are_refused_in_one_line(box: Box, tmp_path: Path) 
     assert box.consensus.state.owners is state.owners
 
 
-async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: Path) -> None:
+async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0)
     box.consensus.quorum = False
     assert "--local" in await ctl(box, f"backup {tmp_path}/file", code=1)
     assert not (tmp_path / "file").exists()

@@ -223,6 +223,11 @@ async def test_the_status_has_the_documented_fields() -> None:
         "problems": {},
         "warnings": [],
         "drained": False,
+        "alive": True,
+        "in_contact": True,
+        "lost_s": 0,
+        "host_name": "",
+        "not_ready_reasons": [],
         "addresses": [],
     }
     assert (remote["address"], remote["role"]) == (other, "unreachable")
@@ -245,6 +250,7 @@ async def test_the_status_has_the_documented_fields() -> None:
             "checked_by": "gale-node",
             "backup": False,
             "failed_in": [],
+            "state": "routing",
         }
     ]
 

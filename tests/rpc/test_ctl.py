@@ -100,7 +100,7 @@ def test_a_starting_gale_lb_is_distinguished_from_one_that_refuses(
         import_module("gale.cli.subcommands.status")  # Import it first, so that it keeps the real default.
         monkeypatch.setattr("gale.cli.command.local_api", lambda: address)
         monkeypatch.setattr("gale.cli.command.is_gale_lb_running", lambda: True)
-        timeout_s = 1 if peer == "silent" else WAIT_S
+        timeout_s = WAIT_S if peer == "closes" else 0.5
         words = ["cluster", "status", "--server", address, "--timeout", str(timeout_s)]
         ended = CliRunner().invoke(gale_ctl, words)
         if peer == "closes":
@@ -161,7 +161,7 @@ async def test_shared_options_may_come_before_the_command(box: Box, monkeypatch:
     for words in (f"--server {box.api} -o json cluster status", f"cluster --server={host} status -o json"):
         result = await asyncio.to_thread(CliRunner().invoke, gale_ctl, words.split())
         assert '"quorum": true' in result.stdout, result.output
-    assert "quorum" in (await asyncio.to_thread(CliRunner().invoke, gale_ctl, ["--server", host, "status"])).stdout
+    assert "leader" in (await asyncio.to_thread(CliRunner().invoke, gale_ctl, ["--server", host, "status"])).stdout
     assert CliRunner().invoke(gale_ctl, ["--server", host, "completion", "bash"]).exit_code == 0
 
 

@@ -12,16 +12,18 @@ import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
 from gale.errors import RemoteError
-from gale.lb.floating import flow_sender
+from gale.lb.floating import flow_receiver, flow_sender
+from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
-from gale.net.tls import Credentials, Role
-from gale.rpc.client import Server, follow_flows
+from gale.net.tls import Credentials
+from gale.rpc.client import Server
+from gale.rpc.flow_client import follow_flows
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
-from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, SharedFlows
+from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
 from tests.fakes import MemorySharing
 from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
@@ -66,7 +68,7 @@ def grant_lease(box: Box) -> None:
 @asynccontextmanager
 async def receiver(address: str) -> AsyncIterator[Box]:
     """Yield a second load balancer, which receives flows from the holder's API at this address."""
-    source = lambda api: follow_flows(Server(api), OTHER)  # noqa: E731
+    source = lambda api, token: follow_flows(Server(api), OTHER, token)  # noqa: E731
     async with load_balancer(QUORUM, OTHER, FLOATING, flow_source=source) as box:
         box.dataplane.sharing = MemorySharing()
         await introduce(box, ADDRESS, address)
@@ -88,8 +90,9 @@ def flows(message: FlowSyncMessage) -> set[int]:
 
 
 async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconnecting(
-    holder: Box,
+    holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(flow_receiver, "SETTLE_MS", 200)
     (address,) = free_addresses(1)
     own = holder.dataplane.sharing
     own.open(*range(5_000))
@@ -103,7 +106,7 @@ async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconn
             await eventually(lambda: holder.controller.local_status().sharing.behind == {OTHER: 0})
             assert other.controller.local_status().sharing.received >= 6_000
             listed = await ctl(holder, "address", "list")
-            assert f"{ADDRESS} replicates its flows to {OTHER} (up to date)" in listed.stdout
+            assert f"flows to {OTHER}: " in listed.stdout
             listed = await ctl(holder, "address", "list", "-o", "json")
             assert json.loads(listed.stdout)[0]["behind"] == {OTHER: 0}
         await eventually(lambda: not holder.controller.local_status().sharing.behind)
@@ -175,7 +178,7 @@ async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: p
     monkeypatch.setattr(flow_sender, "WAITING_MAX", 20_000)
     own, received = holder.dataplane.sharing, set[int]()
     behind = lambda: holder.controller.local_status().sharing.behind.get(OTHER, 0)  # noqa: E731
-    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.stream_flows(OTHER)) as messages:
+    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.stream_flows(OTHER, MirrorToken())) as messages:
         while not (await anext(messages)).complete:
             pass
         for start in range(0, 100_000, 10_000):

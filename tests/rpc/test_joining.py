@@ -21,9 +21,10 @@ from gale.lb.authority import Authority
 from gale.lb.joining import JoinPort
 from gale.log import Refusals
 from gale.net.certificate_files import read_certificates
-from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, write
+from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, recertify, write
+from gale.net.identities import Identity, Role
 from gale.net.joining import JoinRequest, RenewalRequest, Reply, Token, ask, pinned_context
-from gale.net.tls import Credentials, Identity, Role
+from gale.net.tls import Credentials
 from gale.node.renewal import renew_if_due
 from tests.rpc.box import Box, ctl, load_balancer
 from tests.timeouts import WAIT_S
@@ -180,6 +181,51 @@ def test_a_load_balancer_renews_its_expired_certificate_and_an_old_authority(tmp
     assert Credentials(tls.ca, *node).who == WEB, "earlier certificates stay valid"
     (old_authority, _) = write(tmp_path, "old", ca)
     assert Credentials(old_authority, tls.cert, tls.key).who == LB, "machines with the old authority accept new ones"
+
+
+@pytest.mark.parametrize("errors_days", [[400], [7 * 365], [400, 11 * 365], [-400], [-20_000, 400, -400]])
+def test_renewals_by_a_wrong_clock_leave_usable_files(tmp_path: Path, errors_days: list[int]) -> None:
+    ca = make_ca(ago(1))
+    tls, node = tls_files(tmp_path, ca, ago(1)), write(tmp_path, "web", issue(ca, WEB, ago(1)))
+    for days in errors_days:
+        Authority(tls, tmp_path / "ca.key").renew_if_due(ago(-days))
+        assert read_certificates(tls.cert)[0].not_valid_after_utc > ago(-days)
+        assert Credentials(tls.ca, tls.cert, tls.key).valid_until > ago(-360)
+        assert Credentials(tls.ca, *node).who == WEB
+
+
+@pytest.mark.parametrize("error_days", [1, 400, 7 * 365, -400, -20_000])
+def test_a_cluster_that_was_made_by_a_wrong_clock_starts_with_the_right_one(tmp_path: Path, error_days: int) -> None:
+    tls = tls_files(tmp_path, make_ca(ago(-error_days)), ago(-error_days))
+    Authority(tls, tmp_path / "ca.key").renew_if_due(ago(0))
+    assert Credentials(tls.ca, tls.cert, tls.key).valid_until > ago(-360)
+
+
+@pytest.mark.parametrize(("issued", "now"), [(-400, 0), (0, 400)])
+def test_a_certificate_that_has_not_begun_is_replaced_by_one_that_lasts_as_long(
+    tmp_path: Path, issued: int, now: int
+) -> None:
+    ca = make_ca(ago(0))
+    tls = tls_files(tmp_path, ca, ago(0))
+    tls.cert.write_bytes(recertify(ca, read_certificates(tls.cert)[0], ago(issued), begin=ago(issued)))
+    Authority(tls, tmp_path / "ca.key").renew_if_due(ago(now))
+    assert Credentials(tls.ca, tls.cert, tls.key).valid_until > ago(issued - 364)
+
+
+async def test_a_node_keeps_its_certificate_if_the_new_one_is_no_better(cluster: Cluster, tmp_path: Path) -> None:
+    cert, key = write(tmp_path, "web", issue(cluster.ca, WEB, ago(0)))
+    address = cluster.port.point().address
+    tls = NodeTls(tmp_path / "ca.crt", cert, key, renew=True, join_port=int(address.rpartition(":")[2]))
+    own, before = Credentials(tls.ca, cert, key), cert.read_bytes()
+    with pytest.raises(RemoteError, match="compare the clocks"):
+        await renew_if_due(tls, own, ["127.0.0.1:7070"], ago(-300))
+    assert cert.read_bytes() == before
+
+
+async def test_an_agent_of_version_0_5_gets_a_certificate_that_it_finds_fresh(cluster: Cluster, tmp_path: Path) -> None:
+    own = Credentials(tmp_path / "ca.crt", *write(tmp_path, "web", issue(cluster.ca, WEB, ago(0))))
+    reply = await ask(cluster.port.point().address, own.client_context(), RenewalRequest())
+    assert ago(1) < x509.load_pem_x509_certificate(reply.certificate.encode()).not_valid_before_utc < ago(0)
 
 
 def test_a_wrong_key_of_the_authority_is_reported_before_it_is_needed(tmp_path: Path) -> None:

@@ -15,9 +15,9 @@ from structlog.testing import capture_logs
 
 from gale.cli.ctl import main
 from gale.core.commands import Admit, Configure, Expel, NotServing, Passed, Report
+from gale.core.config_change import FILE, Change
 from gale.core.hosts import Host
 from gale.core.listed_nodes import info_of
-from gale.core.services.change import FILE, Change
 from gale.core.services.listed_node import ListedNode
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
@@ -46,7 +46,7 @@ def _quiet():
 
 @pytest.fixture
 async def box(monkeypatch):
-    """Yield a load balancer with the README's configuration, and an operator's service `api` on the same servers."""
+    """Yield a load balancer with the service `default`, and an operator's service `api` on the same servers."""
     monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
     async with load_balancer(shared=TEN_LINES, configures=True) as box:
         await eventually(lambda: box.consensus.state.revision == 1)
@@ -122,6 +122,7 @@ async def test_a_service_of_the_file_without_a_list_stays_open_to_later_nodes(bo
     await passes(box, NodeInfo("later", "10.0.0.8"))
     assert (serving(box), serving(box, "api")) == ({C, "later"}, {A, B})
     assert "left out of default" in await ctl(box, "node list")
+    assert "drained in default" in await ctl(box, f"node undrain {B}")
     for line in (f"remove default {A}", f"drain default {B}", f"add default {C}", "add default later"):
         assert "nothing changes" in await ctl(box, f"member {line}")
     for line in (f"add default {A}", f"undrain default {B}", f"remove default {C}"):
@@ -200,7 +201,7 @@ async def test_a_drained_member_is_shown_and_waited_for(box):
     async with asyncio.timeout(WAIT_S):
         while "1 flows left" not in (output := await ctl(box, f"member drain default {A} --wait --within 10ms", 1)):
             assert "not counted yet" in output
-    assert "drained in default" in await ctl(box, "status")
+    assert "drained in default" in await ctl(box, "status --details")
     shares = json.loads(await ctl(box, "service show default -o json"))["shares"]
     assert [(share["node"], share["phase"]) for share in shares] == [(A, "draining"), (B, "routing")]
     box.dataplane.flows.all = flows[:1]

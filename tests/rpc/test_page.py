@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from gale.lb.connection_log.recorder import DROPPING
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
+from gale.rpc.v1 import api_pb2 as pb
 from gale.web.http import Request, Response
 from gale.web.page_data import NODES_MAX, NodeFilter, PageData, Snapshot
 from gale.web.site import Site
@@ -68,6 +69,17 @@ async def test_the_page_data_describes_the_cluster() -> None:
     assert [row["sequence"] for row in data["events"]] == sorted(
         (event["sequence"] for event in data["events"]), reverse=True
     )
+
+
+async def test_the_verdict_of_the_page_includes_the_problems_of_other_load_balancers() -> None:
+    async def ask_peers():
+        unanswered = {"answers": "new flows of web get no answer"}
+        return {SECOND: pb.LocalStatus(address=SECOND, problems=unanswered, attachments={"eth0": "tc"})}
+
+    async with cluster() as box:
+        answer = await Site(box.operator, {}, ask_peers=ask_peers).answer(Request("GET", "/page.json"))
+    problems = {problem["text"]: problem["impact"] for problem in json.loads(b"".join(answer.pieces))["problems"]}
+    assert problems[f"On {SECOND}: new flows of web get no answer."] == "in_doubt"
 
 
 async def test_open_connections_are_on_the_page_and_in_the_metrics() -> None:
@@ -192,9 +204,9 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
         await page.until(f"{text('#warnings')}.includes('dropped 7 records')")
         assert not await page.value("document.getElementById('warnings').hidden")
         box.consensus.quorum = False
-        await page.until(f"{text('#wrong')}.includes('No quorum')")
+        await page.until(f"{text('#wrong')}.includes('NO QUORUM')")
         box.consensus.quorum = True
-        await page.until(f"!{text('#wrong')}.includes('No quorum')")
+        await page.until(f"!{text('#wrong')}.includes('NO QUORUM')")
         await page.open(url, 390, 844, phone=True, dark=True)
         await page.until(f"{text('#age')} === 'live'")
         assert await page.value("document.documentElement.scrollWidth") <= 390
@@ -262,8 +274,9 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         await page.until(f"{text('#totals')}.includes('1,234') && {text('#service-rows')}.includes('bit/s')")
         assert await page.value(text("#matching")) == "1,000 services, 25 shown"
         assert (await page.value(names))[:4] == ["only-on-web-4", "x" * 64, "with-backup", "shop-3"]
-        down = f"Services {'x' * 64}, only-on-web-4 have no healthy member"
-        await page.until(f"{text('#wrong li')}.startsWith('{down}')")
+        verdict = f"NOT SERVING 2 of 1,000 services (only-on-web-4, {'x' * 64})"
+        assert (await page.value(text("#standing"))).startswith(verdict)
+        assert "Service only-on-web-4 has no healthy member (1 failed)" in await page.value(text("#wrong"))
         failure = f"Member web-4 has failed in only-on-web-4, with-backup: GET / says 503 {HOSTILE}"
         await page.until(f"{text('#wrong')}.includes('{failure}')")
         await page.value("$('more-services').click()")
@@ -282,7 +295,7 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert await enter("search", "8050", "input") == ["x" * 64]
         assert await page.value(fits)
         assert await enter("search", "backup", "input") == ["with-backup"]
-        assert "1 healthy1 failed1 on standby" in await page.value(text("#service-rows"))
+        assert "1 healthy1 failed1 standby" in await page.value(text("#service-rows"))
         await page.value("document.querySelector('#service-rows button').focus()")
         await page.press("Enter")
         await page.until(f"{text('#member-rows')}.includes('standby')")

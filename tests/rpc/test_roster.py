@@ -1,12 +1,14 @@
 """Tests a cluster that manages its list of load balancers, with real Raft, TLS and gRPC on loopback addresses."""
 
 import asyncio
+import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,26 +17,27 @@ from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.config import NodeConfig
 from gale.config.node import NodeTls
-from gale.core.commands import Announce, AuditInfo
+from gale.core.commands import Announce, AuditInfo, BanClients
 from gale.core.handshake import Hello
 from gale.core.state import Phase
+from gale.core.steps import at_once
 from gale.errors import ConsensusError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.founding import allow_founding, end_founding, may_found
 from gale.lb.operations import Operations
-from gale.lb.removal import watch_for_removal
+from gale.lb.removal import RemovalMonitor
 from gale.lb.roster_keeper import RosterKeeper
 from gale.log import Refusals
+from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
-from gale.net.tls import Role
 from gale.node.agent import NodeAgent
 from gale.node.load_balancers import LoadBalancerList
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
 from gale.raft.tcp import TcpStreams
-from gale.rpc.client import Server, ask, fetch_local_status
+from gale.rpc.client import Server, ask, fetch_local_status, node_link
 from gale.rpc.management.roster import add_load_balancer
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.node_service import NodeApi
@@ -96,13 +99,13 @@ class Member:
         add_ManagementServiceServicer_to_server(
             ManagementApi(self.operator, self.contacts, self._api_port, tls), server
         )
-        nodes = NodeApi(self.address, HeartbeatReceiver(controller), state=lambda: controller.state)
+        nodes = NodeApi(self.address, HeartbeatReceiver(controller), state=lambda: controller.state, key=tls.who.key)
         add_NodeServiceServicer_to_server(nodes, server)
         await server.start()
         self._running.push_async_callback(server.stop, None)
         await self.consensus.start(controller.wake)
-        for work in (controller.run(), watch_for_removal(controller, tls, self.directory, self._api_port)):
-            self._running.callback(asyncio.create_task(work).cancel)
+        controller.features.append(RemovalMonitor(controller, tls, self.directory, self._api_port))
+        self._running.callback(asyncio.create_task(controller.run()).cancel)
 
     async def stop(self) -> None:
         await self._running.aclose()
@@ -157,6 +160,10 @@ class Site:
     async def ask_to_remove(self, through: Member, old: Member) -> None:
         request = pb.RemoveLoadBalancerRequest(load_balancer=old.ip)
         await ask(Server(through.api, self._admin), "RemoveLoadBalancer", request, WAIT_S)
+
+    async def recover(self, survivor: Member, *give_up: Member) -> pb.RecoverClusterResponse:
+        request = pb.RecoverClusterRequest(give_up=[member.address for member in give_up])
+        return await ask(Server(survivor.api, self._admin), "RecoverCluster", request, WAIT_S)
 
     async def aclose(self) -> None:
         for member in self.members:
@@ -246,6 +253,72 @@ async def test_a_removed_load_balancer_is_locked_out_and_can_join_again(site: Si
     assert again.consensus.state.roster.voters == (second.address, again.address)
 
 
+async def test_a_survivor_recovers_and_those_that_were_given_up_stay_out(site: Site) -> None:
+    first = await site.found()
+    second, third = await site.join(first, 2), await site.join(first, 3)
+    await refused(lambda: site.recover(third), "has a quorum")
+    for member in (first, second):
+        await member.stop()
+    await refused(lambda: site.recover(third, first), "giving it up was not confirmed")
+    assert (await retried(lambda: site.recover(third, first, second))).given_up == [first.address, second.address]
+    await third.stop()
+    await third.start()
+    await retried(third.operator.barrier)
+
+    for member in (first, second):
+        await member.start()
+    await eventually(lambda: first.knows_its_removal() and second.knows_its_removal())
+    await eventually(lambda: first.consensus.status().learner and second.consensus.status().learner)
+    assert any(first.directory.glob("replaced-*.backup"))
+    await refused(lambda: site.recover(first, second, third), "given up")
+    await first.stop()
+    again = await site.join(third, 1)
+    assert again.consensus.state.roster.voters == (again.address, third.address)
+
+
+async def test_the_backup_of_a_rolled_back_disk_has_its_last_change(site: Site, tmp_path: Path) -> None:
+    """The commit index is stored only once a second, so a start does not know that this change was committed."""
+    first = await site.found()
+    await first.operator.commit_command(BanClients(0, ("192.0.2.7/32",), on=True))
+    bans = first.consensus.state.bans
+    early = shutil.copytree(first.directory, tmp_path / "early")
+    await site.join(first, 2)
+    await site.join(first, 3)
+    await first.stop()
+    shutil.rmtree(first.directory)
+    early.rename(first.directory)
+    await first.start()
+    await eventually(lambda: first.consensus.status().replacements == 1 or any(first.directory.glob("*.backup")))
+    (backup,) = first.directory.glob("replaced-*.backup")
+    assert at_once(LogCodec().unpack_backup(backup.read_bytes())).state.bans == bans
+
+
+async def test_a_pair_recovers_after_its_first_machine_has_lost_its_log(site: Site) -> None:
+    first = await site.found()
+    second = await site.join(first, 2)
+    await first.stop()
+    await eventually(lambda: not second.consensus.status().quorum)
+    shutil.rmtree(first.directory)
+    await first.start()
+    await refused(lambda: site.recover(first), "has no usable log")
+    answer = await retried(lambda: site.recover(second))
+    assert (answer.kept, answer.given_up, answer.behind) == ([first.address], [], [])
+    await retried(first.operator.barrier)
+    assert first.consensus.state.roster.voters == (first.address, second.address)
+
+
+async def test_two_survivors_that_have_both_recovered_both_say_so(site: Site) -> None:
+    first = await site.found()
+    second = await site.join(first, 2)
+    for survivor, other in ((first, second), (second, first)):
+        await other.stop()
+        if survivor is second:
+            await second.start()
+        await retried(partial(site.recover, survivor, other))
+    await first.start()
+    await eventually(lambda: all("two leaders" in lb.consensus.status().two_leaders for lb in (first, second)))
+
+
 async def test_a_node_follows_the_list_and_remembers_it(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -269,3 +342,23 @@ async def test_a_node_follows_the_list_and_remembers_it(
         await working
         await agent.say_goodbye()
     assert LoadBalancerList(config.load_balancers, tmp_path / "node").addresses == (second.api,)
+
+
+async def test_a_removed_load_balancer_sends_a_returning_node_to_the_others(site: Site) -> None:
+    first = await site.found()
+    second = await site.join(first, 2)
+    await site.remove(second, first)
+    await eventually(first.knows_its_removal)
+    # Whether the removal itself reaches the removed load balancer depends on timing, so give it that state.
+    first.controller.consensus = Mock(wraps=first.consensus, state=second.consensus.state)
+    async with node_link(Server(first.api, site.folder.issue(Role.NODE, "web"))) as link:
+        assert list((await link.get_config(gale.__version__, WAIT_S)).load_balancers) == [second.ip]
+
+
+async def test_a_load_balancer_with_another_address_than_in_its_log_is_not_ready(site: Site) -> None:
+    first = await site.found()
+    await first.stop()
+    moved = site.machine(2)
+    moved.directory = first.directory
+    await moved.start()
+    await eventually(lambda: "keeps its address" in "".join(moved.controller.local_status().not_ready_reasons))

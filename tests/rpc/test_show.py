@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
 from gale.core.commands import Configure
-from gale.core.services.change import FILE as FILE_OWNER
-from gale.core.services.change import Change
+from gale.core.config_change import FILE as FILE_OWNER
+from gale.core.config_change import Change
 from gale.core.services.service import Member
 from gale.core.shared_config import SLOTS, HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, Node, NodeInfo, Phase
@@ -108,7 +108,7 @@ async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
 async def test_a_service_without_nodes_gives_exit_code_1() -> None:
     async with load_balancer(shared=TWO) as box:
         await eventually(lambda: box.consensus.state.reference is not None)
-        assert "0 of 0 route" in await ctl(box.api, "service", "list", code=1)
+        assert "0 healthy" in await ctl(box.api, "service", "list", code=1)
 
 
 async def test_the_effective_configuration_is_returned(box: Box) -> None:
@@ -118,7 +118,7 @@ async def test_the_effective_configuration_is_returned(box: Box) -> None:
     assert (mine["serves"], mine["machine"]) == ({"default": {"places": ["192.0.2.1:8080/tcp"]}}, {"kernel": "6.1"})
     assert "no connection" in gone["error"]
     shown = await ctl(box.api, "config", "show", "127.0.0.1:9090")
-    for words in ("service.dns.tunnel", "must agree", "forwarding.flows", "may differ", "warning: an even number"):
+    for words in ("service.dns.tunnel", " shared ", "forwarding.flows", "may differ", "warning: an even number"):
         assert words in shown
     assert "no load balancer has this address" in await ctl(box.api, "config", "show", "192.0.2.7", code=2)
     assert "no connection" in await ctl(box.api, "config", "show", GONE, code=1)

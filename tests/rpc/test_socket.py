@@ -44,8 +44,8 @@ async def test_gale_ctl_finds_the_socket_of_this_machine(tmp_path: Path, monkeyp
     path = tmp_path / "run" / "lb.sock"
     monkeypatch.setattr(command, "SOCKET", path)
     async with at_socket(path):
-        assert "of 0 nodes route" in await ctl("cluster", "status")
-        assert "load balancer" in await ctl("events", "--server", f"unix:{path}")
+        assert "0 healthy" in await ctl("cluster", "status")
+        assert "Load balancer" in await ctl("events", "--server", f"unix:{path}")
         assert stat.S_IMODE(path.stat().st_mode) in (0o600, 0o660)
 
 
@@ -70,7 +70,7 @@ async def test_a_socket_in_use_is_refused_and_one_left_behind_is_not(tmp_path: P
         with pytest.raises(HostError, match="in use by another program"):
             await listen_on_socket(path, API_LIMITS, Refusals("refused"))
     async with at_socket(path):
-        assert "of 0 nodes route" in await ctl("cluster", "status", "--server", f"unix:{path}")
+        assert "0 healthy" in await ctl("cluster", "status", "--server", f"unix:{path}")
     path.unlink(missing_ok=True)
     path.write_text("mine")
     with pytest.raises(HostError, match="is not a socket"):

@@ -12,19 +12,20 @@ from structlog.testing import capture_logs
 
 from gale.core.commands import AuditInfo
 from gale.errors import RemoteError
-from gale.net.tls import Credentials, Role
+from gale.net.identities import Role
+from gale.net.tls import Credentials
 from gale.rpc.audit import author_of_call
 from gale.rpc.auth import _forbidden
-from gale.rpc.client import Server, _channel, fetch_local_status, node_link
+from gale.rpc.client import Server, fetch_local_status, node_link, open_channel
 from gale.rpc.v1 import node_pb2
 from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
 from tests.timeouts import WAIT_S
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
-NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets")
+NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets", "Explain")
 # New methods start out closed.
-ADMIN_ONLY = ("SetDrain", "KillFlows", "GetFlowHistory", "Explain", "VerifyDataplane", "AddedTomorrow")
+ADMIN_ONLY = ("SetDrain", "KillFlows", "GetFlowHistory", "VerifyDataplane", "AddedTomorrow")
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 
@@ -34,7 +35,7 @@ def folder(tmp_path: Path) -> Folder:
 
 
 async def call(address: str, credentials: Credentials | None, path: str) -> grpc.StatusCode:
-    async with _channel(Server(address, credentials)) as channel:
+    async with open_channel(Server(address, credentials)) as channel:
         try:
             await channel.unary_unary(path)(b"x", timeout=WAIT_S)
         except grpc.aio.AioRpcError as error:

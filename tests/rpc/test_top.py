@@ -91,10 +91,10 @@ async def box() -> AsyncIterator[Box]:
 @pytest.mark.parametrize("key", [b"q", b"\x03"], ids=["q", "Ctrl-C"])
 async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) -> None:
     async with running(box) as (terminal, program):
-        words = ("1 of 1 nodes route", ADDRESS, "web", "routing", "new flows/s", "forwarded", "4,242", "no connection")
+        words = ("1 healthy", ADDRESS, "web", "routing", "new/s", "forwarded", "4,242", "no connection")
         await eventually(lambda: all(word in terminal.text for word in words))
         box.dataplane.flows.all = [Flow("198.51.100.7", 1, "tcp", "default", "", 80, 1, 1, "established", 0)] * 37
-        for row in (r" default +37 ", r" web +routing +37 "):
+        for row in (r" default +1 healthy +37 ", r" web +routing +37 "):
             await eventually(lambda row=row: any(re.match(row, line) for line in terminal.screen()))
         box.dataplane.counted = Counters({"forwarded": 1_000_000}, {}, {})
         await eventually(lambda: "1,000,000" in terminal.text)
@@ -129,7 +129,7 @@ async def test_services_fill_the_terminal_also_after_it_is_resized() -> None:
                 assert screen[-1].startswith("press q to quit")
                 assert "forwarded" in screen[-2]
                 heading = next(number for number, line in enumerate(screen) if line.startswith(" service"))
-                assert f"service ({lines - 8} of 52)" in screen[heading]
+                assert f"service ({lines - 9} of 52)" in screen[heading]
                 assert screen[heading + 1].startswith(" s51")
                 assert len(screen[heading].rstrip()) > 0.7 * columns
 

@@ -15,7 +15,7 @@ from gale.core.commands import Drain
 from gale.core.state import NodeInfo
 from gale.errors import HostError
 from gale.log import Refusals
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
 from gale.types import Counters, Traffic
 from gale.web import http
 from gale.web.http import BODY_MAX, BOUNDS, HEAD_MAX, Request, Response

@@ -83,6 +83,8 @@ class Setting:
     floating: int = 0
     services: bool = False  # Services are edited (services.py).
     health: bool = False  # Servers are probed, and fail (health.py).
+    disasters: int = 0  # So many disasters happen one after another (disasters.py).
+    managed: bool = False  # The log holds the list of load balancers.
 
     @classmethod
     def by(cls, rng: random.Random, profile: str | None) -> "Setting":
@@ -106,6 +108,9 @@ class Setting:
         if profile == "rosters":
             setting = replace(setting, append_bytes=setting.append_bytes and 2_000, bytes_a_second=1e6)
             return replace(ROSTERS, **{name: getattr(setting, name) for name in VARIED}, floating=rng.randint(0, 1))
+        if profile == "disasters":
+            varied = {name: getattr(setting, name) for name in ("latency_max_s", "entries_before_snapshot")}
+            return replace(disasters(rng.choice((2, 3, 3, 5)), rng.random() < 0.6, **weights), **varied, disasters=2)
         if profile == "services":
             setting = replace(setting, append_bytes=setting.append_bytes and 2_000)  # An entry must fit.
             return replace(setting, services=True, flood=0, clients_pause_s=3.0, another_configuration=False)
@@ -122,6 +127,11 @@ FLOATING = Setting(PROFILES["floating"], seconds=8.0, faults_a_second=2.0, clien
 HEALTH = Setting(PROFILES["health"], seconds=EPISODE_S + 0.1, faults_a_second=1e-9, health=True)
 ROSTERS = Setting(PROFILES["rosters"], size=1, spares=4, seconds=8.0, faults_a_second=5.0, clients_pause_s=2.0)
 VARIED = ("latency_max_s", "bytes_a_second", "entries_before_snapshot", "append_bytes", "piece_bytes")
+
+
+def disasters(size: int, managed: bool, **weights: float) -> Setting:
+    """Return a setting with one of these disasters."""
+    return Setting(weights, size, clients_pause_s=1.5, floating=1, disasters=1, managed=managed)
 
 
 class Cluster:

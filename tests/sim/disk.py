@@ -118,6 +118,18 @@ class Drive:
         self._durable.clear()
         self._unsynced.clear()
 
+    def snapshot(self) -> dict[str, bytes]:
+        """Return the content of all files, as a snapshot of a virtual machine's disk would have it."""
+        return {name: bytes(file.cached) for name, file in self.names.items()}
+
+    def roll_back(self, snapshot: dict[str, bytes]) -> None:
+        self.wipe()
+        for name, content in snapshot.items():
+            file = self.create(name)
+            file.write(0, content)
+            file.sync()
+        self.sync_directory()
+
     def damage(self, name: str) -> bool:
         """Flip one bit of a file, both on the disk and in the page cache."""
         file = self.names.get(name)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import gale
 from gale.codec.log import LogCodec
+from gale.core.changes.validation import Reserved
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from gale.errors import GaleError
@@ -159,7 +159,7 @@ class Machine:
             return
         loop = self.world.make_loop(self.address)
         host = self.network.attach(self.address, loop)
-        host.listed = self.members
+        host.listed, host.key = self.members, self.key
         self.drive.spend = loop.spend
         self.drive.now_s = loop.time
         self.clock.loop = loop

@@ -12,38 +12,43 @@ from unittest import mock
 from zlib import crc32
 
 import gale.core.apply
+import gale.core.changes.file_edits
+import gale.core.changes.owners
 import gale.core.checks.fail_open
 import gale.core.floating.assignment
 import gale.core.floating.lease
-import gale.core.services.file_edits
-import gale.core.services.owners
+import gale.core.handshake
 import gale.lb.file_sync
+import gale.raft.consensus
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
+from gale.core.checks.blocked_paths import BlockedPaths
 from gale.core.checks.closed_ports import ClosedPorts
-from gale.core.checks.data_paths import BlockedPaths
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import Assign, Barrier, Command, Proposal
 from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.handshake import HandshakeResult
+from gale.core.lost_majority import LogStatus
 from gale.core.membership import agreed
 from gale.core.outcome import Applied, Outcome
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import DOWN, ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
+from gale.lb import controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.raft import append_entries
 from gale.raft.append_entries import Log, Message, PeerProgress
 from gale.raft.bootstrap import Bootstrap
+from gale.raft.comparison import Comparison
 from gale.raft.consensus import RaftConsensus
 from gale.raft.journal import Journal
 from gale.raft.peers import Contacts
 from gale.raft.replica import Replica
 from gale.raft.transport import Peer, PeerTransport
-from tests.sim.cluster import FLOATING, HEALTH, ROSTERS, Setting
+from tests.sim.cluster import FLOATING, HEALTH, ROSTERS, Setting, disasters
 from tests.sim.disk import SimDisk
 from tests.sim.nemesis import PROFILES
 
@@ -256,28 +261,28 @@ def leaders_file() -> Patches:
 
 def whole_file() -> Patches:
     """Let an edited file replace all entries of lb.toml, even those that were changed elsewhere."""
-    original = gale.core.services.file_edits.merge_in_steps
+    original = gale.core.changes.file_edits.merge_in_steps
 
     def merge_in_steps(bases: Any, file: Any, cluster: Any, *rest: Any) -> Any:
         return original([cluster], file, cluster, *rest)
 
-    yield mock.patch.object(gale.core.services.file_edits, "merge_in_steps", merge_in_steps)
+    yield mock.patch.object(gale.core.changes.file_edits, "merge_in_steps", merge_in_steps)
 
 
 def outdated_merge() -> Patches:
     """Let the log accept an edit that was merged with a previous revision."""
-    yield mock.patch.object(gale.core.services.owners, "_outdated", return_value="")
+    yield mock.patch.object(gale.core.changes.owners, "_outdated", return_value="")
 
 
 def any_owner() -> Patches:
     """Let an owner take the name of another owner's service."""
-    yield mock.patch.object(gale.core.services.owners, "require")
-    yield mock.patch.object(gale.core.services.owners, "validate_config", return_value=())
+    yield mock.patch.object(gale.core.changes.owners, "require")
+    yield mock.patch.object(gale.core.changes.owners, "validate_config", return_value=())
 
 
 def last_part() -> Patches:
     """Apply only the last part of a change that has several."""
-    yield mock.patch.object(gale.core.services.owners, "joined", lambda parts: parts[-1])
+    yield mock.patch.object(gale.core.changes.owners, "joined", lambda parts: parts[-1])
 
 
 SERVICES = Setting({"stop": 1, "kill": 1}, seconds=2.0, clients_pause_s=3.0, services=True)
@@ -436,11 +441,87 @@ def closed_ports_unreported() -> Patches:
     yield mock.patch.object(ClosedPorts, "add_refused")
 
 
+def old_disk_unnoticed() -> Patches:
+    """Let a load balancer that is alone in its log ignore that a peer is further ahead."""
+
+    def why_obsolete(mine: Any, theirs: Any, alone_at: Any) -> str:
+        return gale.core.handshake.why_obsolete(mine, theirs, None)
+
+    yield mock.patch.object(gale.raft.replica, "why_obsolete", why_obsolete)
+
+
+def strangers_unheard() -> Patches:
+    """Exchange no hellos with load balancers that are not on the list."""
+    yield mock.patch.object(PeerTransport, "_greet_stranger")
+
+
+def hasty_start() -> Patches:
+    """Hold an election right after the start, without waiting for the hellos of others."""
+    yield mock.patch.object(gale.raft.voting, "LISTEN_S", 0.0)
+
+
+def recovery_unnoticed() -> Patches:
+    """Let a load balancer keep a log that a recovery has made obsolete."""
+    yield mock.patch.object(gale.core.handshake, "_was_given_up", return_value=False)
+
+
+def recovery_of_any_log() -> Patches:
+    """Recover although a load balancer that answers has a newer log."""
+    yield mock.patch.object(LogStatus, "is_newer_than", return_value=False)
+
+
+def recovery_with_quorum() -> Patches:
+    """Recover a cluster that has a quorum."""
+    yield mock.patch.object(gale.raft.consensus, "why_not_recoverable", return_value="")
+
+
+def recovery_without_tail() -> Patches:
+    """Recover only the entries that the survivor knows to be committed."""
+
+    def state_after_log(replica: Replica) -> Steps[ClusterState]:
+        yield
+        return replica.state
+
+    yield mock.patch.object(Replica, "state_after_log", state_after_log)
+
+
+def recovery_without_addresses() -> Patches:
+    """Leave the floating addresses with their lost holders in a recovery, so that the survivor has to wait for them."""
+    original = StateBuilder.assign_floating
+
+    def assign_floating(draft: StateBuilder, name: str, holder: str, cause: str, **named: bool) -> None:
+        if "recovers" not in cause:
+            original(draft, name, holder, cause, **named)
+
+    yield mock.patch.object(StateBuilder, "assign_floating", assign_floating)
+
+
+def pair_without_vote() -> Patches:
+    """Let no learner vote, not even in a pair after a rollback."""
+    yield mock.patch.object(Replica, "votes", property(lambda replica: not replica.learner))
+
+
+def leading_with_old_list() -> Patches:
+    """Let load balancers go on leading although they have heard of a newer list."""
+    yield mock.patch.object(Replica, "lacks_roster", False)
+
+
+def second_leader_unnoticed() -> Patches:
+    """Report no second leader."""
+    yield mock.patch.object(Comparison, "take_leader")
+
+
+def time_never_set_back() -> Patches:
+    """Keep the time of a clock that was ahead."""
+    yield mock.patch.object(controller, "correction", return_value=None)
+
+
 NETWORK = PROFILES["network"]
 LEADERS = {"isolate": 4, "cut": 2, "kill": 1}
 BUSY = Setting(
     LEADERS, seconds=5.0, faults_a_second=3.0, append_bytes=300, flood=60, latency_max_s=0.02, bytes_a_second=5e4
 )
+RECOVERED_THEN_ROLLED_BACK = replace(disasters(3, False, give_up=1, roll_back=1), disasters=2)
 MISSED_JOIN = replace(ROSTERS, weights={"missed_join": 1, "join": 0}, seconds=5.0)
 
 
@@ -534,5 +615,17 @@ MUTANTS: dict[str, Mutant] = {
         Mutant("fail-open keeps dead members", fail_open_keeps_the_dead, HEALTH, 1),
         Mutant("a broken link removes all nodes", own_link_never_suspected, HEALTH, 1),
         Mutant("a graceful stop resets connections", closed_ports_unreported, HEALTH, 2),
+        Mutant("an old disk leads alone", old_disk_unnoticed, RECOVERED_THEN_ROLLED_BACK, 20),
+        Mutant("strangers are not heard", strangers_unheard, disasters(3, True, roll_back=1), 10),
+        Mutant("nobody is waited for at the start", hasty_start, disasters(2, True, roll_back=1), 40),
+        Mutant("an obsolete log is kept", recovery_unnoticed, disasters(3, False, give_up=1), 10),
+        Mutant("an older log is recovered", recovery_of_any_log, disasters(5, False, give_up=1), 20),
+        Mutant("a working cluster is recovered", recovery_with_quorum, disasters(3, False, give_up=1), 1),
+        Mutant("the end of the log is not recovered", recovery_without_tail, disasters(3, False, give_up=1), 40),
+        Mutant("a recovery drops the addresses", recovery_without_addresses, disasters(3, False, give_up=1), 20),
+        Mutant("a rolled-back pair has no quorum", pair_without_vote, disasters(2, True, roll_back=1), 10),
+        Mutant("two old disks form a cluster", leading_with_old_list, disasters(5, True, roll_back_two=1), 10),
+        Mutant("two leaders say nothing", second_leader_unnoticed, disasters(2, True, split=1), 1),
+        Mutant("the time stays ahead", time_never_set_back, disasters(3, False, give_up=1), 10),
     )
 }

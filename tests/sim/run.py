@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.sim.cluster import Cluster, Setting
+from tests.sim.disasters import DisasterRun
 from tests.sim.mutants import MUTANTS
 from tests.sim.trace import Violation
 
@@ -41,7 +42,8 @@ def run_one(seed: int, profile: str | None = None, mutant: str | None = None, un
     """Run one seed in this process. With `unmutated`, use the mutant's setting without its patches."""
     started_s = time.monotonic()
     chosen = MUTANTS[mutant] if mutant else None
-    cluster = Cluster(seed, chosen.setting if chosen else Setting.by(random.Random(f"{seed} setting"), profile))
+    setting = chosen.setting if chosen else Setting.by(random.Random(f"{seed} setting"), profile)
+    cluster = DisasterRun(seed, setting) if setting.disasters else Cluster(seed, setting)
     violation = ""
     try:
         with ExitStack() as stack:

@@ -22,12 +22,12 @@ import gale.codec.changes
 import gale.raft.replica
 import gale.runner
 from gale.codec.commands import decode
+from gale.core.changes.owners import owner_of, undo
 from gale.core.commands import AuditInfo, Configure
 from gale.core.conditions import problems_by_code
+from gale.core.config_change import FILE, OPERATOR, Change
+from gale.core.member_health import checks_to_run, next_report
 from gale.core.outcome import Rejected
-from gale.core.services.change import FILE, OPERATOR, Change
-from gale.core.services.member_health import checks_to_run, next_report
-from gale.core.services.owners import owner_of, undo
 from gale.core.services.service import Service, read_service
 from gale.core.shared_config import SharedConfig, pairs_of
 from gale.core.state import ClusterState

@@ -13,24 +13,38 @@ NOTICED_S = 0.8
 RETRANSMITTED_S = 3.3
 """After this time, TCP repeats an unanswered request once more. Its next attempt comes only after 6.8 seconds."""
 QUIET = replace(FLOATING, weights={"flap": 1}, faults_a_second=1e-9, seconds=BEGIN_S + AWAY_S + 2.0)
+OVERLAP_S = 1.0
+"""The manual allows two holders for this long, if a majority forms without the one that took the addresses."""
+PHASES = pytest.mark.thorough("the others return at other moments between the survivor's attempts to reach them")
 
 
+@pytest.mark.parametrize("away_s", [3.5, *(pytest.param(3.5 + step / 10, marks=PHASES) for step in range(1, 5))])
 @pytest.mark.parametrize("last", [0, 2])
-def test_the_last_load_balancer_answers_for_all_addresses(last: int) -> None:
-    cluster = Cluster(1, QUIET)
+def test_the_last_load_balancer_answers_for_all_addresses(last: int, away_s: float) -> None:
+    back_s = BEGIN_S + away_s
+    cluster = Cluster(1, replace(QUIET, seconds=back_s + 2.0))
     machines = list(cluster.machines.values())
     held: list[list[str]] = []
+    overlaps_s: list[float] = []
+
+    def watch_overlaps() -> None:
+        cluster.holders.allows_overlaps = True
+        if cluster.holders.overlap(cluster.world.now_s):
+            overlaps_s.append(cluster.world.now_s)
+        cluster.outside.call_later(0.005, watch_overlaps)
+
     for machine in machines:
         machine.takes_over_without_quorum = True
-    for machine in machines:
         if machine is not machines[last]:
             cluster.outside.call_at(BEGIN_S, machine.cut_power)
-            cluster.outside.call_at(BEGIN_S + AWAY_S, machine.boot)
+            cluster.outside.call_at(back_s, machine.boot)
     taken_s = NOTICED_S + (SILENT_MS + last * STAGGER_MS) / 1_000
     cluster.outside.call_at(BEGIN_S + taken_s, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
+    cluster.outside.call_at(back_s, watch_overlaps)  # Until then, any overlap is a violation.
     cluster.run()
     assert held == [[machines[last].address] * QUIET.floating]
     assert taken_s < RETRANSMITTED_S
+    assert not overlaps_s or overlaps_s[-1] - overlaps_s[0] <= OVERLAP_S
 
 
 @pytest.mark.thorough("two more simulated clusters")

@@ -2,25 +2,31 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from gale.core.conditions import Condition
+from gale.core.floating.lease import EXPIRY_WAIT_MS
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo, Phase
 from gale.lb.controller import Controller
+from gale.raft.voting import ELECTION_MAX_S
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine
+from tests.sim.network import Host
 
 TIMEOUT_S, BAN_S = 3.0, 4.0
 POLICY = HealthPolicy(2, round(1_000 * TIMEOUT_S), black_list_after_fails=1, black_list_expiry_ms=round(1_000 * BAN_S))
 TURN_S = 0.01  # The tests look at the cluster this often.
+EACH_HOLDS_AN_ADDRESS = pytest.mark.parametrize(("size", "floating"), [(3, 3)])
 
 
 class Scene:
     """A Scene is a cluster without faults or operators, in which only nodes send their heartbeats."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.world = cluster.world
+        self.world, self.network, self._holders = cluster.world, cluster.network, cluster.holders
         self.machines = list(cluster.machines.values())
         self.serving = {name: NodeInfo(name, f"10.1.0.{n}") for n, name in enumerate(("web", "db"), 1)}
         self.heartbeat_s = -TIMEOUT_S
@@ -40,9 +46,23 @@ class Scene:
     def run_until_all_rest(self) -> None:
         for _ in range(1_500):
             self.run(TURN_S)
-            if all(controller(machine)._pacer.is_resting for machine in self.machines):
+            loops = [loop for machine in self.machines for loop in (controller(machine), machine.consensus)]
+            if all(loop._pacer.is_resting for loop in loops):
                 return
         pytest.fail("a load balancer does not come to rest")
+
+    def holders(self) -> list[str]:
+        return self._holders.holders(self.world.now_s)
+
+    def seconds_until_served_without(self, machine: Machine) -> float:
+        began_s = self.world.now_s
+        while not {"", machine.address}.isdisjoint(self.holders()):
+            self.run(TURN_S)
+            assert self.world.now_s - began_s < 5
+        return self.world.now_s - began_s
+
+    def with_role(self, leads: bool) -> Machine:
+        return next(machine for machine in self.machines if (machine.status().leader == machine.address) == leads)
 
     def phase(self, name: str) -> Phase:
         return self.machines[0].consensus.state.nodes[name].phase
@@ -59,8 +79,13 @@ def controller(machine: Machine) -> Controller:
 
 
 @pytest.fixture
-def scene(size: int) -> Iterator[Scene]:
-    cluster = Cluster(1, Setting({"flap": 1}, size=size))
+def floating() -> int:
+    return 0
+
+
+@pytest.fixture
+def scene(size: int, floating: int) -> Iterator[Scene]:
+    cluster = Cluster(1, Setting({"flap": 1}, size=size, floating=floating))
     cluster.trace.install()
     with cluster._patched():
         try:
@@ -123,3 +148,45 @@ def test_a_resting_leader_records_the_loss_of_a_follower_at_once(scene: Scene) -
     follower.kill()
     scene.run(1.15)  # It counts as connected for a second after its last reply.
     assert not leader.consensus.state.load_balancers[follower.address].alive
+
+
+@pytest.mark.parametrize(("size", "floating", "turns_max"), [(1, 1, 100), (3, 3, 500)])
+def test_floating_addresses_stay_served_during_a_rest(scene: Scene, turns_max: int) -> None:
+    holders, turns = scene.holders(), scene.world.turns
+    assert all(holders)
+    for _ in range(300):
+        scene.run(TURN_S)
+        assert scene.holders() == holders
+    assert (scene.world.turns - turns) / 3 < turns_max, "at the full pace, three take over 2,000 turns a second"
+
+
+@pytest.mark.thorough("it waits for three load balancers to rest")
+@EACH_HOLDS_AN_ADDRESS
+@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+def test_a_rest_does_not_delay_a_failover(scene: Scene, leads: bool) -> None:
+    dying = scene.with_role(leads)
+    assert dying.address in scene.holders()
+    dying.cut_power()
+    assert scene.seconds_until_served_without(dying) < leads * ELECTION_MAX_S + EXPIRY_WAIT_MS / 1_000 + 0.15
+
+
+@pytest.mark.thorough("it waits for three load balancers to rest")
+@EACH_HOLDS_AN_ADDRESS
+@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+def test_a_rest_does_not_delay_the_move_from_an_ineligible_holder(scene: Scene, leads: bool) -> None:
+    faulty = scene.with_role(leads)
+    assert faulty.address in scene.holders()
+    controller(faulty).conditions.report(Condition("interfaces", "eth0 is down", blocks_addresses=True))
+    controller(faulty).hurry()
+    assert scene.seconds_until_served_without(faulty) < 0.15
+
+
+@pytest.mark.thorough("it waits for three load balancers to rest")
+@EACH_HOLDS_AN_ADDRESS
+def test_leases_continue_over_tcp_when_udp_is_blocked_during_a_rest(scene: Scene) -> None:
+    holders, term = scene.holders(), scene.machines[0].status().term
+    with mock.patch.object(Host, "send"):
+        for _ in range(200):
+            scene.run(TURN_S)
+            assert scene.holders() == holders
+    assert scene.machines[0].status().term == term

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from tests.sampling import first_half
+from tests.sampling import first_of
 from tests.sim.run import command, run_many
 
 RUNS = 50
@@ -34,7 +34,7 @@ def test_a_few_seeds_break_no_promise() -> None:
 
 
 @thorough
-@pytest.mark.parametrize("part", [*first_half(FIXED), *[NEW_SEEDS] * FRESH])
+@pytest.mark.parametrize("part", [*first_of(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
     first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS * int(part)
     keeps_promises(first, RUNS)
@@ -57,9 +57,10 @@ def test_no_two_answer_for_a_floating_address() -> None:
 
 
 @thorough
-@pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
-def test_no_two_ever_answer_for_a_floating_address(part: str) -> None:
-    float_addresses(random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1, RUNS)
+@pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
+def test_no_two_ever_answer_for_a_floating_address(part: int | str) -> None:
+    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS // 2 * int(part)
+    float_addresses(first, RUNS if part == "fresh" else RUNS // 2)
 
 
 def float_addresses(first: int, runs: int) -> None:
@@ -91,6 +92,15 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
 def test_there_are_never_two_majorities_while_load_balancers_join_and_leave() -> None:
     results = run_many(range(1, ROSTER_RUNS + 1), "rosters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'rosters')}" for result in results if result.violation]
+    assert not broken, "\n".join(broken)
+
+
+@thorough
+@pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
+def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(part: int | str) -> None:
+    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + 12 * int(part)
+    results = run_many(range(first, first + 12), "disasters", jobs=1)
+    broken = [f"{result.violation}\n  {command(result, 'disasters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
 
 

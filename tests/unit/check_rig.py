@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import gale
+from gale.core.changes.validation import Reserved
 from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Announce, Command
 from gale.core.listed_nodes import nodes_to_show
@@ -19,7 +20,6 @@ from gale.core.plan import ClearNode
 from gale.core.services.check import Check
 from gale.core.services.keys import from_table
 from gale.core.services.listed_node import ListedNode
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.prober import Prober

@@ -33,6 +33,7 @@ from gale.core.commands import (
     Report,
     RevokeJoinToken,
     SetAlive,
+    SetClock,
     SetWeight,
     ShareSecret,
     SlowStart,
@@ -115,6 +116,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(SetAlive, times, load_balancers, st.booleans()),
     st.builds(LiftBans, times),
     st.builds(SlowStart, times),
+    st.builds(SetClock, times, times),
     orders,
     st.builds(
         Assign,

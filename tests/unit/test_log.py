@@ -31,6 +31,14 @@ try:
 except ZeroDivisionError:
     structlog.get_logger().exception("a fault")
 """
+UNREAD = """
+import asyncio
+from gale.log import configure
+configure()
+loop = asyncio.new_event_loop()
+for error in (ConnectionResetError(), KeyError("a bug")):
+    loop.create_future().set_exception(error)
+"""
 
 
 def logged_lines(form: str) -> list[str]:
@@ -137,3 +145,9 @@ def test_a_change_has_a_constant_event_and_its_data_in_fields(
         EventLog().write((change,), 1_000_000, replayed=False)
     data = {"from": before, "to": after, "cause": "a cause", "who": "10.0.0.1:9090", "index": 8, "sequence": 5}
     assert lines[0].items() >= {**expected, **data}.items()
+
+
+def test_an_unread_future_is_logged_unless_a_connection_has_broken() -> None:
+    program = [sys.executable, "-c", UNREAD]
+    logged = subprocess.run(program, capture_output=True, text=True, check=True, timeout=WAIT_S).stderr
+    assert (logged.count("never retrieved"), "KeyError" in logged) == (1, True)

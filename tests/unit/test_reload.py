@@ -1,14 +1,26 @@
 """Tests which changes a reload applies, and which it reports as needing a restart."""
 
+import json
+from collections.abc import Callable, Iterator
+from copy import deepcopy
 from dataclasses import replace
+from functools import reduce
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
+import msgspec
 import pytest
 from structlog.testing import capture_logs
 
 from gale.config import LbConfig, NodeConfig, load_lb, load_node
+from gale.config.lb import LbFile
+from gale.config.machine_keys import Reloadable, machine_keys, table_type
+from gale.config.node import NodeFile
+from gale.config.reading import Table, read_toml
+from gale.config.services import is_shared
 from gale.core.services.check import Check
+from gale.core.services.keys import keys_of
 from gale.core.services.listed_node import ListedNode
 from gale.errors import ConfigError
 from gale.reload import reload_lb, reload_node, reread
@@ -16,6 +28,25 @@ from gale.systemd import ServiceManager
 
 ROOT = Path(__file__).parents[2]
 LB, NODE = load_lb(ROOT / "cmd/lb.toml"), load_node(ROOT / "cmd/node.toml")
+LB_TABLES, NODE_TABLES = read_toml(ROOT / "cmd/lb.toml"), read_toml(ROOT / "cmd/node.toml")
+
+
+def edited(load: Callable[[Path], Any], tables: dict[str, Any], changes: dict[str, Any]) -> Any:
+    """Write a file with these keys changed, and load it."""
+    tables = deepcopy(tables)
+    for key, value in changes.items():
+        *path, name = key.split(".")
+        reduce(lambda table, inner: table.setdefault(inner, {}), path, tables)[name] = value
+    with NamedTemporaryFile("w") as file:
+        file.write("".join(f"{name} = {inline(table)}\n" for name, table in tables.items()))
+        file.flush()
+        return load(Path(file.name))
+
+
+def inline(value: Any) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key} = {inline(inner)}" for key, inner in value.items()) + "}"
+    return f"[{', '.join(map(inline, value))}]" if isinstance(value, list) else json.dumps(value)
 
 
 def with_timeout(config: LbConfig, ms: int) -> LbConfig:
@@ -27,7 +58,7 @@ def with_nodes(nodes: tuple[ListedNode, ...]) -> LbConfig:
 
 
 def test_a_reload_applies_the_health_policy() -> None:
-    new = replace(with_timeout(LB, 2_000), enforces=True)
+    new = with_timeout(edited(load_lb, LB_TABLES, {"load_balancer_quorum.enforce_single_configuration": True}), 2_000)
     outcome = reload_lb(LB, new)
     assert (outcome.config, outcome.fixed) == (new, ())
     assert outcome.changed == (
@@ -36,35 +67,148 @@ def test_a_reload_applies_the_health_policy() -> None:
     )
 
 
+def test_a_key_that_needs_a_restart_blocks_the_whole_reload() -> None:
+    new = with_timeout(edited(load_lb, LB_TABLES, {"forwarding.flows": 1 << 19, "api.trust_local_users": True}), 2_000)
+    outcome = reload_lb(LB, new)
+    assert (outcome.config, outcome.changed, outcome.fixed) == (LB, (), ("forwarding.flows",))
+    assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).changed
+
+
+KEY, OTHER_KEY = "A" * 43 + "=", "B" * 42 + "A="
+TLS = {"ca": "/ca.crt", "cert": "/own.crt", "key": "/own.key"}
+OTHER_TLS = {"tls.ca": "/other", "tls.cert": "/other", "tls.key": "/other", "tls.join_port": 1_005}
+OTHER_WEB = {"web.address": "private", "web.port": 1_004, "web.names": ["other"]}
+PEER = {"ip": "10.99.0.1", "endpoint": "192.0.2.1:51820", "key": KEY}
+LB_WITH_TLS = {
+    "public_interface": {"net_interface_public": "eth0"},
+    "private_interface": {"net_interface_private": "eth1"},
+    "load_balancer_quorum": {"addresses": ["10.99.0.1"]},
+    "tls": TLS,
+}
+LB_WITH_WIREGUARD = LB_WITH_TLS | {
+    "private_interface": {"net_interface_private": "gale0", "wireguard": {"network": "10.99.0.0/16"}},
+    "load_balancer_quorum": {"addresses": [PEER]},
+}
+NODE_WITH_TLS = {"load_balancer": {"addresses": ["10.99.0.1"]}, "node": {"name": "web"}, "tls": TLS}
+NODE_WITH_WIREGUARD = NODE_WITH_TLS | {
+    "load_balancer": {"addresses": [PEER]},
+    "wireguard": {"address": "10.99.0.17/16", "key": KEY},
+}
+LB_VALUES = {
+    "public_interface.net_interface_public": ["eth0", "eth2"],
+    "public_interface.arp_per_second": 20,
+    "public_interface.hook": "tc",
+    "private_interface.net_interface_private": "eth2",
+    "private_interface.node_port": 1_001,
+    "private_interface.api_port": 1_002,
+    "private_interface.load_balancer_port": 1_003,
+    "private_interface.wireguard.network": "10.99.0.0/24",
+    "private_interface.wireguard.key_file": "/other",
+    "load_balancer_quorum.addresses": ["10.99.0.2"],
+    "load_balancer_quorum.enforce_single_configuration": True,
+    "load_balancer_quorum.without_quorum": "release",
+    "load_balancer_quorum.managed": True,
+    "forwarding.flows": 1 << 19,
+    "forwarding.learning_time": "5s",
+    "state.directory": "/other",
+    "connection_log.max_size": "1GB",
+    "connection_log.journal": True,
+    "api.socket": "off",
+    "api.trust_local_users": False,
+    "tls.optional": True,
+    "tls.ca_key": "/other",
+    **OTHER_TLS,
+    **OTHER_WEB,
+}
+NODE_VALUES = {
+    "load_balancer.addresses": ["10.99.0.2"],
+    "node.name": "other",
+    "node.weight": 2,
+    "node.services": ["other"],
+    "node.address": "10.99.0.3",
+    "node.address6": "fd00::3",
+    "node.drain_timeout": "5s",
+    "node.backup": True,
+    "node.weight_command": ["/other"],
+    "health.interval": "5s",
+    "health.timeout": "5s",
+    "wireguard.address": "10.99.0.18/16",
+    "wireguard.key": OTHER_KEY,
+    "wireguard.interface": "other",
+    "wireguard.key_file": "/other",
+    "tls.renew": True,
+    **OTHER_TLS,
+    **OTHER_WEB,
+}
+LB_RELOADS = ("load_balancer_quorum.enforce_single_configuration", "api.trust_local_users", "connection_log.")
+NODE_RELOADS = ("node.weight", "node.services", "node.drain_timeout", "node.backup", "health.", "tls.")
+
+
+def declared(kind: type, prefix: str = "") -> Iterator[str]:
+    for field in msgspec.structs.fields(kind):
+        inner = table_type(field.type)
+        yield from declared(inner, f"{prefix}{field.name}.") if inner else [prefix + field.name]
+
+
+def test_every_key_of_a_machine_has_a_value_to_be_tested_with() -> None:
+    assert {key for key in declared(LbFile) if not is_shared(key)} == LB_VALUES.keys()
+    of_a_check = {f"health.{key}" for key in keys_of(Check)}  # [health] is compared as a whole.
+    assert set(declared(NodeFile)) - of_a_check == NODE_VALUES.keys() - of_a_check
+
+
 @pytest.mark.parametrize(
-    ("change", "key"),
+    ("load", "compare", "files", "values", "reloads"),
     [
-        ({"flows": 1 << 19}, "forwarding.flows"),
-        ({"quorum": LB.quorum[:1]}, "load_balancer_quorum.addresses"),
-        ({"public_interface": "eth7"}, "public_interface.net_interface_public"),
+        (load_lb, reload_lb, (LB_WITH_TLS, LB_WITH_WIREGUARD), LB_VALUES, LB_RELOADS),
+        (load_node, reload_node, (NODE_WITH_TLS, NODE_WITH_WIREGUARD), NODE_VALUES, NODE_RELOADS),
     ],
 )
-def test_a_key_that_needs_a_restart_blocks_the_whole_reload(change: dict[str, object], key: str) -> None:
-    outcome = reload_lb(LB, replace(with_timeout(LB, 2_000), **{"shared": LB.shared, **change}))  # type: ignore[arg-type]
-    assert (outcome.config, outcome.changed) == (LB, ())
-    assert key in outcome.fixed
-    both = reload_lb(LB, with_timeout(replace(LB, flows=1 << 19), 2_000))
-    assert (both.config, both.changed, both.fixed) == (LB, (), ("forwarding.flows",))
+def test_a_reload_applies_each_key_or_says_that_it_needs_a_restart(load, compare, files, values, reloads) -> None:
+    for key, value in values.items():
+        tables = files["wireguard." in key]
+        running, new = edited(load, tables, {}), edited(load, tables, {key: value})
+        outcome, is_applied = compare(running, new), key.startswith(reloads)
+        named = {line.partition(":")[0] for line in (outcome.changed if is_applied else outcome.fixed)}
+        assert named & {key, f"[{key.rpartition('.')[0]}]"}, key
+        assert outcome.config is (new if is_applied else running), key
 
 
-FOLLOWING = {"warnings", "shared", "own", "own_tables", "reserved", "exported", "pinned"}
-"""Fields that follow from others, or have a test below."""
+def test_a_key_needs_a_restart_unless_it_is_marked() -> None:
+    class Cache(Table, frozen=True):
+        size: int = 1
+        age: Reloadable[int] = 2
+
+    class File(Table, frozen=True):
+        cache: Cache | None = None
+
+    assert machine_keys(File(), {}) == {"[cache]": (False, False), "cache.size": (1, False), "cache.age": (2, True)}
 
 
-def test_every_key_is_either_reloadable_or_reported_as_needing_a_restart() -> None:
-    """Otherwise a reload would silently ignore a field that was added to a configuration later."""
-    both: tuple[tuple[Any, Any], ...] = ((LB, reload_lb), (NODE, reload_node))
-    for config, record_result in both:
-        for field in set(type(config).__dataclass_fields__) - FOLLOWING:
-            value = object() if not isinstance(getattr(config, field), bool) else not getattr(config, field)
-            outcome = record_result(config, replace(config, **{field: value}))
-            assert outcome.changed or outcome.fixed, field
-    assert reload_lb(LB, replace(LB, shared=replace(LB.shared, services=()))).changed
+def test_writing_a_value_in_another_way_changes_nothing() -> None:
+    tables = LB_WITH_TLS | {"private_interface": {}}
+    same = {
+        "public_interface.net_interface_public": ["eth0"],
+        "private_interface.net_interface_private": "eth0",
+        "private_interface.node_port": 7070,
+        "load_balancer_quorum.addresses": ["10.99.0.1:9090"],
+        "state.directory": "/var/lib/gale/",
+    }
+    outcome = reload_lb(edited(load_lb, tables, {}), edited(load_lb, tables, same))
+    assert (outcome.changed, outcome.fixed) == ((), ())
+
+
+@pytest.mark.parametrize(
+    ("table", "key"),
+    [
+        ("private_interface", "[private_interface]"),
+        ("load_balancer_quorum", "load_balancer_quorum.addresses"),
+        ("tls", "[tls]"),
+    ],
+)
+def test_removing_an_optional_table_needs_a_restart(table: str, key: str) -> None:
+    tables = LB_WITH_TLS | {"private_interface": {}}
+    without = {name: keys for name, keys in tables.items() if name != table}
+    assert reload_lb(edited(load_lb, tables, {}), edited(load_lb, without, {})).fixed == (key,)
 
 
 def test_a_reload_applies_listed_nodes() -> None:
@@ -81,21 +225,26 @@ def test_a_reload_applies_listed_nodes() -> None:
 
 
 def test_a_node_reloads_its_weight_services_and_probe_but_not_its_name() -> None:
-    new = replace(NODE, weight=7, services=("web",), probe=Check(tcp=80), backup=True)
+    changes = {"node.weight": 7, "node.services": ["web"], "health.tcp": 81, "node.backup": True}
+    new = edited(load_node, NODE_TABLES, changes)
     assert reload_node(NODE, new).config == new
     assert reload_node(NODE, new).changed == ("node.weight", "node.services", "node.backup", "[health]")
-    assert reload_node(NODE, replace(new, name="other")).fixed == ("node.name",)
+    assert reload_node(NODE, edited(load_node, NODE_TABLES, changes | {"node.name": "other"})).fixed == ("node.name",)
 
 
 def test_every_outcome_of_a_reload_is_logged_as_one_line() -> None:
     def unreadable() -> NodeConfig:
         raise ConfigError("node.toml: not TOML")
 
+    heavier = edited(load_node, NODE_TABLES, {"node.weight": 9})
     with capture_logs() as lines:
         assert reread(NODE, unreadable, reload_node, ServiceManager()) is NODE
-        assert reread(NODE, lambda: replace(NODE, name="other"), reload_node, ServiceManager()) is NODE
+        assert (
+            reread(NODE, lambda: edited(load_node, NODE_TABLES, {"node.name": "other"}), reload_node, ServiceManager())
+            is NODE
+        )
         assert reread(NODE, lambda: replace(NODE), reload_node, ServiceManager()) is NODE
-        assert reread(NODE, lambda: replace(NODE, weight=9), reload_node, ServiceManager()).weight == 9
+        assert reread(NODE, lambda: heavier, reload_node, ServiceManager()) is heavier
     outcomes = [(line["log_level"], line.get("reason") or line.get("keys") or line.get("changed")) for line in lines]
     assert outcomes == [
         ("error", "node.toml: not TOML"),

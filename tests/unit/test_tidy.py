@@ -46,7 +46,7 @@ def test_the_documents_name_files_that_exist(texts: dict[str, str]) -> None:
     missing = []
     for name, text in texts.items():
         if name.endswith(".md"):
-            for path in re.findall(r"`((?:gale|bpf|tests|e2e|bench|cmd|proto|scripts|docs)/[\w/.]+)`", text):
+            for path in re.findall(r"`((?:gale|gale_lab|bpf|tests|e2e|bench|cmd|proto|scripts|docs)/[\w/.]+)`", text):
                 if not (ROOT / path).exists():
                     missing.append(f"{name}: {path}")
     assert not missing

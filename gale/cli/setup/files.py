@@ -13,6 +13,7 @@ from gale.cli.preflight import USER
 from gale.config.lb import PrivateInterface
 from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
+from gale.core.host_port import host_of, split_host_port
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
 
@@ -129,9 +130,10 @@ ca_key = "{LB.ca_key}"
 
 def node_toml(name: str, load_balancers: Sequence[str], node_port: int, join_port: int) -> str:
     """Return the text of node.toml. `load_balancers` has the "IP:PORT" of their Raft ports."""
-    addresses = [f"{address.rpartition(':')[0]}:{node_port}" for address in load_balancers]
+    addresses = [f"{host_of(address)}:{node_port}" for address in load_balancers]
     return f"""\
-# gale-ctl has written this file, and will not change it again. /etc/gale/node.toml.sample and the manual have all keys.
+# gale-ctl node join has written this file. If you run it again, it changes only the load balancers' addresses.
+# /etc/gale/node.toml.sample and the manual have all keys.
 
 # These addresses are only for the first contact. gale-node learns of other load balancers by itself.
 [load_balancer]
@@ -156,8 +158,8 @@ def _entries(addresses: Sequence[str], usual_port: int) -> str:
     """Write each "IP:PORT" as an entry of a TOML array, without the port if that is the usual one."""
     entries = []
     for address in addresses:
-        ip, _, port = address.rpartition(":")
-        entries.append(json.dumps(ip) if int(port) == usual_port else f"{{ ip = {json.dumps(ip)}, port = {port} }}")
+        ip, port = split_host_port(address)
+        entries.append(json.dumps(ip) if port == usual_port else f"{{ ip = {json.dumps(ip)}, port = {port} }}")
     return f"[{', '.join(entries)}]"
 
 

@@ -3,7 +3,7 @@
 import socket
 import time
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from gale.dataplane.packets import probe
 from gale.errors import ConfigError, HostError
@@ -12,6 +12,8 @@ from gale.linux.netlink import dumps
 _ETH_P_ARP = 0x0806
 _ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)  # These are positions in the frame.
 PROBES, PROBE_WAIT_S = 2, 0.25
+_INTERNAL = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
+_CONTAINER_BRIDGES = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr")
 
 
 def own_addresses() -> list[tuple[str, IPv4Interface]]:
@@ -45,6 +47,21 @@ def place_of(address: str, interface: str | None, option: str) -> tuple[str, str
     if interface:
         raise ConfigError(f"{option} {interface}: no such interface has an IPv4 address; this machine has {has}")
     raise ConfigError(f"{address} is in no network of this machine, which has {has}: check it, or give {option}")
+
+
+def other_networks(interface: str) -> str:
+    """Name the networks of the other interfaces in which nodes could be, or return an empty string."""
+    return " and ".join(
+        f"{own.network} on {name}"
+        for name, own in own_addresses()
+        if name != interface and not name.startswith(_CONTAINER_BRIDGES)
+        if own.network.prefixlen < 32 and not own.is_link_local
+    )
+
+
+def is_internal(address: str) -> bool:
+    """Return whether an address is from a range that the internet cannot reach."""
+    return any(IPv4Address(address) in network for network in _INTERNAL)
 
 
 def place_towards(ip: str) -> tuple[str, str]:

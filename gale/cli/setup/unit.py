@@ -4,6 +4,7 @@ import pwd
 import shlex
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import gale
@@ -32,7 +33,7 @@ def install(role: str) -> None:
         pwd.getpwnam(USER)
     except KeyError:
         _run("useradd", "--system", "--user-group", "--home-dir=/var/lib/gale", "--shell=/usr/sbin/nologin", USER)
-    for name in ("gale-bpf.service", f"gale-{role}.service"):
+    for name in ("gale-bpf.service", *(unit.name for unit in UNITS.glob(f"gale-{role}*.service"))):
         if not any(Path(folder, name).exists() for folder in UNIT_FOLDERS):
             path = Path(UNIT_FOLDERS[0], name)
             try:
@@ -63,22 +64,48 @@ def for_this_installation(unit: str, role: str) -> str:
     return unit.replace("ProtectHome=yes\n", f"ProtectHome=tmpfs\nBindReadOnlyPaths={visible}\n")
 
 
-def start(role: str) -> None:
-    """Start the daemon now and at every boot. Raises HostError."""
+def is_agent_running() -> bool:
+    """Return whether a gale-node runs in this network namespace. It holds a lock only in the modes l2 and l3."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            words = (process / "cmdline").read_bytes().split(b"\0")
+            is_agent = words[0].endswith(b"gale-node") or (
+                b"python" in words[0] and any(word.endswith((b"/gale-node", b"gale.cli.node")) for word in words[1:4])
+            )
+            if is_agent and (process / "ns/net").samefile("/proc/self/ns/net"):
+                return True
+    return False
+
+
+def status_line(role: str) -> str:
+    """Return what the daemon has last told systemd about itself. Raises HostError."""
+    return _run("systemctl", "show", "--property=StatusText", "--value", f"gale-{role}.service").strip()
+
+
+def start(role: str, restart: bool = False) -> None:
+    """Start the daemon now and at every boot. With `restart`, stop a running one first. Raises HostError."""
     try:
-        _run("systemctl", "enable", "--quiet", "--now", f"gale-{role}.service")
+        _run("systemctl", "enable", "--quiet", f"gale-{role}.service")
+        _run("systemctl", "restart" if restart else "start", f"gale-{role}.service")
     except HostError as error:
         raise HostError(f"gale-{role} is set up, but does not start: see journalctl -u gale-{role}") from error
+
+
+def stop(role: str) -> None:
+    """Stop the daemon, and do not start it at boot any more. Raises HostError."""
+    if any(Path(folder, f"gale-{role}.service").exists() for folder in UNIT_FOLDERS):
+        _run("systemctl", "disable", "--quiet", "--now", f"gale-{role}.service")
 
 
 def _quoted(path: str) -> str:
     return '"' + path.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'
 
 
-def _run(*command: str) -> None:
+def _run(*command: str) -> str:
     try:
         done = subprocess.run(command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     except OSError as error:
         raise HostError(f"{command[0]}: cannot be run: {error.strerror}") from error
     if done.returncode:
         raise HostError(f"{' '.join(command)}: {' '.join(done.stderr.split()) or 'failed'}")
+    return done.stdout

@@ -1,19 +1,28 @@
 """Implements `gale-ctl address`, `cluster drain` and `cluster undrain`, which manage floating addresses."""
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import click
 from rich.markup import escape
 from rich.table import Table
 
-from gale.cli.command import Session, action, complete_address, complete_load_balancer, query
+from gale.cli.command import Session, complete_address, complete_load_balancer, query
+from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import why_option
+from gale.core.floating.flow_sharing import NEVER_MS
+from gale.errors import GaleError
+from gale.rpc.patience import patiently
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 MOVE_S = 10.0
+
+
+class _StillHeldError(GaleError):
+    """A drained load balancer still holds a floating address."""
 
 
 @click.group()
@@ -27,9 +36,8 @@ async def address_list(session: Session) -> CommandResult:
     """List the floating addresses and their holders.
 
     The holder is the load balancer that answers for an address. The table shows since when it has done so, and how much
-    longer its lease allows it to. The lines below the table show how far each holder has replicated its flows to the
-    other load balancers. If one of them stays behind, it or its network is overloaded. If one is missing there, it
-    receives no flows, and its log says why.
+    longer its lease allows it to. The lines below the table show the delay with which the holder's flows reach each
+    other load balancer. New TCP connections should arrive at once. If they do not, see the warnings in gale-ctl status.
 
     Exit code 1 means that no load balancer answers for one of the addresses.
     """
@@ -50,7 +58,7 @@ async def address_list(session: Session) -> CommandResult:
 @click.argument("address", shell_complete=complete_address)
 @click.argument("to", metavar="LOAD_BALANCER", shell_complete=complete_load_balancer)
 @why_option
-@action(timeout_s=MOVE_S)
+@previewed(timeout_s=MOVE_S)
 async def move(session: Session, address: str, to: str, why: str) -> CommandResult:
     """Move a floating address to another load balancer.
 
@@ -68,12 +76,12 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
 @click.command()
 @click.argument("load_balancer", shell_complete=complete_load_balancer)
 @why_option
-@action(timeout_s=MOVE_S)
+@previewed(timeout_s=MOVE_S)
 async def drain(session: Session, load_balancer: str, why: str) -> CommandResult:
     """Move a load balancer's floating addresses to the others.
 
     Use this before maintenance. Open connections continue, and the load balancer gets no floating address until you run
-    `cluster undrain`. LOAD_BALANCER is its IP address, as `cluster status` shows it.
+    `cluster undrain`. LOAD_BALANCER is its name or IP address, as `gale-ctl status` shows them.
 
     Exit code 1 means that no other load balancer can take one of the addresses.
 
@@ -87,7 +95,7 @@ async def drain(session: Session, load_balancer: str, why: str) -> CommandResult
 @click.command()
 @click.argument("load_balancer", shell_complete=complete_load_balancer)
 @why_option
-@action(timeout_s=MOVE_S)
+@previewed(timeout_s=MOVE_S)
 async def undrain(session: Session, load_balancer: str, why: str) -> CommandResult:
     """Let a drained load balancer hold floating addresses again.
 
@@ -100,7 +108,15 @@ async def undrain(session: Session, load_balancer: str, why: str) -> CommandResu
 
 async def set_drain(session: Session, load_balancer: str, on: bool, why: str) -> CommandResult:
     request = pb.DrainLoadBalancerRequest(load_balancer=load_balancer, on=on, why=why)
-    answer = to_dict(await session.ask("DrainLoadBalancer", request))
+    answer: dict[str, Any] = {}
+
+    async def attempt() -> None:
+        answer.update(to_dict(await session.ask("DrainLoadBalancer", request)))
+        if answer["addresses"]:
+            raise _StillHeldError
+
+    with suppress(_StillHeldError):  # A load balancer that has just started can take an address a few seconds later.
+        await patiently(attempt, session.patience_s, lambda error: isinstance(error, _StillHeldError))
 
     def lines() -> Iterable[str]:
         yield f"load balancer {answer['load_balancer']}: {'drained' if answer['drained'] else 'may hold addresses'}"
@@ -118,11 +134,21 @@ def conflict_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
 
 
 def flow_sync_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
-    """Yield a line for each holder that says how far it has replicated its flows to each other load balancer."""
-    backlogs = {status["holder"]: status["behind"] for status in addresses if status["behind"]}
-    for holder, backlog in backlogs.items():
-        states = [f"{peer} ({flows} behind)" if flows else f"{peer} (up to date)" for peer, flows in backlog.items()]
-        yield f"{holder} replicates its flows to {', '.join(states)}"
+    """Yield a line for each holder and each other load balancer, with the delay of replication between them."""
+    by_holder = {status["holder"]: status for status in addresses}
+    for holder, status in by_holder.items():
+        origin = f" from {holder}" if len(by_holder) > 1 else ""
+        for peer in sorted({*status["behind"], *status["replication"]}):
+            yield f"flows to {peer}{origin}: {_copies(status['replication'].get(peer))}"
+
+
+def _copies(replication: Mapping[str, Any] | None) -> str:
+    if replication is None:
+        return "their delay is unknown"
+    if replication["delay_ms"] >= NEVER_MS:
+        return "incomplete"
+    delay = f"{replication['delay_ms'] / 1_000:.1f} s behind"
+    return f"new TCP at once, the rest {delay}" if replication["mirrored"] else f"all {delay}"
 
 
 def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:

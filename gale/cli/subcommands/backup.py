@@ -7,7 +7,7 @@ import click
 
 from gale.cli.command import Session, action
 from gale.cli.output import CommandResult
-from gale.cli.subcommands.config_changes import pending_lines, pending_load_balancers
+from gale.cli.subcommands.config_changes import is_unfinished, pending_lines, pending_load_balancers
 from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
 from gale.core.admin_commands import WHY_MAX
@@ -110,7 +110,9 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
             yield f"to undo it, run on the load balancer that answered: gale-ctl restore --force {answer.kept}"
         yield from pending_lines(pending)
 
-    return CommandResult({**to_dict(answer), "pending": pending}, list, document=lambda: _text(lines()))
+    return CommandResult(
+        {**to_dict(answer), "pending": pending}, list, is_unfinished(pending), document=lambda: _text(lines())
+    )
 
 
 def _contents(summary: pb.BackupSummary) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.config.text import decode
-from gale.core.access.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
+from gale.core.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
 from gale.errors import ConfigError
 from gale.files import read_bounded
 

@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 import click
 
-from gale.cli.command import Session, action, complete_load_balancer
+from gale.cli.command import Session, complete_load_balancer
+from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import why_option
 from gale.rpc.to_dict import to_dict
@@ -16,7 +17,7 @@ REMOVE_S = 40.0
 @click.command()
 @click.argument("load_balancer", shell_complete=complete_load_balancer)
 @why_option
-@action(timeout_s=REMOVE_S)
+@previewed(warns=True, timeout_s=REMOVE_S)
 async def remove(session: Session, load_balancer: str, why: str) -> CommandResult:
     """Take a load balancer out of the cluster, and revoke its certificate.
 
@@ -44,7 +45,5 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
                 " taken over from it: see gale-ctl address list"
             )
         yield f"these load balancers vote: {', '.join(answer['voters'])}"
-        if answer["warning"]:
-            yield f"warning: {answer['warning']}"
 
     return CommandResult(answer, lines, failed=not answer["removed"])

@@ -16,6 +16,7 @@ from gale.cli.output import CommandResult, offline
 from gale.cli.preflight import check_summary, lb_obstacles, warning_lines
 from gale.cli.reload_preview import Preview, preview_lines, preview_request
 from gale.config import LbConfig, load_lb
+from gale.core.host_port import host_of
 from gale.errors import ConfigError, RemoteError
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -23,7 +24,7 @@ from gale.rpc.v1 import api_pb2 as pb
 Part = Mapping[str, Any]
 
 ABSENT = "absent"
-KINDS = {"shared": "must agree", "own": "may differ"}
+KINDS = {"shared": "shared", "own": "may differ"}
 HISTORY_COMMANDS = {
     "export": LazyCommand("config_changes:config_export", "Print the current configuration as an lb.toml."),
     "history": LazyCommand("config_changes:config_history", "List the recent configuration changes."),
@@ -43,11 +44,11 @@ async def config_show(session: Session, load_balancer: str | None) -> CommandRes
     """Show the configuration that the load balancers are using.
 
     With LOAD_BALANCER, an IP address, show only that one. The output includes default values and leaves out secrets.
-    Each key is marked as one that must agree on all load balancers, or one that may differ.
+    Each key is marked as shared by all load balancers, or as one that may differ.
     """
     parts = await fetch_configurations(session)
     if load_balancer:
-        parts = [part for part in parts if load_balancer in (part["address"], part["address"].rpartition(":")[0])]
+        parts = [part for part in parts if load_balancer in (part["address"], host_of(part["address"]))]
         if not parts:
             raise ConfigError(f"{load_balancer}: no load balancer has this address: gale-ctl cluster status lists them")
         require_answer(parts)
@@ -66,7 +67,7 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
     that the load balancer that answers is the one that reloads. This preview needs an operator's rights, and is the
     field `reload` in JSON.
 
-    Exit code 1 means that a key differs although it must agree, or that a load balancer did not answer.
+    Exit code 1 means that a shared key differs, or that a load balancer did not answer.
 
     \b
     Example:
@@ -109,8 +110,9 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
 def config_check(file: Path) -> CommandResult:
     """Check an lb.toml without contacting a load balancer.
 
-    This checks the file and this machine, as `gale-lb --check` does. Anything on this machine that would keep gale-lb
-    from working is only a warning, because the file may be meant for another machine.
+    This checks the file and this machine, as `gale-lb --check` does, but does not preview a reload: `config diff FILE`
+    does that. Anything on this machine that would keep gale-lb from working is only a warning, because the file may be
+    meant for another machine.
 
     Exit code 2 means that the file is invalid. Exit code 1 means that its certificates are unusable, or cannot be read
     here.
@@ -122,7 +124,7 @@ def config_check(file: Path) -> CommandResult:
     settings = check_lb_config(file)
     obstacles = list(lb_obstacles(settings))
     lines = [
-        f"{check_summary(file, obstacles)}; hash of the keys that must agree: {settings.shared.hash}",
+        f"{check_summary(file, obstacles)}; hash of the shared keys: {settings.shared.hash}",
         *(f"{file}: warning: {warning}" for warning in settings.warnings),
         *warning_lines(obstacles),
     ]

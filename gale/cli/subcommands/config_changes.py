@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin, get_type_hints
 
 import click
 import tomli
@@ -16,20 +17,28 @@ from gale.cli.command import ClickFunction, Command, Session, action, complete_s
 from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
+from gale.cli.subcommands.serving import wait_until_serving
 from gale.config.reading import read_toml
 from gale.config.writing import to_toml
-from gale.core.services.change import FILE, OPERATOR, change_of
-from gale.core.services.keys import read_key
-from gale.core.services.service import read_member
+from gale.core.config_change import FILE, OPERATOR, change_of
+from gale.core.services.keys import keys_of, read_key
+from gale.core.services.service import Service, read_member
 from gale.errors import ConfigError, RemoteError
+from gale.net.released_texts import is_loading
 from gale.rpc.client import TABLES_MAX, TOO_LONG, in_pieces
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 CHANGE_S = 60.0
-APPLY_WAIT_S = 2.0
-POLL_S = 0.05
+POLL_S = 0.1
+WRITING = "it is still loading its programs or writing its maps"
+SILENT = "it is running and follows the leader, but has not confirmed the change in time"
+DOWN = "it is down or cut off, and applies the change when it is back"
+IGNORED = "it is ignored"
 ANY = "*"  # As the value of `accept`, this accepts all warnings.
+LIST_KEYS = {
+    name for name, (field, _) in keys_of(Service).items() if get_origin(get_type_hints(Service)[field]) is tuple
+}
 
 ChangeRequest = pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest
 
@@ -81,19 +90,30 @@ def checked_members(context: click.Context, parameter: click.Parameter, values: 
 
 
 def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[str, ...]) -> dict[str, Any]:
-    """Parse arguments of the form KEY=VALUE, where VALUE is a TOML value or a bare word."""
+    """Parse arguments of the form KEY=VALUE, where VALUE is a TOML value, a bare word or a list of bare words."""
     keys: dict[str, Any] = {}
     for line in lines:
-        name, equals, value = map(str.strip, line.partition("="))
+        name, equals, text = map(str.strip, line.partition("="))
         try:
-            keys[name] = tomli.loads(f"value = {value}")["value"]
+            value = tomli.loads(f"value = {text}")["value"]
         except (ValueError, RecursionError):
-            if not equals or value.startswith(("{", "[", '"')):
-                raise click.BadParameter(
-                    f"{line[:80]!r}: write e.g. slow_start=30s or 'check={{http=\"/up\"}}'"
-                ) from None
-            keys[name] = value  # a word needs no quotes
+            if not equals or re.match(r"""\[?\s*[{"]""", text):
+                example = "slow_start=30s, server_names=a.example.com,b.example.com or 'check={http=\"/up\"}'"
+                raise click.BadParameter(f"{line[:80]!r}: write e.g. {example}") from None
+            value = text  # a word needs no quotes
+        if name in LIST_KEYS and not isinstance(value, list):
+            value = [value] if isinstance(value, dict) else _words(value if isinstance(value, str) else text)
+        if name in LIST_KEYS and not text:
+            raise click.BadParameter(f"{name}: the value is missing: write {name}=[] for an empty list")
+        keys[name] = value
     return keys
+
+
+def _words(text: str) -> list[str]:
+    """Split "a,b" or "[a,b]". The brackets of an IPv6 address with a port, as in [2001:db8::1]:80, stay."""
+    if enclosed := re.fullmatch(r"\[((?:[^][]|\[[^][]*\])*)\]", text):
+        text = enclosed[1]
+    return [word.strip() for word in text.removesuffix(",").split(",")]
 
 
 @click.command("set")
@@ -130,7 +150,7 @@ def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[s
     metavar="KEY=VALUE",
     multiple=True,
     callback=toml_keys,
-    help="Set any other key of [[service]], such as slow_start=30s or 'check={http=\"/up\"}'.",
+    help="Set any other key of [[service]], such as slow_start=30s, check.http=/up or server_names=shop.example.com.",
 )
 @owner_option
 @change
@@ -142,19 +162,22 @@ async def service_set(
     Keys that you leave out are reset to their defaults. To keep them, use `service change` or `member add` instead. You
     can repeat --node, --address, --protocol and --set. The first three also take comma-separated lists.
 
-    The command waits up to two seconds for the change to reach the kernel of every load balancer, and names those where
-    it has not. Members get traffic once they have passed their health checks.
+    The command returns when the service is ready for clients, or else says why it is not. The exit code is 0 also if
+    its servers fail their health checks, because they may be started later; scripts can read `serving` in the JSON.
+    Exit code 1 after "committed" means that a load balancer that is up has not applied the change.
 
     \b
     Example:
       gale-ctl service set web --port 443 --target-port 8443 --node 10.0.0.5,10.0.0.6:9443
     """
     service = others | {key: value for key, value in keys.items() if value not in (None, ())}
+    for name in [name for name in service if name.startswith("check.")]:
+        if isinstance(check := service.setdefault("check", {}), dict):
+            check[name.removeprefix("check.")] = service.pop(name)
     if not service.keys() & {"port", "ports"}:
         raise ConfigError(f"port: missing: {_instead_of_set(service)}")
-    return await _apply(
-        session, tables=_checked({"service": [service]}), owner=owner, confirmation=confirmation, why=why
-    )
+    request = pb.ApplyConfigRequest(tables=_checked({"service": [service]}), owner=owner, why=why)
+    return await commit_change(session, "ApplyConfig", request, confirmation, service=service["name"])
 
 
 def _instead_of_set(service: Mapping[str, Any]) -> str:
@@ -253,13 +276,18 @@ async def _apply(session: Session, unchanged: str = "", *, confirmation: Confirm
 
 
 async def commit_change(
-    session: Session, method: str, request: ChangeRequest, confirmation: Confirmation, unchanged: str = ""
+    session: Session,
+    method: str,
+    request: ChangeRequest,
+    confirmation: Confirmation,
+    unchanged: str = "",
+    service: str = "",
 ) -> CommandResult:
     """Send a change, and send it again with a token if the operator had to accept warnings first.
 
     The load balancer holds back a change that has warnings. The token accepts only the warnings that were shown, so if
     another change alters them in the meantime, they are shown again. `unchanged` is the explanation to print if there
-    are no differences.
+    are no differences. With `service`, the command also waits until that service works.
     """
     request.dry_run = confirmation.dry_run
     request.accept = "" if confirmation.prints else ANY
@@ -269,15 +297,19 @@ async def commit_change(
         if changed.token or changed.dry_run:
             confirmation.warn(changed.warnings, changed.differences)
         if not changed.token:
-            return await _result(session, changed, unchanged)
+            return await _result(session, changed, unchanged, service)
         request.accept = changed.token
 
 
-async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -> CommandResult:
-    """Describe the outcome of a change, after waiting briefly for the load balancers to apply it."""
+async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str, service: str) -> CommandResult:
+    """Describe the outcome of a change, after waiting for the load balancers to apply it."""
     committed = changed.revision if changed.differences and not changed.dry_run else 0
     undo = command_line("config", "undo", str(committed)) if committed else ""
-    pending = await pending_load_balancers(session) if committed else {}
+    pending = {} if changed.dry_run else await pending_load_balancers(session)
+    serving = None
+    if service and not changed.dry_run and not is_unfinished(pending):
+        serving = await wait_until_serving(session, service)
+        pending = await pending_load_balancers(session)  # The results of the checks have to reach the kernels too.
 
     def lines() -> Iterable[str]:
         yield from changed.differences
@@ -290,15 +322,21 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str) -
         if changed.differences and changed.owner not in ("", FILE, OPERATOR):
             yield f"this belongs to {changed.owner}, whose next apply reverts this change unless it includes it"
         yield from pending_lines(pending)
+        if serving and not is_unfinished(pending):
+            yield serving.summary
+            yield from (f"  {reason}" for reason in serving.reasons)
         yield from undo_lines(undo, changed.warnings)
 
     data = {name: value for name, value in to_dict(changed).items() if name != "token"}
-    return CommandResult({**data, "pending": pending, "undo": undo}, lines)
+    if service and not changed.dry_run:
+        data["serving"] = bool(serving and serving.works) and not is_unfinished(pending)
+        data["not_serving"] = list(serving.reasons) if serving else []
+    return CommandResult({**data, "pending": pending, "undo": undo}, lines, failed=is_unfinished(pending))
 
 
 async def pending_load_balancers(session: Session) -> dict[str, str]:
-    """Wait briefly for a change to reach every kernel. Return the load balancers that lack it, each with the reason."""
-    end_s = time.monotonic() + APPLY_WAIT_S
+    """Wait for a change to reach every kernel. Return the load balancers that lack it, each with the reason."""
+    started_s = time.monotonic()
     first = None
     while True:
         try:
@@ -306,19 +344,29 @@ async def pending_load_balancers(session: Session) -> dict[str, str]:
         except RemoteError as error:  # The change is committed nevertheless.
             return {"the cluster": str(error)}
         first = first or status
-        pending = {}
-        waits = False
-        for lb in status["load_balancers"]:
-            if lb["role"] in ("unreachable", "ignored"):
-                pending[lb["address"]] = f"it is {lb['role']}"
-            elif problem := next(filter(None, map(lb["problems"].get, ("services", "disk", "diverged"))), ""):
-                pending[lb["address"]] = problem
-            elif any(lb[key] < first[key] for key in ("applied_index", "generation")):
-                pending[lb["address"]] = "it is still writing its maps"
-                waits = True
-        if not waits or time.monotonic() > end_s:
+        pending = {lb["address"]: reason for lb in status["load_balancers"] if (reason := _why_pending(lb, first))}
+        limits_s = {WRITING: session.timeout_s, SILENT: session.patience_s}
+        if all(time.monotonic() - started_s >= limits_s.get(reason, 0) for reason in pending.values()):
             return pending
         await asyncio.sleep(POLL_S)
+
+
+def _why_pending(lb: Mapping[str, Any], committed: Mapping[str, Any]) -> str:
+    """Return why a load balancer does not forward by the state of the status `committed`, or an empty string."""
+    if lb["role"] == "ignored":
+        return IGNORED
+    if lb["role"] == "unreachable":
+        return SILENT if lb["alive"] else DOWN
+    if problem := next(filter(None, map(lb["problems"].get, ("services", "disk", "diverged"))), ""):
+        return WRITING if is_loading(problem) else str(problem)
+    if any(lb[key] < committed[key] for key in ("applied_index", "generation")):
+        return WRITING if lb["alive"] or lb["applied_index"] >= committed["applied_index"] else DOWN
+    return ""
+
+
+def is_unfinished(pending: Mapping[str, str]) -> bool:
+    """Return whether a load balancer that takes part in the cluster lacks a change, so that the command has failed."""
+    return any(reason not in (DOWN, IGNORED) for reason in pending.values())
 
 
 def pending_lines(pending: Mapping[str, str]) -> list[str]:

@@ -92,7 +92,7 @@ async def explain(
 async def counters(session: Session, interval: float) -> CommandResult:
     """Show packet counts by verdict, and traffic by service and node.
 
-    A verdict is what gale did with a packet. docs/TROUBLESHOOTING.md explains each one. The server names of
+    A verdict is what gale did with a packet. docs/reference/verdicts.md explains each one. The server names of
     recent clients that no service has are listed too.
 
     In modes l2 and l3, nodes reply to clients directly. gale therefore counts no replies there, and counts each SYN as

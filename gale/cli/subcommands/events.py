@@ -1,6 +1,7 @@
 """Implements `gale-ctl events`, which lists and follows the cluster's events."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Iterable
 from datetime import datetime
 from functools import partial
@@ -13,6 +14,7 @@ from rich.table import Column, Table
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
 from gale.cli.times import TIME_FORMS, time_ms
+from gale.core.status.events import describe_event
 from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -35,9 +37,9 @@ LAST = 20
 async def events(session: Session, follow: bool, last: int | None, since_ms: int | None) -> CommandResult:
     """Show recent state changes and operator commands.
 
-    Each event has its time, its cause and its author. An operator is named by certificate, or without TLS by user name
+    Each event says what has happened, and why. An operator is named by certificate, or without TLS by user name
     and address. The cluster keeps the last 1000 events. With --follow, each event is one line, also in JSON.
-    A time without a zone is in this machine's zone.
+    A time without a zone, also in the table, is in this machine's zone.
 
     \b
     Examples:
@@ -66,7 +68,10 @@ def _ms(event: dict[str, Any]) -> int:
 async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]:
     """Return the newest `most` events (0 means all) after the sequence number `after`. Raises RemoteError."""
     answer = await session.ask("GetEvents", pb.GetEventsRequest(after=after, most=most))
-    return [to_dict(event) for event in answer.events]
+    return [
+        {**to_dict(event), "text": describe_event(event.subject, event.before, event.after, event.cause)}
+        for event in answer.events
+    ]
 
 
 async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:
@@ -94,14 +99,18 @@ async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIte
 
 
 def event_table(events: Iterable[dict[str, Any]]) -> Table:
-    table = Table(Column("time", no_wrap=True), "index", "what", "change", "cause", "who", box=None)
+    table = Table(Column("time", no_wrap=True), "event", box=None)
     for event in events:
-        change = f"{event['before']} -> {event['after']}"
-        cells = (event["time"], str(event["index"]), event["subject"], change, event["cause"], event["who"])
-        table.add_row(*map(escape, cells))
+        time = datetime.fromisoformat(event["time"]).astimezone()
+        table.add_row(f"{time:%Y-%m-%d %H:%M:%S}", escape(_with_operator(event)))
     return table
 
 
 def lines(event: dict[str, Any]) -> Iterable[str]:
-    change = f"{event['subject']}: {event['before']} -> {event['after']}"
-    yield f"{event['time']} {change} ({event['cause']}; {event['who']}, index {event['index']})"
+    yield f"{event['time']} {_with_operator(event)}"
+
+
+def _with_operator(event: dict[str, Any]) -> str:
+    """Add the author if it is a person. Which load balancer has proposed an event matters only in JSON."""
+    is_person = event["who"] and not re.fullmatch(r"[\d.]+:\d+", event["who"])
+    return f"{event['text'].removesuffix('.')} (by {event['who']})." if is_person else str(event["text"])

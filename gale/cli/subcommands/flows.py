@@ -11,6 +11,7 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.command import Session, action, complete_node, complete_service, error_lines, query, require_answer
+from gale.cli.confirm import dry_run_option, dry_run_result
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
 from gale.cli.times import TIME_FORMS, time_ms
@@ -246,8 +247,9 @@ async def flows_history(
 @filtered
 @click.option("--all", "every", is_flag=True, help="Kill all flows. This cannot be combined with filters.")
 @why_option
+@dry_run_option
 @action(timeout_s=WITHIN_S)
-async def flows_kill(session: Session, every: bool, why: str, **choice: str) -> CommandResult:
+async def flows_kill(session: Session, every: bool, dry_run: bool, why: str, **choice: str) -> CommandResult:
     """Reset the flows that match the filters.
 
     Give at least one filter, or --all. Every load balancer removes the flows from its table; this needs no quorum. Both
@@ -267,6 +269,11 @@ async def flows_kill(session: Session, every: bool, why: str, **choice: str) -> 
         raise click.UsageError("give --client, --node, --service or --state, or --all for all flows")
     if every and any(choice.values()):
         raise click.UsageError("--all cannot be combined with filters")
+    if dry_run:
+        parts = parts_to_dicts(await session.ask("CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice))))
+        require_answer(parts)
+        matching = sum(count["flows"] for part in parts for count in part["counts"])
+        return dry_run_result({"load_balancers": parts}, [f"flows that match: {matching}", *error_lines(parts)])
     parts = parts_to_dicts(await session.ask("KillFlows", pb.KillFlowsRequest(choice=pb.FlowChoice(**choice), why=why)))
     require_answer(parts)
     lines = [f"{part['address']}: {part['error'] or str(part['killed']) + ' flows killed'}" for part in parts]

@@ -18,6 +18,7 @@ import click
 from gale.cli.errors import debug_option, one_line_errors
 from gale.config import load_lb
 from gale.config.text import decode, printable
+from gale.core.listing import join_some
 from gale.errors import ConfigError
 from gale.files import read_bounded
 from gale.importers import KINDS, ImportContext, InputFile, read, recognise
@@ -25,7 +26,6 @@ from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
-from gale.importers.remarks import remarks
 from gale.linux.netlink.interfaces import local_addresses
 
 STDIN = "-"
@@ -51,13 +51,19 @@ _HEADINGS = {
     "sources",
     multiple=True,
     metavar="ADDRESS",
-    help="Unused private IPv4 address, which gale needs to take over one VRRP address in mode l4. Repeat the option"
-    " for each such address.",
+    help="IPv4 address at which servers answer, which gale needs to take over one VRRP address in mode l4: an unused"
+    " private address or, with one interface, the VRRP address itself. Repeat the option for each VRRP address.",
 )
+@click.option("--verbose", is_flag=True, help="Also explain each line that gale does not need.")
 @debug_option
 @one_line_errors("gale-ctl")
 def import_(
-    files: tuple[str, ...], kind: str | None, interface: str | None, sources: tuple[str, ...], debug: bool
+    files: tuple[str, ...],
+    kind: str | None,
+    interface: str | None,
+    sources: tuple[str, ...],
+    verbose: bool,
+    debug: bool,
 ) -> None:
     """Convert an HAProxy, keepalived or IPVS configuration to lb.toml.
 
@@ -65,8 +71,8 @@ def import_(
     input. Several files are merged, such as a haproxy.cfg and the keepalived.conf that moves its addresses. Files of
     HAProxy are read in order as one configuration, and a directory stands for its *.cfg files, as with `haproxy -f`.
 
-    The lb.toml goes to standard output. Every line that gale has no equivalent for is listed on standard error, with
-    advice on what to do instead. docs/MIGRATING.md explains what is converted.
+    The lb.toml goes to standard output. Standard error lists what is left out or behaves differently, with advice on
+    what to do instead. docs/reference/import.md explains what is converted.
 
     Exit code 1 means that the files have no service that gale can take over.
 
@@ -81,7 +87,9 @@ def import_(
     resolve6 = cache(partial(_address_of, family=socket.AF_INET6))
     machine = Machine(cache(_address_of), addresses, [*_routes(), *_routes6()], "127.0.0.1", resolve6)
     planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
-    _print_notes(planned.notes)
+    _print_notes(note for note in planned.notes if verbose or note.effect is not Effect.NOTHING)
+    if not verbose:
+        _print_unneeded(planned.notes)
     if not planned.services:
         hint = (
             ": import them with the haproxy.cfg whose addresses they move"
@@ -92,8 +100,10 @@ def import_(
         sys.exit(1)
     text = lb_toml(planned)
     _require_valid(text)
-    for advice in remarks(planned):
-        click.echo(f"for all services: {advice}", err=True)
+    click.echo(
+        'this machine\'s firewall will not protect these services: read "Before you switch" in docs/MIGRATING.md',
+        err=True,
+    )
     if planned.opens_control_plane:
         click.echo(
             f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale at port"
@@ -145,7 +155,7 @@ def _source(text: str) -> str:
     try:
         return str(IPv4Address(text))
     except ValueError:
-        raise ConfigError(f'--source {text}: write an unused IPv4 address, e.g. "192.168.1.110"') from None
+        raise ConfigError(f'--source {text}: write an IPv4 address, e.g. "192.168.1.110"') from None
 
 
 def _routes() -> Iterator[tuple[IPv4Network, str]]:
@@ -177,10 +187,18 @@ def _print_notes(notes: Iterable[Note]) -> None:
         for (file, advice), same in groups.items():
             lines = ",".join(spans(line for note in same for line in note.lines))
             texts = list(dict.fromkeys(_short(note.text) for note in same))
-            subjects = ", ".join(texts[:3])
-            if len(texts) > 3:
-                subjects += f" and {len(texts) - 3} more"
+            subjects = join_some(texts, 3)
             click.echo(printable(f"  {file}:{lines}: {subjects}: {advice}"), err=True)
+
+
+def _print_unneeded(notes: Iterable[Note]) -> None:
+    """Print the numbers of the lines that need no attention, in one line."""
+    by_file: dict[str, list[int]] = {}
+    for note in notes:
+        if note.effect is Effect.NOTHING:
+            by_file.setdefault(note.file, []).extend(note.lines)
+    if places := " ".join(f"{file}:{','.join(spans(lines))}" for file, lines in by_file.items()):
+        click.echo(printable(f"not needed: {places} (--verbose says why)"), err=True)
 
 
 def _short(text: str) -> str:

@@ -12,8 +12,8 @@ from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.config_changes import change, checked_members, commit_change, toml_keys
 from gale.cli.subcommands.node import wait_drained, wait_options
 from gale.core.admin_commands import WEIGHT_MAX
-from gale.core.services.keys import keys_of
-from gale.core.services.service import PRIORITY_MAX, Service
+from gale.core.services.service import PRIORITY_MAX
+from gale.net.released_texts import is_still_connected
 from gale.rpc.v1 import api_pb2 as pb
 
 service_argument = click.argument("service", shell_complete=complete_service)
@@ -123,8 +123,8 @@ async def drain(session: Session, wait: bool, within_ms: int, **request: Any) ->
 
     --wait counts only this service's flows. `gale-ctl node drain --help` explains how long they can last.
 
-    Exit code 1 means that the drain was refused, or that flows were still open after --within. In the second case the
-    members stay drained.
+    Exit code 1 means that the drain was refused, or that flows were still open or could not be counted after --within.
+    In the second case the members stay drained.
 
     \b
     Example:
@@ -174,9 +174,6 @@ async def service_change(
     """
     if not keys and not unset:
         raise click.UsageError("name a KEY=VALUE, such as slow_start=30s, or a key to --unset")
-    for name, (_, declared) in keys_of(Service).items():
-        if declared.default in ((), ("tcp",)) and isinstance(keys.get(name), str | int):  # a list needs no brackets
-            keys[name] = [word.strip() for word in str(keys[name]).split(",")]
     return await _edit(session, "change", keys=json.dumps(keys, default=str), unset=unset, **request)
 
 
@@ -190,7 +187,8 @@ async def node_remove(session: Session, name: str, confirmation: Confirmation, w
     and weight. It joins again if its gale-node ever reconnects.
 
     If the configuration names the node and it has failed or is drained, it is also removed from the configuration and
-    from all services. A drained node keeps its open connections; repeat the command after they have ended.
+    from all services. A drained node keeps its open connections. The command then ends with exit code 1; repeat it
+    after they have ended.
 
     The command is refused for a node that still works (stop its gale-node or drain it first), that is banned (unban
     it), that has a WireGuard key (expel it), or that several owners name (run `member remove` for the other owners'
@@ -201,7 +199,9 @@ async def node_remove(session: Session, name: str, confirmation: Confirmation, w
       gale-ctl node remove web-7
     """
     request = pb.RemoveNodeRequest(node=name, why=why)
-    return await commit_change(session, "RemoveNode", request, confirmation, f"no node is called {name}")
+    result = await commit_change(session, "RemoveNode", request, confirmation, f"no node is called {name}")
+    is_left = any(map(is_still_connected, cast(dict[str, Any], result.data)["differences"]))
+    return replace(result, failed=result.failed or is_left)
 
 
 async def _edit(

@@ -7,17 +7,22 @@ Each command returns when its change is committed. Options that other commands s
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import click
 
-from gale.cli.command import Command, Session, action, complete_load_balancer, error_lines, node_argument
+from gale.cli.command import ClickFunction, Command, Session, complete_load_balancer, error_lines, node_argument
+from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult, with_options
 from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.host_port import host_of
 from gale.core.services.keys import duration
-from gale.errors import NoAnswerError
-from gale.rpc.to_dict import parts_to_dicts
+from gale.errors import NoAnswerError, RemoteError
+from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
+from gale.rpc.verdict import load_balancer_names
 
 HAND_OVER_S = 10.0
 POLL_S = 0.25
@@ -46,20 +51,19 @@ def own_or_number(context: click.Context, parameter: click.Parameter, value: str
         return 0
     if value.isascii() and value.isdecimal() and 1 <= int(value) <= WEIGHT_MAX:
         return int(value)
+    if value == "0":
+        raise click.BadParameter(f"'0': write 1 to {WEIGHT_MAX}, or \"own\"; gale-ctl node drain takes a node out")
     raise click.BadParameter(f'{value!r}: write 1 to {WEIGHT_MAX}, or "own" for the weight in the node\'s node.toml')
 
 
-def node_action(command: Command) -> Callable[..., None]:
-    """Decorate an action on one node: add the argument NODE and the option --why."""
-    decorated: Callable[..., None] = node_argument(why_option(action()(command)))
-    return decorated
+def node_action(*, warns: bool = False) -> Callable[[Command], ClickFunction]:
+    """Decorate an action on one node: add the argument NODE, the option --why, and the options of `previewed`."""
+    return lambda command: with_options(previewed(warns=warns)(command), (node_argument, why_option))
 
 
 def wait_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options --wait and --within to a command that drains."""
-    wait = click.option(
-        "--wait", is_flag=True, help="Wait until the flows have ended on every load balancer that answers."
-    )
+    wait = click.option("--wait", is_flag=True, help="Wait until the flows have ended on every load balancer.")
     within = click.option(
         "--within",
         "within_ms",
@@ -89,23 +93,23 @@ no_service_option = click.option(
 @click.command()
 @no_service_option
 @wait_options
-@node_action
+@node_action(warns=True)
 async def drain(session: Session, name: str, why: str, wait: bool, within_ms: int) -> CommandResult:
     """Stop sending new flows to a node.
 
     The node keeps the flows that it has. The drain applies to all of its services, and stays in effect when the node
     fails or restarts. To drain it in one service only, use `member drain`.
 
-    With --wait, the command returns when no flows are left, and names the load balancers that did not answer. In mode
-    l4, that is when the TCP connections have closed. A UDP flow ends after three minutes without a packet, or after 30
-    seconds if it was never answered.
+    With --wait, the command returns when no flows are left. That needs an answer from every load balancer, except from
+    one that is down and holds no floating address. In mode l4, flows end when the TCP connections have closed. A UDP
+    flow ends after three minutes without a packet, or after 30 seconds if it was never answered.
 
     In modes l2 and l3, gale waits until every connection that it knows has been idle for a minute. It waits at least
     five seconds, or forwarding.learning_time if that is less. gale learns of a connection when its client sends
     something; other connections are reset when the node stops.
 
-    Exit code 1 means that the drain was refused, or that flows were still open after --within. In the second case the
-    node stays drained.
+    Exit code 1 means that the drain was refused, or that flows were still open or could not be counted after --within.
+    In the second case the node stays drained.
 
     \b
     Example:
@@ -122,7 +126,7 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
         while True:
             parts = await fetch_draining(session, name, service)
             answers = [part for part in parts if not part["error"]]
-            done = bool(answers) and all(part["flows"] == 0 for part in answers)
+            done = bool(answers) and all(part["excused"] or part["flows"] == 0 for part in parts)
             if done or time.monotonic() >= until_s:
                 break
             await asyncio.sleep(POLL_S)
@@ -132,7 +136,12 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
 
     def lines() -> Iterable[str]:
         subject = f"member {waited} of {service}" if service else f"node {waited}"
-        yield f"{subject}: {'drained, all flows have ended' if done else 'some flows have not ended in time'}"
+        if done:
+            yield f"{subject}: drained, all flows have ended"
+        elif all(part["flows"] == 0 for part in answers):
+            yield f"{subject}: flows may be left, because a load balancer that forwards them has not answered"
+        else:
+            yield f"{subject}: some flows have not ended in time"
         for part in answers:
             if part["flows"] != 0:
                 flows = "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
@@ -147,18 +156,22 @@ async def fetch_draining(session: Session, name: str, service: str = "") -> list
     try:
         return parts_to_dicts(await session.ask("GetDraining", pb.GetDrainingRequest(node=name, service=service)))
     except NoAnswerError as error:
-        return [{"address": "nobody", "error": str(error)}]
+        return [to_dict(pb.Draining(address="nobody", error=str(error)))]
 
 
 @click.command()
 @no_service_option
-@node_action
+@node_action()
 async def undrain(session: Session, name: str, why: str) -> CommandResult:
     """Send new flows to a drained node again.
 
     This undoes `node drain`. To undo `member drain`, use `member undrain`.
     """
-    return await set_drain(session, name, False, why)
+    result = await set_drain(session, name, False, why)
+    with suppress(RemoteError):  # The reason says, for example, in which services it is still drained.
+        if reason := (await session.ask("GetNode", pb.GetNodeRequest(name=name, here=True))).node.reason:
+            return replace(result, render=lambda: [*result.render(), f"node {name}: {reason}"])
+    return result
 
 
 async def set_drain(session: Session, name: str, on: bool, why: str) -> CommandResult:
@@ -178,7 +191,7 @@ async def set_drain(session: Session, name: str, on: bool, why: str) -> CommandR
     callback=duration_ms,
     help="How long the ban lasts, such as 90s, 10m, 24h or 7d; at most a year. Default: until you unban.",
 )
-@node_action
+@node_action(warns=True)
 async def ban(session: Session, name: str, for_ms: int, why: str) -> CommandResult:
     """Take a node out of all services at once.
 
@@ -193,7 +206,7 @@ async def ban(session: Session, name: str, for_ms: int, why: str) -> CommandResu
 
 
 @click.command()
-@node_action
+@node_action()
 async def unban(session: Session, name: str, why: str) -> CommandResult:
     """Lift a node's ban.
 
@@ -204,7 +217,7 @@ async def unban(session: Session, name: str, why: str) -> CommandResult:
 
 
 @click.command()
-@node_action
+@node_action()
 @click.argument("weight", metavar="WEIGHT|own", callback=own_or_number)
 async def weight(session: Session, name: str, weight: int, why: str) -> CommandResult:
     """Set a node's weight, its relative share of new flows.
@@ -223,16 +236,20 @@ async def weight(session: Session, name: str, weight: int, why: str) -> CommandR
 @click.command()
 @click.argument("to", metavar="[LOAD_BALANCER]", default="", shell_complete=complete_load_balancer)
 @why_option
-@action(timeout_s=HAND_OVER_S)
+@previewed(timeout_s=HAND_OVER_S)
 async def transfer(session: Session, to: str, why: str) -> CommandResult:
     """Make another load balancer the Raft leader.
 
-    LOAD_BALANCER is an IP address, with or without its port. If you leave it out, any other load balancer takes over.
+    LOAD_BALANCER is its name or IP address. If you leave it out, any other load balancer takes over.
 
-    Exit code 1 means that no other load balancer could take over.
+    Exit code 1 means that no other load balancer could take over, or that another one than LOAD_BALANCER did.
     """
     leader = (await session.ask("HandOver", pb.HandOverRequest(to=to, why=why))).leader
-    return CommandResult({"leader": leader}, lambda: [f"leader {leader}"])
+    missed = to not in ("", leader, host_of(leader))
+    if missed:  # It may have been named by its host name.
+        missed = load_balancer_names((await session.cluster_status())["load_balancers"]).get(leader) != to
+    instead = f": it was elected instead of {to}" if missed else ""
+    return CommandResult({"leader": leader}, lambda: [f"leader {leader}{instead}"], failed=missed)
 
 
 def node_result(node: pb.NodeStatus) -> CommandResult:

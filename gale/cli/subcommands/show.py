@@ -11,9 +11,12 @@ from rich.table import Column, Table
 from gale.cli.command import Session, complete_service, error_lines, node_argument, query
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
-from gale.cli.tables import in_colour, weight_text
+from gale.cli.overview import service_row
+from gale.cli.tables import in_colour, members_cell, state_of, weight_text
+from gale.core.host_port import with_port
+from gale.core.listing import join_some
 from gale.core.services.keys import duration_text
-from gale.core.services.service import RESET, split_port, with_port
+from gale.core.services.service import RESET, split_port
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -37,7 +40,7 @@ def service() -> None:
 async def service_list(session: Session) -> CommandResult:
     """List the services, with their addresses and healthy nodes.
 
-    "3 of 4 route" means that three of the service's four members receive new flows.
+    The healthy members are those that receive new flows.
 
     Exit code 1 means that a service has no node that receives new flows.
     """
@@ -113,13 +116,13 @@ async def node_show(session: Session, name: str) -> CommandResult:
 
 def service_table(services: Iterable[Plain]) -> Table:
     """Lay out services, one in each row."""
-    table = Table("service", "mode", "clients connect to", "nodes", "target port", "owner", box=None)
+    table = Table("service", "mode", "clients connect to", "members", "target port", "owner", box=None)
     for status in services:
         table.add_row(
             escape(status["name"]),
             _mode(status),
             escape(_endpoints(status) + _server_names(status) + _access_lists(status)),
-            _health(status),
+            members_cell(service_row(status).states),
             str(status["target_port"]),
             escape(status["owner"]),
         )
@@ -154,8 +157,7 @@ def _endpoints(service: Plain) -> str:
 def _server_names(service: Plain) -> str:
     """Name the first few server names on a line of their own, and count the others."""
     names = service["server_names"]
-    more = f" and {len(names) - NAMES_LISTED} more" if len(names) > NAMES_LISTED else ""
-    return f"\nserver names {', '.join(names[:NAMES_LISTED])}{more}" if names else ""
+    return f"\nserver names {join_some(names, NAMES_LISTED)}" if names else ""
 
 
 def _access_lists(service: Plain) -> str:
@@ -166,18 +168,6 @@ def _access_lists(service: Plain) -> str:
             shown = ", ".join(networks) if len(networks) <= 3 else f"{len(networks)} networks"
             text += f"\n{key} {shown}"
     return text
-
-
-def _health(service: Plain) -> str:
-    """Say in colour how many members receive new flows, and how many have failed."""
-    text = f"{service['routing']} of {service['nodes']} route"
-    style = "green"
-    if service["failed"]:
-        text += f", {service['failed']} failed"
-        style = "yellow"
-    if not service["routing"]:
-        style = "bold red"
-    return f"[{style}]{text}[/]"
 
 
 def endpoint_table(parts: Iterable[Plain]) -> Table:
@@ -195,7 +185,7 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
     shares = list(shares)
     has_reasons = any(share["reason"] for share in shares)
-    table = Table(subject, "phase", *right, "check", box=None)
+    table = Table(subject, "state", *right, "check", box=None)
     if has_reasons:
         table.add_column("reason", overflow="fold")
     for share in shares:
@@ -205,7 +195,14 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
             weight += f" ({share['counts']} % so far)"
         size = slots.get(share["service"])
         percent = f"{100 * share['slots'] / size:.2f} %" if size else ""
-        cells = [escape(name), in_colour(share["phase"]), weight, str(share["slots"]), percent, escape(share["check"])]
+        cells = [
+            escape(name),
+            in_colour(share["state"] or share["phase"]),
+            weight,
+            str(share["slots"]),
+            percent,
+            escape(share["check"]),
+        ]
         if has_reasons:
             cells.append(escape(share["reason"]))
         table.add_row(*cells)
@@ -214,7 +211,7 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
 
 def facts_table(node: Plain) -> Table:
     """Lay out a node's properties, leaving out those that are empty."""
-    table = Table(Column(escape(node["id"]), no_wrap=True), in_colour(node["phase"]), box=None)
+    table = Table(Column(escape(node["id"]), no_wrap=True), in_colour(state_of(node)), box=None)
     facts = {
         "since": node["since"],
         "addresses": ", ".join(filter(None, dict.fromkeys((node["address"], node["address6"])))),
@@ -224,7 +221,6 @@ def facts_table(node: Plain) -> Table:
         "checks": " ".join(f"{lb}={count}" for lb, count in node["checks"].items()),
         "fails": str(node["fails"]),
         "banned until": node["banned_until"],
-        "drained": "by command" if node["drained"] else "",
         "reason": node["reason"],
     }
     for name, value in facts.items():

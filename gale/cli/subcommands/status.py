@@ -7,6 +7,7 @@ import click
 
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
+from gale.cli.overview import fetch_overview
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -14,41 +15,25 @@ if TYPE_CHECKING:
 
 @click.command("status")
 @click.option("--strong", is_flag=True, help="Read the latest committed state (a linearizable read). Needs a quorum.")
+@click.option(
+    "--details", is_flag=True, help="Also show the nodes, Raft's indexes, versions and how packets are forwarded."
+)
 @query()
-async def status(session: Session, strong: bool) -> CommandResult:
-    """Show the load balancers, the nodes and the quorum.
+async def status(session: Session, strong: bool, details: bool) -> CommandResult:
+    """Show whether clients are served, and what is wrong.
 
-    `gale-ctl status` is short for `gale-ctl cluster status`. Problems and warnings are listed below the tables, and the
-    last line is a summary. In that line, the nodes that "route" are those that receive new flows.
+    The first line is the verdict. Problems follow, each with its cause and the next step, and then the services and the
+    load balancers. `gale-ctl status` is short for `gale-ctl cluster status`.
 
     Exit code 1 means that there is no quorum. Forwarding continues without one, but the cluster cannot be changed.
+    For other trouble, scripts can read "impact" in -o json, which is none, in_doubt or not_served.
     """
-    cluster = await session.cluster_status(strong)
+    cluster = await fetch_overview(session, strong)
 
     def shown() -> "Iterable[RenderableType]":
-        from rich.text import Text  # JSON output does not need this slow import.
+        from gale.cli.status_tables import status_screen  # JSON output does not need this slow import.
 
-        from gale.cli.tables import (
-            hook_lines,
-            load_balancer_table,
-            node_interface_table,
-            node_table,
-            problem_lines,
-            summary,
-            unassigned_address_lines,
-            warning_lines,
-        )
-
-        problems = [Text(line, "red") for line in problem_lines(cluster)]
-        problems += [Text(line, "yellow") for line in (*unassigned_address_lines(cluster), *warning_lines(cluster))]
-        return (
-            load_balancer_table(cluster),
-            *node_interface_table(cluster),
-            *map(Text, hook_lines(cluster)),
-            node_table(cluster),
-            *problems,
-            summary(cluster),
-        )
+        return status_screen(cluster, details)
 
     return CommandResult(cluster, shown, failed=not cluster["quorum"])
 
@@ -58,9 +43,9 @@ async def status(session: Session, strong: bool) -> CommandResult:
 async def node_list(session: Session) -> CommandResult:
     """List the nodes and their health.
 
-    A node in the phase "routing" is healthy and receives new flows. For any other node, "reason" says what is wrong.
-    The column "checks" shows how many checks in a row each load balancer has counted. The column "checked by" appears
-    when load balancers check some nodes themselves.
+    A node that is "routing" is healthy and receives new flows. For any other node, "reason" says what is wrong.
+    "passes at" counts the load balancers at which it passes its checks. The column "checked by" appears when load
+    balancers check some nodes themselves.
 
     \b
     Example:

@@ -1,5 +1,6 @@
 """Implements `gale-ctl tls`, which creates and inspects certificates without contacting a load balancer."""
 
+import os
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -10,11 +11,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult, offline
+from gale.cli.setup.files import LB
 from gale.errors import ConfigError, HostError
 from gale.files import make_directory
 from gale.net.certificate_files import CERTIFICATE_ERRORS, pair, read_certificates, read_pem
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
-from gale.net.tls import Identity, Role, identity
+from gale.net.identities import Identity, Role
+from gale.net.tls import identity
 
 DIRECTORY = Path("/etc/gale/tls")
 
@@ -124,6 +127,8 @@ def issue_(
     try:
         ca = Pair(read_pem(directory / "ca.crt"), read_pem(directory / "ca.key"))
     except HostError as error:
+        if os.path.isdir(LB.directory):  # This cluster would not accept a certificate of a new authority.
+            raise HostError(f"{error}; this cluster's authority needs sudo and --directory {LB.directory}") from error
         raise HostError(f"{error}; gale-ctl tls init creates an authority") from error
     try:
         certificate, key = write(directory, name, issue(ca, who, now, days, hostname))

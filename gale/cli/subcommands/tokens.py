@@ -8,6 +8,7 @@ import click
 from rich.table import Table
 
 from gale.cli.command import Session, action, query
+from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import duration_ms, why_option
 from gale.config.reading import JOIN_PORT
@@ -91,7 +92,7 @@ async def list_(session: Session) -> CommandResult:
 @token.command()
 @click.argument("id_", metavar="ID")
 @why_option
-@action()
+@previewed()
 async def revoke(session: Session, id_: str, why: str) -> CommandResult:
     """Revoke a token, so that no more machines can join with it.
 

@@ -21,16 +21,19 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from gale.cli.command import Session, error_lines, interactive
+from gale.cli.overview import fetch_overview
 from gale.cli.rates import PACKETS, summed, with_rates
+from gale.cli.status_tables import load_balancer_table, verdict_line
 from gale.cli.subcommands.dataplane import Parts, read_counters
-from gale.cli.tables import in_colour, load_balancer_table, problem_lines, summary
+from gale.cli.tables import in_colour, members_cell, state_of
 from gale.errors import RemoteError
-from gale.rpc.v1 import api_pb2 as pb
 
-TRAFFIC = {"flows": "new flows/s", "in_bytes": "bytes in/s", "out_bytes": "bytes out/s"}
+TRAFFIC = {"flows": "new/s", "in_bytes": "bytes in/s", "out_bytes": "out/s"}
 PACKET_RATES = {"in_packets": "packets in/s", "out_packets": "packets out/s"}
+OTHER_TRAFFIC = ("no_service", "not_a_reply", "other_host")
+"""These verdicts come last, because their packets, such as gale's own heartbeats, are neither forwarded nor lost."""
 QUIT_KEYS = b"qQ"
-_OVERHEAD_LINES = 6  # These screen lines are not rows: the four headings, the summary and the last line.
+_OVERHEAD_LINES = 6  # These screen lines are not rows: the four headings, the verdict and the last line.
 _PACKET_RATES_FROM = 110  # A terminal needs this many columns to have space for PACKET_RATES.
 _BARS_FROM = 130  # From this many columns on, each row ends in a bar with its share of the packets.
 _BAR_SHARE = 0.6  # The bar takes this share of the columns beyond _PACKET_RATES_FROM, and the name takes the rest.
@@ -44,7 +47,6 @@ class Reading:
 
     status: dict[str, Any]
     counted: Parts
-    services: Sequence[str]  # The counters leave out the services that have had no traffic.
     previous: Parts = field(default_factory=list)
     error: str = ""  # This says why the last attempt to replace this reading failed.
 
@@ -62,8 +64,8 @@ async def top(session: Session, interval: float) -> None:
     """Show a live view of the cluster and its traffic.
 
     The view has load balancers, services, nodes and verdicts. The busiest come first, and as many are shown as fit on
-    the terminal. A wide one also shows packet rates and bars. Problems are listed below the first line. Open
-    connections are counted in mode l4 only. Press q or Ctrl-C to quit.
+    the terminal. A wide one also shows packet rates and bars. The first lines are those of `gale-ctl status`.
+    Open connections are counted in mode l4 only, and are "-" while there is no count. Press q or Ctrl-C to quit.
 
     This needs a terminal. For files and pipes, use `gale-ctl counters --watch`.
     """
@@ -98,12 +100,8 @@ async def top(session: Session, interval: float) -> None:
 
 async def read(session: Session, last: Reading | None) -> Reading:
     """Return the next reading. Raises RemoteError."""
-    status, counted = await asyncio.gather(session.cluster_status(), read_counters(session, with_open=True))
-    if last and last.status["generation"] == status["generation"]:
-        services = last.services
-    else:
-        services = [service.name for service in (await session.ask("GetServices", pb.GetServicesRequest())).services]
-    return Reading(status, counted, services, last.counted if last else [])
+    status, counted = await asyncio.gather(fetch_overview(session), read_counters(session, with_open=True))
+    return Reading(status, counted, last.counted if last else [])
 
 
 @contextmanager
@@ -145,10 +143,11 @@ def screen(reading: Reading, width: int, height: int) -> RenderableType:
     """Build the whole screen. Every problem and row takes one line, so that the lines can be shared out exactly."""
     status, parts = reading.status, with_rates(reading.previous, reading.counted)
     answered = [part for part in parts if not part["error"]]
-    services = {**{name: {} for name in reading.services}, **summed(answered, "services")}
+    members = {service["name"]: members_cell(service["states"]) for service in status["services"]}
+    services = {**{name: {} for name in members}, **summed(answered, "services")}
     verdicts = {name: row for name, row in summed(answered, "verdicts").items() if row[PACKETS]}
-    phases = {node["id"]: node["phase"] for node in status["nodes"]}
-    nodes = {**{name: {} for name in phases}, **summed(answered, "nodes")}
+    states = {node["id"]: in_colour(state_of(node)) for node in status["nodes"]}
+    nodes = {**{name: {} for name in states}, **summed(answered, "nodes")}
     wrong = all_problems(status, parts, reading.error)
     wanted = len(wrong), len(services), len(nodes), len(verdicts)
     of_problems, of_services, of_nodes, of_verdicts = allocate_rows(
@@ -157,16 +156,15 @@ def screen(reading: Reading, width: int, height: int) -> RenderableType:
     hidden = (
         f"{len(wrong) - of_problems} more problems: see gale-ctl cluster status; " if len(wrong) > of_problems else ""
     )
-    load_balancers = load_balancer_table(status, in_brief=True)
-    load_balancers.expand = True
+    load_balancers = load_balancer_table(status)
     for column in load_balancers.columns:
         column.no_wrap = True
     tables = Group(
-        _line(summary(status)),
+        _line(status["verdict"], str(verdict_line(status).style)),
         *(_line(line, "red") for line in wrong[:of_problems]),
         load_balancers,
-        traffic("service", services, open_connections(reading.counted, "service"), {}, of_services, width),
-        traffic("node", nodes, open_connections(reading.counted, "node"), phases, of_nodes, width),
+        traffic("service", services, open_connections(reading.counted, "service"), members, of_services, width),
+        traffic("node", nodes, open_connections(reading.counted, "node"), states, of_nodes, width),
         verdict_rates(verdicts, of_verdicts, width),
     )
     layout = Layout()
@@ -185,10 +183,9 @@ def allocate_rows(wanted: Sequence[int], lines: int) -> list[int]:
 
 def all_problems(status: dict[str, Any], parts: Parts, poll_error: str) -> list[str]:
     """Return one line for each problem, including the error of the last poll."""
-    reasons = {lb["address"]: lb["reason"] for lb in status["load_balancers"] if lb["reason"]}
-    others = [part for part in parts if part["address"] not in reasons]
-    reason_lines = (f"{lb}: {reason}" for lb, reason in reasons.items())
-    return [*filter(None, [poll_error]), *reason_lines, *problem_lines(status), *error_lines(others)]
+    explained = {lb["address"] for lb in status["load_balancers"] if lb["reason"]}
+    others = [part for part in parts if part["address"] not in explained]
+    return [*filter(None, [poll_error]), *(problem["text"] for problem in status["problems"]), *error_lines(others)]
 
 
 def open_connections(parts: Parts, kind: str) -> Mapping[str, int]:
@@ -202,27 +199,31 @@ def open_connections(parts: Parts, kind: str) -> Mapping[str, int]:
 
 
 def traffic(
-    kind: str, rows: Rows, opened: Mapping[str, int], phases: Mapping[str, str], most: int, width: int
+    kind: str, rows: Rows, opened: Mapping[str, int], states: Mapping[str, str], most: int, width: int
 ) -> Table:
     """Lay out the `most` busiest services or nodes, with their rates summed over all load balancers."""
     columns = TRAFFIC | PACKET_RATES if width >= _PACKET_RATES_FROM else TRAFFIC
-    table = _table(_titled(kind, len(rows), most), [*(["phase"] if phases else []), "open", *columns.values()], width)
+    table = _table(
+        _titled(kind, len(rows), most), ["members" if kind == "service" else "state", "open", *columns.values()], width
+    )
     names = busiest(rows, "in_packets")[:most]
     for name, bar in zip(names, _bars(rows, names, "in_packets", width), strict=True):
         rates = rows[name].get("per_s") or {}
-        phase = [in_colour(phases.get(name, "gone"))] if phases else []
         cells = (amount(rates[key]) if key in rates else "" for key in columns)
-        table.add_row(_line(name), *phase, amount(opened[name]) if name in opened else "", *cells, *bar)
+        table.add_row(
+            _line(name), states.get(name, "gone"), amount(opened[name]) if name in opened else "-", *cells, *bar
+        )
     return table
 
 
 def verdict_rates(rows: Rows, most: int, width: int) -> Table:
     """Lay out the `most` busiest verdicts."""
     table = _table(_titled("verdict", len(rows), most), ["packets/s", "packets total"], width)
-    names = busiest(rows, PACKETS)[:most]
+    names = sorted(busiest(rows, PACKETS), key=lambda name: name in OTHER_TRAFFIC)[:most]
     for name, bar in zip(names, _bars(rows, names, PACKETS, width), strict=True):
         rates = rows[name]["per_s"]
-        table.add_row(name, amount(rates[PACKETS]) if rates else "", f"{rows[name][PACKETS]:,}", *bar)
+        label = f"{name} (other traffic, left alone)" if name in OTHER_TRAFFIC else name
+        table.add_row(label, amount(rates[PACKETS]) if rates else "", f"{rows[name][PACKETS]:,}", *bar)
     return table
 
 

@@ -117,7 +117,7 @@ def _peer_table(parts: Iterable[Mapping[str, Any]]) -> Table:
 
 
 @click.command()
-@node_action
+@node_action(warns=True)
 async def invite(session: Session, name: str, why: str) -> CommandResult:
     """Invite a machine to join gale's WireGuard network as a node.
 
@@ -139,7 +139,7 @@ async def invite(session: Session, name: str, why: str) -> CommandResult:
 
 
 @click.command()
-@node_action
+@node_action(warns=True)
 async def expel(session: Session, name: str, why: str) -> CommandResult:
     """Remove a node from gale's WireGuard network.
 

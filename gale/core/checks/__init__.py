@@ -6,5 +6,5 @@ mechanism. Nothing here reads a clock, opens a socket or logs, so the simulator 
 themselves are sent by gale/lb/checks/.
 
 A vote is only an opinion. Every replica counts the committed votes by the rules in gale/core/health.py (for nodes)
-and gale/core/services/member_health.py (for members), and the majority decides who receives traffic.
+and gale/core/member_health.py (for members), and the majority decides who receives traffic.
 """

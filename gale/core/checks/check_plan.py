@@ -11,8 +11,8 @@ from math import inf
 from gale.core.checks.data_paths import OwnSources, data_paths_to, nat_sources, services_by_check, sole_forwarder
 from gale.core.checks.tally import MACHINE, CheckTarget, Subject
 from gale.core.listed_nodes import info_of, is_delisted
+from gale.core.member_health import NodeCheckPlan, node_check_plan
 from gale.core.services.check import Check
-from gale.core.services.member_health import NodeCheckPlan, node_check_plan
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import Steps

@@ -1,8 +1,9 @@
-"""Recognises a server that is stopping gracefully by its closed service port, so that its connections are kept.
+"""Recognises a server that is alive and only takes no new connections, so that its open ones are kept.
 
-Such a server closes its listening port first and then finishes its open connections (services/on_failure.py). So after
-a failed check, the load balancer probes the node's service ports. If a port refuses the connection, its flows go on.
-Otherwise they are reset.
+A server that stops gracefully closes its listening port first and then finishes its open connections
+(on_failure.py). So after a failed check, the load balancer probes the node's service ports. If a port refuses
+the connection, its flows go on. Otherwise they are reset. A server that turns a ready-made check away, for example
+because it is full, is alive as well, and its ports count as closed without a probe.
 
 Most of this module keeps the list of closed ports in step with the Raft log. The log must know them before it learns of
 the failure, or the failure would reset those connections. A port that accepts connections again stays on the list until
@@ -16,10 +17,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
-from gale.core.checks.causes import NO_ANSWER, REFUSED, cause_of
+from gale.core.checks.causes import NO_ANSWER, REFUSED, cause_of, shows_life
 from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, Subject
 from gale.core.commands import RefusingPorts
-from gale.core.services.on_failure import AGENT, MACHINE, member_endpoints
+from gale.core.on_failure import AGENT, MACHINE, member_endpoints
 from gale.core.shared_config import SharedConfig
 from gale.core.state import DOWN, ClusterState, Node, Refusing
 from gale.core.versions import ON_FAILURE_SINCE
@@ -63,7 +64,7 @@ class ClosedPorts:
         self.being_probed = Counter[Subject]()  # the subjects whose failed result waits for port probes
         self.waiting_agents: dict[str, str] | None = None
         """The reason of each gale-node whose failure waits for port probes. It is None while nothing sends probes."""
-        self._unanswered = Counter[Subject]()  # consecutive rounds of port probes without any response
+        self._unanswered = Counter[Subject]()  # consecutive rounds of port probes that speak against closed ports
         self._adopted_from: object = None
 
     # After a failed check of this load balancer.
@@ -86,7 +87,7 @@ class ClosedPorts:
         """Return the causes that the failed check has shown by itself, and the endpoints that are left to probe."""
         name, key = subject
         node = state.nodes.get(name)
-        cause = cause_of(problem)
+        cause = _cause(problem)
         known = self.of(name, key)
         may_be_stopping = cause != NO_ANSWER and not was_down
         if node is None or not node.has_flows or not (known or may_be_stopping):
@@ -95,15 +96,21 @@ class ClosedPorts:
         if not may_be_stopping:  # One closed port is enough to find out whether the machine is still alive.
             closed = [(address, port) for address, port in wanted if port in known]
             wanted = closed[:1] or [(node.info.address, known[0])]
+        if shows_life(problem):
+            return dict.fromkeys(wanted, REFUSED), []
         checked = target.address, target.check.probed_port
         causes = {checked: cause} if checked in wanted and (target.check.is_bare or cause == REFUSED) else {}
         return causes, [endpoint for endpoint in wanted if endpoint not in causes]
 
     def record_after_check(self, subject: Subject, target: CheckTarget, causes: Mapping[Endpoint, str]) -> None:
-        """Record one round of port probes. A machine that stops responding altogether loses its closed ports."""
+        """Record one round of port probes. A machine that stops responding altogether loses its closed ports.
+
+        So does a server that was full, and now fails its ready-made check in another way, as a demoted primary does.
+        """
         self.add_refused(*subject, causes)
         self._unanswered[subject] += 1
-        if set(causes.values()) != {NO_ANSWER}:
+        seen = set(causes.values())
+        if REFUSED in seen or not (seen == {NO_ANSWER} or target.check.protocol):
             del self._unanswered[subject]
         elif self._unanswered[subject] >= (target.check.fall or CHECKS_IN_TIMEOUT):
             del self._unanswered[subject]
@@ -124,10 +131,14 @@ class ClosedPorts:
         return bool(self.waiting_agents and self.waiting_agents.pop(name, None))
 
     @staticmethod
-    def probes_after_agent(state: ClusterState, name: str, reason: str) -> list[Endpoint]:
-        """Return the endpoints that a failure with this reason waits for."""
+    def probes_after_agent(state: ClusterState, name: str, reason: str) -> tuple[dict[Endpoint, str], list[Endpoint]]:
+        """Return the causes that a failure with this reason has shown by itself, and the endpoints left to probe."""
         node = state.nodes.get(name)
-        return endpoints_to_probe(state.shared, node, AGENT, cause_of(reason) == REFUSED) if node else []
+        wanted = endpoints_to_probe(state.shared, node, AGENT, _cause(reason) == REFUSED) if node else []
+        return (dict.fromkeys(wanted, REFUSED), []) if shows_life(reason) else ({}, wanted)
+
+    def forget_agent_ports(self, name: str) -> None:
+        self._drop(name, AGENT)
 
     # The list of closed ports.
 
@@ -206,6 +217,11 @@ class ClosedPorts:
 
     def _logged(self, node: Node) -> dict[str, tuple[int, ...]]:
         return {entry.check: entry.ports for entry in node.refusing if entry.load_balancer == self._me}
+
+
+def _cause(problem: str) -> str:
+    """Return the cause of a failed check. A server that turns the check away counts as one that refuses it."""
+    return REFUSED if shows_life(problem) else cause_of(problem)
 
 
 def _is_out(node: Node, key: str) -> bool:

@@ -10,16 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from gale.core.commands import (
-    REASON_MAX,
-    REPORT_BYTES_MAX,
-    Goodbye,
-    Missed,
-    NotServing,
-    Observation,
-    Passed,
-    max_encoded_size,
-)
+from gale.core import commands as c
 from gale.core.state import DOWN, MAX_NODES, UP, ClusterState, Node, NodeInfo, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 
@@ -61,7 +52,7 @@ class FailureDetector:
         self._nodes: Mapping[str, Node] | None = None  # the nodes of the last tick
         self._batched: dict[str, None] = {}  # joining nodes whose report waits for others
         self._batch_until_ms = 0
-        self._contact_ms: int | None = None  # the last sign of life from any node
+        self.contact_ms: int | None = None  # the last sign of life from any node
         self._ticked_ms: int | None = None
         self.unhealthy: set[str] = set()  # nodes that said goodbye, or that they do not serve
         self.probes_are_late = False  # This load balancer cannot keep up with its own checks.
@@ -97,7 +88,7 @@ class FailureDetector:
 
     def note_contact(self, now_ms: int) -> None:
         """Note that some node has responded, which shows that this load balancer's own link works."""
-        self._contact_ms = now_ms
+        self.contact_ms = now_ms
 
     def check_failed(self, name: str, reason: str, now_ms: int, final: bool) -> None:
         """Note that this load balancer's own check of a node has failed, which counts as silence.
@@ -164,8 +155,8 @@ class FailureDetector:
         """Extend all deadlines by the time for which this process was suspended and could receive nothing."""
         for seen in self._seen.values():
             seen.seen_ms += pause_ms
-        if self._contact_ms is not None:
-            self._contact_ms += pause_ms
+        if self.contact_ms is not None:
+            self.contact_ms += pause_ms
 
     def _update_timeout(self, state: ClusterState, now_ms: int) -> None:
         """Apply the committed `checks_timeout`.
@@ -227,15 +218,15 @@ class FailureDetector:
 
     def due(
         self, state: ClusterState, now_ms: int, leads: bool = True, is_delayed: Callable[[str], bool] = lambda _: False
-    ) -> tuple[Observation, ...]:
+    ) -> tuple[c.Observation, ...]:
         """Return the observations that the log lacks, as many as fit into one report.
 
         Call it again only after the previous report has ended. `leads` says whether this load balancer is the leader.
         The failure of a node for which `is_delayed` is true waits for a later report.
         """
         self._update_timeout(state, now_ms)
-        due: list[Observation] = []
-        bytes_left = REPORT_BYTES_MAX
+        due: list[c.Observation] = []
+        bytes_left = c.REPORT_BYTES_MAX
         silent = self._silent(now_ms)
         batching = now_ms < self._batch_until_ms
         if not batching:
@@ -248,13 +239,13 @@ class FailureDetector:
                 self._batched[name] = self._changed.pop(name)
                 continue
             observation = self._observation(state, name, seen, name in silent, leads)
-            if isinstance(observation, Missed | NotServing):
+            if isinstance(observation, c.Missed | c.NotServing):
                 if is_delayed(name):
                     continue
                 if seen.reason and not state.why_unsupported(ON_FAILURE_SINCE):
-                    observation = replace(observation, reason=seen.reason[:REASON_MAX])
+                    observation = replace(observation, reason=seen.reason[: c.REASON_MAX])
             if observation:
-                bytes_left -= max_encoded_size(observation)
+                bytes_left -= c.max_encoded_size(observation)
                 if bytes_left < 0:
                     self._batch_until_ms = 0  # The next report is full already.
                     break
@@ -269,16 +260,16 @@ class FailureDetector:
 
     def _observation(
         self, state: ClusterState, name: str, seen: _Seen, silent: bool, leads: bool
-    ) -> Observation | None:
+    ) -> c.Observation | None:
         """Return what the log does not know about a node yet, or None if it is up to date."""
         node = state.nodes.get(name)
         committed = node.checks.get(self._me, 0) if node else 0
         if seen.left:
-            return Goodbye(name) if node and node.phase not in (Phase.LEFT, Phase.BANNED) else None
+            return c.Goodbye(name) if node and node.phase not in (Phase.LEFT, Phase.BANNED) else None
         if silent:
-            return Missed(name) if committed > 0 else None
+            return c.Missed(name) if committed > 0 else None
         if not seen.serving:
-            return NotServing(name) if node and (node.phase.forwards or (node.checks and not seen.probed)) else None
+            return c.NotServing(name) if node and (node.phase.forwards or (node.checks and not seen.probed)) else None
         info = seen.info
         if info and seen.probed and not leads:  # Only the leader describes a listed node. Followers just vote on it.
             known = node is not None and node.phase is not Phase.LEFT and node.info.address == info.address
@@ -289,7 +280,7 @@ class FailureDetector:
             needed = state.shared.health.checks_before_routing
             count = needed if seen.probed else min(committed + 1, needed)
             if count != committed or node is None or node.info != info:
-                return Passed(info, count)
+                return c.Passed(info, count)
         return None
 
     def _forget(self, name: str) -> None:
@@ -343,11 +334,11 @@ class FailureDetector:
 
         If so, a silent node is at fault itself, and not this load balancer's network.
         """
-        return self._contact_ms is not None and 2 * (now_ms - self._contact_ms) < self._timeout_ms
+        return self.contact_ms is not None and 2 * (now_ms - self.contact_ms) < self._timeout_ms
 
     def has_lost_contact(self, now_ms: int) -> bool:
         """Return whether nodes were seen once, and all of them have been silent for the whole timeout."""
-        return self._contact_ms is not None and now_ms - self._contact_ms >= self._timeout_ms
+        return self.contact_ms is not None and now_ms - self.contact_ms >= self._timeout_ms
 
     def timeout_has_passed(self, since_ms: int, now_ms: int) -> bool:
         return now_ms - since_ms >= self._timeout_ms

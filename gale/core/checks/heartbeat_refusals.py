@@ -15,8 +15,7 @@ from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState, NodeInfo
 
 LISTED_WITHOUT_AGENT = (
-    "lb.toml lists it in [[node]] as a node without gale-node; stop gale-node there, or remove the [[node]] on all load"
-    " balancers"
+    "the configuration lists it as a node without gale-node: stop gale-node there, or remove its [[node]] table"
 )
 REMEMBERED_MAX = 1_000  # Unauthenticated clients can cause refusals, so their number is limited.
 

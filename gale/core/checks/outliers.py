@@ -1,8 +1,8 @@
 """Decides which members new connections avoid between two health checks. This is gale's outlier detection.
 
 The packet path marks a member's port when it refuses a connection, and notices a node that stops replying
-(bpf/retry.c). gale-lb then probes that port, and keeps it ejected until it accepts a connection again. An ejection is
-local to one load balancer, and changes nothing in the log.
+(bpf/nat/retry.c). gale-lb then probes that port, and keeps it ejected until it accepts a connection again. An ejection
+is local to one load balancer, and changes nothing in the log.
 """
 
 import errno
@@ -22,6 +22,8 @@ class Port(Protocol):
 
     @property
     def node(self) -> int: ...
+    @property
+    def port(self) -> int: ...
     def __lt__(self, other: Any, /) -> bool: ...
 
 
@@ -64,6 +66,6 @@ class Outliers:
     def restore(self, port: Port) -> None:
         self._ejected.pop(port, None)
 
-    def reasons(self) -> tuple[tuple[int, str], ...]:
-        """Return the node number and the reason of each ejected port, for the status."""
-        return tuple((port.node, self._ejected[port]) for port in sorted(self._ejected))
+    def reasons(self) -> tuple[tuple[tuple[int, int], str], ...]:
+        """Return the number of the node, the port and the reason of each ejection, for the status."""
+        return tuple(((port.node, port.port), self._ejected[port]) for port in sorted(self._ejected))

@@ -60,12 +60,20 @@ def may_leave(state: ClusterState, node: Node, flows_left: Mapping[str, int | No
     """Return whether the leader may dismiss a retiring node.
 
     `flows_left` has the node's flows by load balancer, with None where the number is unknown. It is needed only for a
-    node that `is_finishing_flows`. Load balancers that the leader has lost do not count.
+    node that `is_finishing_flows`.
     """
     if not is_finishing_flows(node):
         return not node.phase.forwards
-    known = state.load_balancers
-    return all(flows == 0 for address, flows in flows_left.items() if address in known and known[address].alive)
+    return all(flows == 0 for address, flows in flows_left.items() if may_have_flows(state, address))
+
+
+def may_have_flows(state: ClusterState, load_balancer: str) -> bool:
+    """Return whether a drain needs a load balancer's count, even if that one does not answer.
+
+    Only the holder of a floating address counts its flows. So a holder is needed even if the leader has lost it.
+    """
+    known = state.load_balancers.get(load_balancer)
+    return bool(known and known.alive) or any(floating.holder == load_balancer for floating in state.floating.values())
 
 
 def _joining_addresses(state: ClusterState, plan: CheckPlan, failing: Set[Subject]) -> set[str]:

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from gale.core.on_failure import MACHINE as MACHINE
 from gale.core.services.check import Check
-from gale.core.services.on_failure import MACHINE as MACHINE
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 

@@ -18,7 +18,8 @@ only in this load balancer's own maps, and they can only take traffic away.
 |   |                     |        | of its members out.                                      |                     |
 | 7 | member checks       | member | It is up, draining or down in its own services only. A   | tally.py            |
 |   |                     |        | listed node without a machine check is up while one of   |                     |
-|   |                     |        | its member checks passes.                                |                     |
+|   |                     |        | its member checks passes. A member that claims to be the | primaries.py        |
+|   |                     |        | primary stays down while another one is in use.          |                     |
 
 Votes on nodes are `Report` commands, and votes on members are `ReportMembers` commands. A failure is reported only
 after the log knows which of the node's ports merely refuse connections (closed_ports.py), because that decides whether
@@ -30,28 +31,32 @@ that the tracker asks for, and logs its events.
 
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import replace
+from itertools import chain
 from operator import is_
 from typing import NamedTuple
 
 from gale.core.admin_commands import supports_agentless_nodes
 from gale.core.apply import identity_conflict, screen_report
+from gale.core.checks.blocked_paths import BlockedPaths
+from gale.core.checks.causes import REFUSED, cause_of, is_from_probe, shows_life
 from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.checks.closed_ports import ClosedPorts
-from gale.core.checks.data_paths import BlockedPaths, OwnSources
+from gale.core.checks.data_paths import OwnSources
 from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.heartbeat_refusals import HeartbeatRefusals, HeartbeatRefused
 from gale.core.checks.outliers import Outliers
 from gale.core.checks.overlay import NoQuorumOverlay
+from gale.core.checks.primaries import RivalPrimaries
 from gale.core.checks.retirement import Retirement
 from gale.core.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcome, Subject, Tallies
 from gale.core.commands import Report, ReportMembers
 from gale.core.conditions import Condition
-from gale.core.services.check import PROBE_REASON_PREFIX
-from gale.core.services.member_health import next_report
-from gale.core.services.on_failure import AGENT
+from gale.core.listing import join_some
+from gale.core.member_health import next_report
+from gale.core.on_failure import AGENT
 from gale.core.shared_config import HealthPolicy, SharedConfig
-from gale.core.state import BLOCKED, DOWN, UP, ClusterState, NodeInfo, Phase
+from gale.core.state import BLOCKED, DOWN, UP, ClusterState, MemberState, NodeInfo, Phase
 from gale.core.steps import Steps
 from gale.core.versions import ON_FAILURE_SINCE
 
@@ -102,6 +107,7 @@ class HealthTracker:
         self._planner = CheckPlanner()
         self._blocked_paths = BlockedPaths()
         self._fail_open = FailOpen()
+        self._primaries = RivalPrimaries()
         self._retirement = Retirement()
         self._events: list[CheckChanged] = []
         self._second_check_passed = set[str]()
@@ -168,7 +174,7 @@ class HealthTracker:
             return
         name = info.id
         node = state.nodes.get(name)
-        probe_failed = not serving and reason.startswith(PROBE_REASON_PREFIX)
+        probe_failed = not serving and is_from_probe(reason)
         self._fail_open.agent_reasons.pop(name, None)
         if probe_failed and self._policy.fail_open and node and node.phase.forwards:
             serving = self._fail_open.holds_back_agent(name, reason)
@@ -178,12 +184,15 @@ class HealthTracker:
             if serving and name not in self._second_check_passed:
                 return  # It counts as a heartbeat that did not arrive.
         newly_failed = probe_failed and not self.detector.says_not_serving(name)
+        was_full = shows_life(self.detector.reason(name))
         if not self.detector.record(info, serving, now_ms, reason):
             return
         if serving:
             self.closed_ports.stop_waiting(name)
         elif newly_failed and node and node.has_flows:
             self.closed_ports.wait_for_probes(name, reason)
+        elif was_full and not shows_life(reason) and cause_of(reason) != REFUSED:  # It is demoted now, or hangs.
+            self.closed_ports.forget_agent_ports(name)
 
     def goodbye(self, state: ClusterState, info: NodeInfo) -> bool:
         """Note that a gale-node is stopping. Return False if the sender may not speak for this node."""
@@ -249,6 +258,7 @@ class HealthTracker:
                 self._member_votes.pop((name, key), None)
                 self.check_reasons.pop((name, key), None)
                 self._failing.discard((name, key))
+                self._primaries.services.pop((name, key), None)
                 self._members_out.pop(f"{name}/{key}", None)
 
     # Results of probes.
@@ -292,11 +302,14 @@ class HealthTracker:
             # With `fall = 1`, the verdict comes before the next review can see whether all other members fail too.
             if self._policy.fail_open and any(tally.fall for tally in tallies):
                 self._fail_open.kept.add(subject)
-        reason = self._first_reason(node, key)
+        rivalry = self._primaries.review(state, self.plan, self.tallies, subject)
+        reason = self._first_reason(node, key) or rivalry
         self._set_reason(subject, node.info, reason)
         kept = subject in self._fail_open.kept
         if key != MACHINE:
-            status = self._data_path_status(state, node, key) or (UP if kept else tallies[0].verdict)
+            status = self._data_path_status(state, node, key) or (
+                DOWN if rivalry else UP if kept else tallies[0].verdict
+            )
             self._vote_on_member(subject, Health(status, reason))
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             counts_as_passing = all(tally.counts_as_passing for tally in tallies)
@@ -304,6 +317,20 @@ class HealthTracker:
             self._vote_on_machine(state, node, healthy, reason, now_ms, assumed=kept and subject in self._failing)
             if not (kept or counts_as_passing):
                 self.detector.check_failed(name, reason, now_ms, final=self._has_fallen(node, key, tallies))
+
+    def awaits_check(self, member: MemberState) -> bool:
+        """Return whether a member's own check has no verdict yet, or one that its state does not reflect yet.
+
+        The state alone cannot tell: a healthy node's member is presumed healthy, and its passes stay out of the log.
+        """
+        if not (member.node and member.check and member.state in ("joining", "routing", "failed")):
+            return False
+        planned = self.plan.nodes.get(member.node.info.id)
+        checks = chain.from_iterable(planned.checks.values()) if planned else ()
+        verdict = next((self.tallies[target].verdict for target in checks if target.check == member.check), "")
+        if not verdict and (votes := member.node.results.get(member.key)):
+            verdict = votes.result
+        return not verdict or (verdict == UP) != (member.state == "routing")
 
     def _first_reason(self, node: CheckedNode, key: str) -> str:
         """Return why the subject's first failing check fails, or else why one of its data paths is blocked."""
@@ -472,9 +499,9 @@ class HealthTracker:
         for (name, key), reason in self.check_reasons.items():
             node = self.plan.nodes.get(name)
             check = node.info.requirements(state.shared).checks.get(key) if node and key != MACHINE else None
-            prefix = f"service {_abridge(list(dict.fromkeys(check.services)))}: " if check else ""
+            prefix = f"service {join_some(list(dict.fromkeys(check.services)), NAMES_SHOWN)}: " if check else ""
             check_lines.setdefault(name, set()).add(prefix + reason)
-        return lines | {name: _abridge(sorted(reasons), "; ") for name, reasons in check_lines.items()}
+        return lines | {name: join_some(sorted(reasons), NAMES_SHOWN, "; ") for name, reasons in check_lines.items()}
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the problems that an operator should act on. One without a message does not hold."""
@@ -484,6 +511,8 @@ class HealthTracker:
         yield _naming("fail_open", "all nodes of service", self._fail_open.services, kept)
         missing = "is checked by a command that this machine's lb.toml lacks; copy the file to this load balancer"
         yield _naming("check commands", "node", self.plan.lacking_command, missing)
+        rivals = "has several members that claim to be the primary; make all but one of them replicas"
+        yield _naming("two primaries", "service", set[str]().union(*self._primaries.services.values()), rivals)
 
     def take_events(self) -> list[CheckChanged | HeartbeatRefused]:
         """Return the events for the log that have happened since the last call."""
@@ -494,9 +523,4 @@ class HealthTracker:
 
 def _naming(code: str, before: str, names: Set[str], after: str) -> Condition:
     """Return a condition whose message names these nodes or services. It does not hold if there are none."""
-    return Condition(code, f"{before} {_abridge(sorted(names))} {after}" if names else "")
-
-
-def _abridge(words: Sequence[str], separator: str = ", ") -> str:
-    shown = separator.join(words[:NAMES_SHOWN])
-    return f"{shown} and {len(words) - NAMES_SHOWN} more" if len(words) > NAMES_SHOWN else shown
+    return Condition(code, f"{before} {join_some(sorted(names), NAMES_SHOWN)} {after}" if names else "")

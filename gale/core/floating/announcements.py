@@ -259,6 +259,11 @@ class AnnouncementScheduler:
             frames += rounds.due(now_ms, partial(self._spend_budget, now_ms=now_ms, in_round=True))
         return frames
 
+    def has_work(self, now_ms: int, within_ms: int) -> bool:
+        """Return whether a frame may become due within this time. Routine probes can wait, and do not count."""
+        is_due = any(timers.announce_ms <= now_ms + within_ms for timers in self._timers.values())
+        return is_due or bool(self._ranged or self._conflicts) or self._is_searching(now_ms)
+
     def _ranged_of(self, number: int) -> list[AddressOnInterface]:
         return [target for targets in self._ranged.values() for target in targets if target.number == number]
 

@@ -143,32 +143,127 @@ class Check:
     ADVICE: ClassVar[dict[str, str]] = dict.fromkeys(("send", "expect"), _IN_STEPS)
 
     tcp: int = key(_port, 0, write=_written_port)
+    """The check passes if the node's kernel accepts a connection at this port. gale resets the connection before the
+    server program sees it. In `lb.toml`, `true` stands for the port to which the service forwards, here and in `tls`
+    and `udp`.
+    """
     http: str = key(_path_or_url, "")
+    """The check passes if a request for this path gets a good `status`. gale follows no redirect and uses no proxy. A
+    whole URL also sets the host name, port and login. A load balancer still connects to the node's address, whereas
+    gale-node connects to the URL's host, or else to 127.0.0.1.
+    """
     tls: int = key(_port, 0, write=_written_port)
+    """The check passes if the node completes a TLS handshake at this port. With `http`, write `true` for HTTPS."""
     command: tuple[str, ...] = key(_command, ())
+    """The check passes if this command, a list of words, exits with code 0. gale replaces `{address}` with the node's
+    address. You cannot define such a check with `gale-ctl` or the API.
+
+    The command runs as the user `gale`, inside the sandbox of the systemd unit, and gale kills any process that it
+    leaves behind. `ping` works under gale-lb, and `pgrep` and `pidof` work under gale-node. Use `pgrep -x` instead of
+    `killall -0`, which may not signal the processes of other users.
+    """
     ping: bool = key(boolean, False)
+    """The check passes if the node answers a ping. Only load balancers can check this, so `node.toml` does not allow
+    it.
+    """
     udp: int = key(_port, 0, since=(0, 5), write=_written_port)
+    """The check sends its `steps` to this UDP port. Each `send` is one datagram, and the answer is the next datagram
+    from the same port.
+
+    A check that expects nothing passes if the machine answers a ping and sends no ICMP "port unreachable". It cannot
+    notice a hung server or a firewall. Linux sends only one such error a second, so the check needs an `interval` of at
+    least `"1s"`, and more if a node has several such checks.
+    """
     steps: tuple[Step, ...] = key(read_steps, (), since=(0, 5))
-    # This selects ready-made steps, which the next four keys adjust.
+    """The check runs up to 16 [steps](#step-keys) in order, over `tcp`, `tls` or `udp`."""
     protocol: str = key(one_of(*check_protocols.PROTOCOLS), "", since=(0, 5))
+    """This chooses a ready-made check. It goes to the member's port, unless `tcp`, `udp` or `tls` names another. In
+    `node.toml`, always name the port in that way.
+
+    `"redis"` passes if the server answers `PING`. `"smtp"` passes if it greets, and accepts `HELO localhost`. `"dns"`
+    passes if the response to `query` has the code NOERROR, with or without records.
+
+    `"mysql"` passes if the server answers a login, even with "Access denied". Do not replace it with a step that only
+    reads the greeting. MySQL blocks an address after 100 such connections in a row, and in mode `l4` your clients may
+    come from the same address as the checks.
+
+    `"postgresql"` passes if PostgreSQL or PgBouncer answers a login, and is not starting, stopping or full. A database
+    that keeps its last connections for administrators passes until those are taken too.
+
+    With `tls`, the connection starts with the handshake, as Redis and SMTP on port 465 expect. MySQL and PostgreSQL
+    need no such key: if they require TLS for a login, the check switches to it, without verifying the certificate.
+    """
     role: str = key(one_of("master", "replica"), "", since=(0, 5))
+    """Redis must have this role, `"master"` or `"replica"`. A service uses one master at a time: a second one gets no
+    connections while the first passes its check. That works for the check of a service or a member, and not for one
+    that fails a whole node.
+
+    Default: any role.
+    """
     user: str = key(_user, "", since=(0, 5))
+    """The check logs in to Redis, MySQL or PostgreSQL as this user. In MySQL, that login must succeed without a
+    password. In PostgreSQL, `pg_hba.conf` must admit the user to the database of the same name, and no password is
+    sent.
+    """
     password: str = key(short_text, "", since=(0, 5))
+    """This is the password for Redis."""
     query: str = key(check_protocols.dns_query, "", since=(0, 5))
-    port: int = key(port_number, 0)  # This is the port for a path in `http`. 0 stands for the member's port.
-    host: str = key(_host, "")  # This is the Host header, and the server name in TLS.
+    """A DNS check asks for this name, which may be followed by `A`, `AAAA`, `CNAME`, `MX`, `NS`, `PTR`, `SOA`, `SRV` or
+    `TXT`. The default type is `A`.
+
+    Required with `protocol = "dns"`.
+    """
+    port: int = key(port_number, 0)
+    """This is the port, if `http` is only a path.
+
+    Default: the port to which the service forwards.
+    """
+    host: str = key(_host, "")
+    """This is the `Host` header, and the server name in TLS.
+
+    Default: the URL's host, or else the address. With `tls`, a load balancer sends the service's shortest server name
+    that is not a wildcard, if there is one.
+    """
     method: str = key(_method, "GET")
+    """This is the HTTP method, such as `"HEAD"`."""
     headers: tuple[str, ...] = key(_headers, (), write=header_table)  # "Name: value"
+    """The request has these further headers, such as `{ Accept = "text/plain" }`."""
     status: str = key(_statuses, "200-399")
-    drain_status: str = key(_statuses, "")  # This takes precedence over `status`.
+    """These HTTP statuses are good, such as `"200-299,401"`."""
+    drain_status: str = key(_statuses, "")
+    """These statuses drain the member instead of failing it. They take precedence over `status`."""
     body: tuple[Step, ...] = key(read_body, (), since=(0, 5), write=write_body)
-    # If this is None, the certificate is verified only when gale-node checks a full URL.
+    """The first 64 KiB of the HTTP body must contain this text, or pass this list of [steps](#step-keys) that only
+    expect. If the body is longer, a step with `invert` fails. gale does not ask for compression, and never quotes the
+    body when a check fails.
+    """
     verify: bool | None = key(boolean, None)
+    """With `true`, the server's certificate must be one that the machine trusts.
+
+    Default: `false`, even for an `https://` URL. Only gale-node verifies a whole URL by default.
+    """
     # For each of the following keys, 0 selects the default of the program that runs the check.
     timeout_ms: int = key(check_time, 0, write="{}ms".format)
+    """An attempt has failed after this time, which is at least `"100ms"`.
+
+    Default: the same as `interval`, or `"1s"` in `node.toml`.
+    """
     interval_ms: int = key(check_time, 0, since=(0, 5), write="{}ms".format)
-    rise: int = key(number(1, 1_000), 0, since=(0, 5))  # passes in a row that end a failure
-    fall: int = key(number(1, 1_000), 0, since=(0, 5))  # failures in a row that start one
+    """This is the pause between one result and the next attempt, at least `"100ms"`. A check with its own `interval` or
+    `fall` ignores `checks_timeout`, and fails after `fall` bad results in a row.
+
+    Default: a third of `checks_timeout`, or `"1s"` in `node.toml`.
+    """
+    rise: int = key(number(1, 1_000), 0, since=(0, 5))
+    """The check passes after this many good results in a row, from 1 to 1000.
+
+    Default: `checks_before_routing`, or `1` in `node.toml`.
+    """
+    fall: int = key(number(1, 1_000), 0, since=(0, 5))
+    """The check fails after this many bad results in a row, from 1 to 1000.
+
+    Default: `3`, or `2` in `node.toml`.
+    """
 
     def validated(self) -> "Check":
         written = to_table(self.hidden())
@@ -212,13 +307,17 @@ class Check:
     @property
     def dialogue(self) -> tuple[Step, ...]:
         """Return the steps to run, which are either the check's own or those of its protocol."""
+        return self.steps_to_run(start_tls=False)
+
+    def steps_to_run(self, start_tls: bool) -> tuple[Step, ...]:
+        """Return the steps. With `start_tls`, those of MySQL and PostgreSQL switch to TLS before they log in."""
         match self.protocol:
             case "redis":
                 return check_protocols.redis(self.role, self.user, self.password)
             case "mysql":
-                return check_protocols.mysql(self.user)
+                return check_protocols.mysql(self.user, start_tls)
             case "postgresql":
-                return check_protocols.postgresql(self.user)
+                return check_protocols.postgresql(self.user, start_tls)
             case "smtp":
                 return check_protocols.smtp()
             case "dns":

@@ -2,6 +2,9 @@
 
 import re
 import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 
 from gale.core.services.check_steps import Step
 from gale.core.services.keys import string
@@ -9,53 +12,122 @@ from gale.core.services.keys import string
 PROTOCOLS = ("redis", "mysql", "postgresql", "smtp", "dns")
 RECORD_TYPES = {"A": 1, "NS": 2, "CNAME": 5, "SOA": 6, "PTR": 12, "MX": 15, "TXT": 16, "AAAA": 28, "SRV": 33}
 _DNS_ERRORS = {2: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
+_MYSQL_ERROR = r"(?s)^.{4}\xff..(?:#.{5})?(.+)"
+# MySQL's basic capabilities are LONG_PASSWORD, PROTOCOL_41, SECURE_CONNECTION and PLUGIN_AUTH.
+_CLIENT_BASICS, _CLIENT_SSL = 0x88201, 0x800
+# These plugins of MariaDB take an empty packet for a broken handshake. The others take it for an empty password.
+_NO_PASSWORD = {b"client_ed25519": bytes(64), b"dialog": b"\0"}
+
+ERROR_REPLIES = {"redis": r"(?m)^-[A-Z]", "mysql": r"(?s)^.{4}\xff", "postgresql": "^E", "smtp": r"^[45]\d\d[ -]"}
+"""A server that fails its check with such an answer is alive, and may still be working on its open connections."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class ProtocolStep(Step):
+    """A ProtocolStep can do a few things that the steps in a configuration cannot."""
+
+    then: Callable[[bytes], tuple[Step, ...]] = lambda _: ()  # It takes the answer, and returns the next steps.
+    starts_tls: bool = False  # The TLS handshake follows this step.
+    wants_tls: str = ""  # If the answer matches this pattern, the server may accept the same login over TLS.
 
 
 def redis(role: str, user: str, password: str) -> tuple[Step, ...]:
-    """Log in, send PING, and ask for the role. A server that is still loading its data answers PING with an error."""
+    """Log in, ask for the role, and send PING. A server that is still loading its data answers PING with an error.
+
+    The role comes first, because a demoted primary also answers PING with an error while it copies the new one's data.
+    """
     steps = []
     if password:
         words = [word for word in ("AUTH", user, password) if word]
         command = f"*{len(words)}\r\n" + "".join(f"${len(word.encode())}\r\n{word}\r\n" for word in words)
         steps.append(Step(send=command, until=r"\n", expect_regex=r"^\+OK"))
-    steps.append(Step(send="PING\r\n", until=r"\n", expect_regex=r"^\+PONG"))
     if role:
         wanted = "role:master" if role == "master" else "role:slave"
         steps.append(Step(send="INFO replication\r\n", until=r"(^-.*|role:\w+)\r\n", expect=wanted))
-    return tuple(steps)
+    reply = r"(?m)^([-+][A-Z].*)\n" if role else r"\n"  # The rest of the long answer to INFO may come before it.
+    return (*steps, Step(send="PING\r\n", until=reply, expect_regex=r"(?m)^\+PONG"))
 
 
-def mysql(user: str) -> tuple[Step, ...]:
+def mysql(user: str, start_tls: bool) -> tuple[Step, ...]:
     """Read the greeting, log in without a password, and quit. Without `user`, a refused login passes too.
 
-    The greeting alone would be enough to know. But MySQL blocks an address after 100 connections that end before the
-    login, and in mode l4 the clients come from that address too.
+    The greeting alone would be enough to know. But MySQL blocks an address after 100 handshakes that a client has not
+    completed, and in mode l4 the clients come from that address too.
     """
-    # The capabilities are LONG_PASSWORD, PROTOCOL_41 and SECURE_CONNECTION, and the character set is utf8.
-    login = struct.pack("<IIB23x", 0x8201, 1 << 24, 33) + (user or "gale").encode() + b"\0\0"
-    error = r"(?s)^.{4}\xff..(?:#.{5})?(.+)"
-    # These are the errors 1045 and 1698 (access denied), 1251 (another kind of login) and 3159 (TLS is required).
-    denied = "" if user else r"|\xff(?:\x15\x04|\xa2\x06|\xe3\x04|\x57\x0c)"
     return (
-        Step(until=rf"{error}|^.{{40}}", expect_regex=r"(?s)^.{3}\x00\x0a"),
-        Step(send_hex=_mysql_packet(1, login), until=rf"{error}|^.{{8}}", expect_regex=rf"(?s)^.{{4}}(?:\x00{denied})"),
-        *([Step(send_hex=_mysql_packet(0, b"\x01"))] if user else []),
+        ProtocolStep(
+            until=rf"{_MYSQL_ERROR}|^.{{5}}[^\x00]*\x00.{{15}}|^.{{4}}[^\x0a\xff]",
+            expect_regex=r"(?s)^.{3}\x00\x0a",
+            then=partial(_mysql_login, user, start_tls),
+        ),
     )
+
+
+def _mysql_login(user: str, start_tls: bool, greeting: bytes) -> tuple[Step, ...]:
+    """Return the steps that follow the greeting."""
+    version, _, rest = greeting[5:].partition(b"\0")
+    offers_tls = bool(int.from_bytes(rest[13:15], "little") & _CLIENT_SSL)
+    start_tls &= offers_tls
+    capabilities = _CLIENT_BASICS | _CLIENT_SSL * start_tls
+    head = struct.pack("<IIB23x", capabilities, 1 << 24, 33)  # The character set is utf8.
+    login = head + (user or "gale").encode() + b"\0\0caching_sha2_password\0"
+    # These are the errors 1045 and 1698 (access denied), 1251 and 1524 (no such plugin), and 3159 (TLS is required).
+    denied = r"\x15\x04|\xa2\x06|\xe3\x04|\xf4\x05|\x57\x0c"
+    # A MariaDB that requires TLS does not say so, and just denies access.
+    needs_tls = r"(?s)^.{4}\xff" + (r"\x15\x04|^.{4}\xff\x57\x0c" if b"MariaDB" in version else r"\x57\x0c")
+
+    def exchange(sequence: int, payload: bytes) -> Step:
+        return ProtocolStep(
+            send_hex=_mysql_packet(sequence, payload),
+            until=rf"{_MYSQL_ERROR}|^.{{4}}[^\xff]",
+            expect_regex=r"(?s)^.{4}[\x00\xfe]" if user else rf"(?s)^.{{4}}(?:[^\xff]|\xff(?:{denied}))",
+            then=after,
+            wants_tls=needs_tls if user and offers_tls else "",
+        )
+
+    def after(answer: bytes) -> tuple[Step, ...]:
+        # The server switches to the user's authentication plugin. For an unknown user, it picks one at random.
+        if answer[4] == 0xFE:
+            plugin = answer[5:].partition(b"\0")[0]
+            return (exchange((answer[3] + 1) % 256, _NO_PASSWORD.get(plugin, b"")),)
+        return (Step(send_hex=_mysql_packet(0, b"\x01")),) if answer[4] == 0 else ()  # This is COM_QUIT.
+
+    request_tls = (ProtocolStep(send_hex=_mysql_packet(1, head), starts_tls=True),) if start_tls else ()
+    return (*request_tls, exchange(1 + start_tls, login))
 
 
 def _mysql_packet(sequence: int, payload: bytes) -> str:
     return (len(payload).to_bytes(3, "little") + bytes([sequence]) + payload).hex()
 
 
-def postgresql(user: str) -> tuple[Step, ...]:
+def postgresql(user: str, start_tls: bool) -> tuple[Step, ...]:
     """Start a session, and expect to be let in or asked for a password.
 
-    Without `user`, a refusal by pg_hba.conf (class 28) passes too. A server that starts or stops sends another error.
+    Without `user`, a refused login passes too, unless the error says that nobody can have a session now.
     """
     startup = b"\0\3\0\0user\0" + (user or "postgres").encode() + b"\0\0"
-    denied = "" if user else r"|^E.*\x00C28"
     message = (len(startup) + 4).to_bytes(4) + startup
-    return (Step(send_hex=message.hex(), until=r"^[^E]|\x00M([^\x00]*)\x00", expect_regex=rf"(?s)^R\x00\x00{denied}"),)
+    end = r"^[^E]|\x00M([^\x00]*)\x00"
+    # Class 53 is a lack of resources, and 57 a start or a shutdown. PgBouncer has only one code for all its errors.
+    unavailable = (
+        r"(?s)^E.*\x00(?:C5[37]|M(?:no more connections|pgbouncer cannot connect|server login has been failing"
+        r"|server shutting down|database (?:[^\x00]* is disabled|does not allow)))"
+    )
+    request_tls = ProtocolStep(
+        send_hex="0000000804d2162f",
+        until=end,
+        expect_regex="^[SN]",
+        then=lambda answer: (ProtocolStep(starts_tls=True),) if answer == b"S" else (),
+    )
+    return (
+        *([request_tls] if start_tls else []),
+        Step(send_hex=message.hex(), until=end, expect_regex=unavailable, invert=True),
+        ProtocolStep(
+            until=end,
+            expect_regex=r"(?s)^R\x00\x00" + ("" if user else r"|^E.*\x00C"),
+            wants_tls=r"(?s)^E.*(?:no encryption|SSL off|SSL required)",
+        ),
+    )
 
 
 def smtp(hello: str = "HELO localhost") -> tuple[Step, ...]:

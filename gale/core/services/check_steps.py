@@ -90,15 +90,33 @@ class Step:
     """
 
     send: str = key(short_text, "")
+    """The step sends this text, of up to 1,024 bytes. gale treats it as a secret."""
     send_hex: str = key(_hexadecimal, "")
+    """The step sends these bytes, written as hexadecimal digits such as `"00 ff"`."""
     expect: str = key(short_text, "")
+    """The answer must contain this text, of up to 1,024 bytes."""
     expect_hex: str = key(_hexadecimal, "")
+    """The answer must contain these bytes, written like `send_hex`."""
     expect_regex: str = key(pattern, "")
-    invert: bool = key(boolean, False)  # The answer must not have what is expected.
-    # The answer ends when this pattern matches, or else with the connection or the datagram. If the pattern has a
-    # group, a failed step quotes that group instead of the answer's first line.
+    """This regular expression, of up to 256 characters, must match somewhere in the answer. It matches bytes in linear
+    time, so there are no back-references, look-around or named classes. It may begin with `(?i)`, `(?m)` or `(?s)`.
+    Without `(?m)`, `$` matches only at the very end of what has arrived, and not before a final newline.
+    """
+    invert: bool = key(boolean, False)
+    """With `true`, the answer must not contain what the step expects. Such a step needs the whole answer, so it waits
+    for `until`, or else for the end of the connection.
+    """
     until: str = key(pattern, "")
-    error: str = key(_line, "")  # A failed step reports this instead of quoting the answer.
+    """This regular expression marks the end of the answer, so that a wrong answer fails before the `timeout`. If it has
+    a capture group, a failed step quotes that part of the answer.
+
+    Default: the answer ends with the connection or the datagram.
+    """
+    error: str = key(_line, "")
+    """A failed step reports this text.
+
+    Default: it quotes the start of the answer's first line, which everybody who may read the status can see.
+    """
 
     def validated(self) -> "Step":
         require(not (self.send and self.send_hex), "send_hex", None, "a step sends once: put it into a step of its own")

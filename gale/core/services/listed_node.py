@@ -49,16 +49,57 @@ class ListedNode:
     ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
 
     name: str = key(node_name, "")
-    # Without this and `hostname`, the node runs gale-node, which supplies the rest. Both checks must then pass.
+    """The name must be unique in the cluster.
+
+    Default: the node's address or host name.
+    """
     address: str = key(_address, "")
+    """This is the node's IPv4 address, or its IPv6 address if it has no other. Leave it and `hostname` out to give a
+    node with gale-node a second check, from the load balancers. Both checks must then pass.
+    """
     weight: int = key(number(1, 1_000), 1)
-    services: tuple[str, ...] = key(list_of(identifier, 64), ())  # If this is empty, the node serves all services.
+    """This is the node's share of new flows, from 1 to 1000."""
+    services: tuple[str, ...] = key(list_of(identifier, 64), ())
+    """The node serves only the services with these names.
+
+    Default: all services.
+    """
     check: Check | None = key(table(Check), None)
+    """This is the node's [check](#check-keys). If it has no port or has `drain_status`, gale runs it for each of the
+    node's members, which fail separately. Any other check fails the whole node. Only failures of the whole node count
+    towards an automatic ban.
+
+    Default: `node_health.check`.
+    """
     address6: str = key(node_address6, "")
+    """This is the node's IPv6 address, if `address` is an IPv4 address. A node with both is checked over IPv4.
+
+    In `l4`, a client reaches only members with its own IP version. Weights, priorities, round robin and `fail_open`
+    count within each version, so an IPv6 backup takes over when the IPv6 members fail. In `l2` and `l3`, a client
+    reaches members of either version, but in `l3` one with only IPv6 needs `tunnel = "ipv6"`.
+    """
     backup: bool = key(boolean, False)
+    """With `true`, the node is a [backup](docs/SERVICES.md#backup-members) in its services."""
     named_only: bool = False  # It takes part only in services that list it in their `nodes`.
-    # The entry stands for one node at each address of this name (core/dns/).
     hostname: str = key(host_name, "", since=(0, 5))
+    """Each address of this host name becomes a node, with a name such as `db-10.0.0.5` or `db-fd00--5`. The key
+    replaces `address` and `address6`, and the following holds for `"dns+HOST"` in a service too. A drain or ban of such
+    a node lasts even if its address leaves DNS and returns.
+
+    In `l4`, gale uses the records of the IP versions that the service's addresses have. In `l3` it uses those of the
+    tunnel's version, and an IPv6 tunnel falls back to A records. In `l2` it uses the A records, or else the AAAA
+    records. A machine with both kinds can be two members. gale ignores loopback, link-local, multicast, reserved and
+    floating addresses with a warning, and in `l2` and `l3` also those of the load balancers.
+
+    The leader reads `/etc/hosts`, and then asks DNS as `/etc/resolv.conf` says. The environment variables `GALE_HOSTS`
+    and `GALE_RESOLV_CONF` name other files. It uses neither SRV records nor `/etc/nsswitch.conf`. It looks a name up
+    again when its TTL ends, which counts as at least a second and at most an hour, when a server fails a check, and
+    when you reload any gale-lb.
+
+    While DNS fails or there is no quorum, the addresses stay. If the name disappears, they stay for 10 minutes, and the
+    servers then drain. `gale-lb --check` does not look a name up. Changes of addresses are events and are part of a
+    backup, but `config history` and `config export` show only the name.
+    """
 
     @property
     def agentless(self) -> bool:

@@ -12,7 +12,7 @@ from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import NamedTuple
 
-from gale.core.access.networks import AccessList, allowed_networks, networks, summary
+from gale.core.host_port import with_port
 from gale.core.services.address_ranges import RANGES_MAX, address_range, bounds, extent
 from gale.core.services.check import TCP, Check
 from gale.core.services.hostnames import DNS_PREFIX, host_name
@@ -38,6 +38,7 @@ from gale.core.services.keys import (
     texts,
     to_table,
 )
+from gale.core.services.networks import AccessList, allowed_networks, networks, summary
 from gale.core.services.ports import PORT_MAX, port_range, ranges, span
 from gale.core.services.server_names import WILDCARD, read_server_names
 
@@ -59,13 +60,6 @@ def is_address(node: str) -> bool:
     return ":" in node or re.fullmatch(r"[0-9]+(\.[0-9]+){3}", node) is not None
 
 
-def with_port(host: str, port: int) -> str:
-    """Write a name or an address with a port, if that is not 0. An IPv6 address then needs brackets."""
-    if not port:
-        return host
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def split_port(text: str) -> tuple[str, str | None]:
     """Undo `with_port`. The port is None if there is none, and neither part is validated."""
     if bracketed := re.fullmatch(r"\[([^]]*:[^]]*:[^]]*)\](?::(.*))?", text):
@@ -85,14 +79,35 @@ def _node_name(text: str) -> str:
 class Member:
     """A Member is a node's part in one service."""
 
-    node: str = key(lambda value: _node_name(string(value)))  # a name, an address, or "dns+HOST"
-    port: int = key(port_number, 0)  # 0 stands for the service's target port.
-    weight: int = key(number(1, 1_000), 0)  # 0 stands for the node's weight.
+    node: str = key(lambda value: _node_name(string(value)))
+    """This is a node's name, a server's address, or `"dns+HOST"` for all addresses of a [host name](#nodehostname). A
+    word without `dns+` is never looked up.
+    """
+    port: int = key(port_number, 0)
+    """The member has this port of its own. That needs mode `l4`, and a service without `ports`.
+
+    Default: the service's `target_port`.
+    """
+    weight: int = key(number(1, 1_000), 0)
+    """This is the member's share of new flows, from 1 to 1000. `gale-ctl node weight` overrides it.
+
+    Default: the node's weight.
+    """
     backup: bool = key(boolean, False)
-    check: Check | None = key(read_check, None)  # This replaces the service's check.
-    drain: bool = key(boolean, False)  # The member gets no new flows.
-    # The healthy members with the lowest number get all new flows. If this is 0, a backup has priority 1.
+    """A backup is checked like any other member, but gets new flows only while no regular member is healthy.
+
+    Default: the node's setting.
+    """
+    check: Check | None = key(read_check, None)
+    """This [check](#check-keys) replaces the service's check for this member."""
+    drain: bool = key(boolean, False)
+    """With `true`, the member gets no new flows, while its open ones continue."""
     priority: int = key(number(0, PRIORITY_MAX), 0, since=(0, 5))
+    """The healthy members with the lowest number, from 0 to 1000, get all new flows and share them by weight. Any
+    number other than 0 makes the member a backup. `gale-ctl member add --priority 2` changes the order at run time.
+
+    Default: `0`, or `1` for a backup.
+    """
 
     @property
     def name(self) -> str:
@@ -185,41 +200,160 @@ class Service:
     """A Service is a set of addresses and ports that clients connect to, and the members that serve them."""
 
     name: str = key(identifier)
+    """The name must be unique in the cluster."""
     port: int = key(port_number, 0)
-    target_port: int = key(port_number, 0)  # This is the port on the nodes. In l2 and l3 it equals `port`.
+    """Clients connect to this port.
+
+    Required, unless there are `ports`.
+    """
+    target_port: int = key(port_number, 0)
+    """The nodes listen on this port. It applies only to `port`, and only mode `l4` can change the port.
+
+    Default: the same as `port`.
+    """
     # If this is empty, each load balancer serves at its own public IPv4 addresses.
     addresses: tuple[str, ...] = key(_addresses, ())
+    """Clients connect to these addresses. `["own"]` means each load balancer's own IPv4 addresses on the public
+    interface, and follows their changes. In mode `l4`, an IPv6 address needs members and load balancers with IPv6 on
+    the private network.
+
+    Default: the floating addresses of the service's owner, or else those of `lb.toml`, or else the own addresses.
+    """
     protocols: tuple[str, ...] = key(list_of(string), ("tcp",))
+    """This is a list with `"tcp"`, `"udp"` or both."""
     mode: str = key(one_of("l2", "l3", "l4"), "l4")
-    tunnel: str = key(one_of("ipv4", "ipv6"), "ipv4")  # the outer header of l3
+    """The [mode](docs/CONCEPTS.md#modes) is `"l2"`, `"l3"` or `"l4"`."""
+    tunnel: str = key(one_of("ipv4", "ipv6"), "ipv4")
+    """The tunnel of mode `l3` uses `"ipv4"` or `"ipv6"`. With `"ipv6"`, a node without such an address gets an IPv4
+    tunnel.
+    """
     affinity: str = key(one_of("none", "client"), "none", since=(0, 3))
+    """With `"client"`, gale hashes only the client's address, so all its connections to this service reach one node.
+    With few clients, the nodes get unequal shares. A QUIC client that changes its address can still lose its
+    connection. Changing this key affects open connections like a change of `mode`.
+    """
     slow_start_ms: int = key(duration, 0, since=(0, 3))
-    # These further ports are forwarded to the same ports on the nodes.
+    """A node that has just become healthy reaches its full share after this time, from `"1s"` to `"1h"`. Its share
+    grows in ten steps, which all load balancers take together. Nodes that all start at once still get all of the
+    traffic between them. In modes `l2` and `l3`, each step moves slots.
+
+    Default: `"0s"`, which is off.
+    """
     ports: tuple[str, ...] = key(list_of(port_range), (), since=(0, 3))
-    # If this is empty, every node that serves the service is a member.
+    """The service also listens on these ports and ranges, such as `[21, "10000-10100"]`. gale forwards each to the same
+    port on the node. If the service has no `port`, its nodes are checked at the lowest of these.
+
+    FTP must use passive mode within the range. In `l4`, the server must also announce the service's address, for
+    clients without EPSV. For SIP with RTP, keep the media ports within the range. In `l4`, also put the service's
+    address into the SDP, and send media back to where they come from (symmetric RTP).
+    """
     nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
-    check: Check | None = key(read_check, None, since=(0, 4))  # This is the check of each member.
+    """These are the service's [members](#member-keys), and `[]` means none. A server that you give by its address
+    serves only the services that list it. Give a node that runs gale-node by its name.
+
+    A new member gets flows once it has passed a check. It gets them at once if it has no check or port of its own, and
+    the service has no other member.
+
+    Default: every node that serves the service, including those that join later. For a service from `gale-ctl apply`,
+    these are its owner's `[[node]]` entries, if it has any.
+    """
+    check: Check | None = key(read_check, None, since=(0, 4))
+    """This is the [check](#check-keys) of each member.
+
+    Default: the node's check, or else a TCP connection. A service with only UDP has no default for servers without
+    gale-node, and is refused without a check.
+    """
     balance: str = key(one_of("hash", "least_connections", "round_robin"), "hash", since=(0, 4))
+    """gale chooses a member by `"hash"`, `"round_robin"` or `"least_connections"`. The last two need mode `l4`, and
+    exclude `affinity`.
+
+    Round robin skips failed, draining and ejected members, and backups that are not in use. Each load balancer has one
+    rotation for each service and IP version, shared by all clients, addresses and ports. A retried connection takes the
+    next turn. `gale-ctl explain` shows which member is next, without using up its turn.
+
+    For least connections, each load balancer counts the flows in its own table, for up to 65,536 members.
+    """
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
-    log: bool = key(boolean, False, since=(0, 5))  # Each connection leaves a record in the connection log.
+    """With `true`, TCP connections in `l4` begin with a [PROXY header](docs/SERVICES.md#seeing-the-clients-address).
+
+    Checks of that port with `http`, `tls`, `protocol` or `steps` send a header too, also from gale-node. In version 2
+    it is a `LOCAL` header, and in version 1 it has the addresses of the check's own connection. A plain `tcp` check
+    sends none.
+
+    If a busy server drops the header, gale-lb resends it once a second. Only this part needs a running gale-lb.
+    """
+    log: bool = key(boolean, False, since=(0, 5))
+    """With `true`, each connection in `l4` leaves a record in the [connection log](docs/MONITORING.md#connection-log).
+    """
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
+    """Only clients with these addresses and networks [are served](docs/SECURITY.md#who-may-connect).
+
+    Default: all clients.
+    """
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
+    """Clients with these addresses and networks are not served."""
     proxy_version: int = key(number(1, 2), 0, since=(0, 5))  # 0 stands for version 2.
-    # This says what a failed check does to open connections. If it is empty, they are reset, unless the member's port
-    # merely refuses new connections.
+    """The header has version `2`, which is binary, or version `1`, which is a line of text such as
+    `PROXY TCP4 192.0.2.7 203.0.113.10 51000 8443`. Both work with IPv4 and IPv6. Version 1 needs
+    `proxy_protocol = true`.
+
+    Default: `2`.
+    """
     on_failure: str = key(one_of(KEEP, RESET), "", since=(0, 5))
-    # With "reset", a backup's connections end as soon as a member with a better priority gets the new ones.
+    """A failed check can `"keep"` or `"reset"` the member's open connections. Each service on a node follows its own
+    setting, even while the node is banned for failing too often. `gale-ctl node ban` always resets.
+
+    Default: they are reset, unless the server is alive and only refuses new connections. That means that its port is
+    closed, or that it turns a ready-made check away with an error other than a wrong `role`.
+    """
     on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
-    # A flow ends after this long without a packet. With 0, the timeouts of bpf/flow_timeout.h apply.
+    """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the
+    backup. `"reset"` needs mode `l4`, and also moves UDP flows. It applies too if you add such a member or lower a
+    member's number. A member that you drain or remove keeps its connections.
+    """
     idle_timeout_ms: int = key(duration, 0, since=(0, 5))
-    # These three make exceptions for single nodes, so that a service without `nodes` still takes every new node.
+    """In `l4`, a flow may go this long without a packet, in whole seconds from `"1s"` to `"24d"`. gale then resets a
+    TCP connection at both ends, and forgets a UDP flow. A new value applies to open flows too.
+
+    gale-lb finds idle connections by scanning the flow table, so nothing is reset while it is stopped. A reset can be
+    late by a few seconds or by a tenth of the timeout, but normally by no more than a minute.
+
+    When a floating address moves, the idle time of its TCP connections may start again. A restart of its holder delays
+    their resets by up to 15 minutes, and so does a gap of more than two seconds in its lease. After a failover, a UDP
+    flow may be balanced again if it is older than the timeout, or older than three minutes without this key. With
+    `balance = "hash"`, it normally keeps its member.
+
+    Default: `"0s"`. gale then sends no reset, but may forget a flow after about two hours, or three minutes with UDP.
+    """
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
+    """A service without `nodes` also has these members. The `member` commands write this key and the next two, so that
+    such a service still takes every new node.
+    """
     except_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
+    """A service without `nodes` leaves out the nodes with these names or addresses."""
     drained_nodes: tuple[str, ...] = key(_read_node_names, (), since=(0, 5))
-    # The service gets only the connections whose TLS server name matches one of these, so it can share its port.
+    """The nodes with these names or addresses get no new flows at the service's `target_port`."""
     server_names: tuple[str, ...] = key(read_server_names, (), since=(0, 5))
-    # gale answers TCP handshakes itself, with "auto" only during a SYN flood. With `server_names` it always does.
+    """The service gets only the connections with these [TLS server names](docs/SERVICES.md#routing-by-server-name),
+    such as `"shop.example.com"` and `"*.example.com"`. That needs mode `l4` and TCP, and applies at each of its ports.
+    A service without names gets all UDP at a shared port, and those of `l2` and `l3` cannot share one.
+
+    Case and a trailing dot make no difference. Write international names in Punycode. Two services cannot have the same
+    name at one address and port, and the names of different owners may not even overlap at a port.
+
+    The name must end within the client's first 16 KiB, or it counts as missing. With Encrypted Client Hello, gale sees
+    only the public name, so list that one. With PostgreSQL's `sslnegotiation=direct`, Ctrl-C in psql cancels nothing,
+    because that request comes without TLS. Use `pg_cancel_backend()` instead.
+
+    A new service takes its names at once. While it has no healthy member, its clients connect, wait for up to 10
+    seconds, and then get a reset.
+
+    Default: the service gets all clients that no other service at its address and port takes.
+    """
     syn_cookies: str = key(one_of("auto", "always", "off"), "off", since=(0, 5))
+    """In `l4`, gale answers TCP handshakes itself `"always"`, with `"auto"` during a [SYN
+    flood](docs/SECURITY.md#syn-floods), or with `"off"` never. At a port with `server_names`, it always does.
+    """
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
@@ -462,14 +596,25 @@ def read_service(written: dict[str, object]) -> Service:
 class FloatingAddress:
     """A FloatingAddress is a VIP that one load balancer at a time answers for (core/floating/)."""
 
-    # Clients connect to these: an IPv4 address, an IPv6 address, or both in this order.
     public: tuple[str, ...] = key(list_of(service_address), ())
-    # Nodes of l4 see connections come from these, which are ordered in the same way.
+    """Clients connect to the addresses in this list: one of IPv4, one of IPv6, or one of each.
+
+    Required, unless there are `ranges`. With `announce = "route"`, only one table needs it.
+    """
     source: tuple[str, ...] = key(list_of(service_address), ())
-    prefer: str = key(ipv4_address, "")  # This load balancer holds the address when it can. If it is empty, any may.
+    """Nodes see connections come from these private addresses, which move along. Mode `l4` needs one for each IP
+    version in use. Choose unused addresses. If one interface serves both sides, you can also repeat the public ones.
+    """
+    prefer: str = key(ipv4_address, "")
+    """The load balancer with this private address holds the floating address whenever it can.
+
+    Default: any load balancer.
+    """
     routed: bool = False  # Routers send clients to every load balancer, so only the source addresses float.
-    # An address inside one of these ranges floats too, as long as a service uses it.
     ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
+    """An address in one of these ranges floats too, as long as a service uses it. There may be 16, such as
+    `"203.0.113.64/26"` or `"2001:db8::10-2001:db8::ff"`.
+    """
 
     def validated(self) -> "FloatingAddress":
         rule = (

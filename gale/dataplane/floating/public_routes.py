@@ -11,20 +11,18 @@ from collections.abc import Iterable
 
 from gale.dataplane.address import packed, version
 from gale.errors import DataplaneError
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.interfaces import interface_index
-from gale.linux.netlink.messages import IFADDRMSG, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE
+from gale.linux.netlink.messages import IFADDRMSG
 
 LIFETIME_S = 2
 """The kernel counts lifetimes in whole seconds. Callers must renew the addresses twice a second."""
 
 _LOOPBACK = "lo"
-_RTM_NEWADDR, _RTM_DELADDR = 20, 21
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO = 1, 2, 6
 _CACHEINFO = struct.Struct("=4I")
 """It holds the preferred and the valid lifetime in seconds, and two timestamps that the kernel fills in."""
 _AF_INET, _AF_INET6 = 2, 10
-_GLOBAL = 0
 
 
 class PublicRoutes:
@@ -44,7 +42,7 @@ class PublicRoutes:
         """Renew the addresses, or remove them. Raises DataplaneError."""
         if not (on or self._announced):
             return
-        kind = _RTM_NEWADDR if on else _RTM_DELADDR
+        kind = nl.RTM_NEWADDR if on else nl.RTM_DELADDR
         ignored = 0 if on else errno.EADDRNOTAVAIL
         replies = self._kernel.ask_all([self._request(kind, address) for address in self._addresses])
         self._announced = on
@@ -56,9 +54,11 @@ class PublicRoutes:
     def _request(self, kind: int, address: str) -> NetlinkRequest:
         is_ipv6 = version(address) == 6
         value = packed(address)[0 if is_ipv6 else 12 :]
-        head = IFADDRMSG.pack(_AF_INET6 if is_ipv6 else _AF_INET, 8 * len(value), 0, _GLOBAL, self._loopback)
+        head = IFADDRMSG.pack(
+            _AF_INET6 if is_ipv6 else _AF_INET, 8 * len(value), 0, nl.RT_SCOPE_UNIVERSE, self._loopback
+        )
         # An IPv6 address gets no preferred lifetime, so the machine does not pick it for its own connections.
         lifetime = _CACHEINFO.pack(0 if is_ipv6 else LIFETIME_S, LIFETIME_S, 0, 0)
-        attributes = {_IFA_LOCAL: value, _IFA_ADDRESS: value, _IFA_CACHEINFO: lifetime}
-        flags = NLM_F_ACK | (NLM_F_CREATE | NLM_F_REPLACE if kind == _RTM_NEWADDR else 0)
+        attributes = {nl.IFA_LOCAL: value, nl.IFA_ADDRESS: value, nl.IFA_CACHEINFO: lifetime}
+        flags = nl.NLM_F_ACK | (nl.NLM_F_CREATE | nl.NLM_F_REPLACE if kind == nl.RTM_NEWADDR else 0)
         return NetlinkRequest(kind, head, attributes, flags)

@@ -15,12 +15,13 @@ from typing import TypeVar
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
+from gale.dataplane.flows.inherited import InheritedFlows
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
 from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
-from gale.errors import DataplaneError
+from gale.errors import DataplaneError, ErrorKind
 from gale.linux.bpf import jiffies
 from gale.runner import PAUSE_S, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
@@ -40,6 +41,7 @@ class FlowAdmin:
         self._pinned = pinned
         self.ender = FlowEnder(tables)
         self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
+        self.inherited = InheritedFlows(tables, lambda: self.ender.clients)
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False
@@ -58,6 +60,7 @@ class FlowAdmin:
 
     def close(self) -> None:
         """Stop ending flows, unless newer programs have taken that over."""
+        self.inherited.rounds.stop()
         if not self._has_successor:
             self.ender.close()
 
@@ -83,7 +86,7 @@ class FlowAdmin:
             self._pinned.release_slots(service, number)
         self._rules = rules
         self.ender.follow(rules)
-        if error := self.ender.scans.error:
+        if error := self.ender.scans.error or self.ender.idle_scans.error or self.inherited.rounds.error:
             raise DataplaneError(f"some flows that must end could not be ended yet: {error}")
 
     async def kill(self, choice: FlowChoice, cause: str = "") -> int:
@@ -91,7 +94,7 @@ class FlowAdmin:
             raise DataplaneError(_NO_L4)
         return await self.ender.kill(choice, cause)
 
-    async def some(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
+    async def list_flows(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         """Return at most `most` of the chosen flows, and whether there are more."""
         flows: list[Flow] = []
         now = jiffies.now()
@@ -162,7 +165,9 @@ class FlowAdmin:
                 if part is None:
                     return
                 yield part
-            raise DataplaneError("the programs were replaced while their flows were being read: try again")
+            raise DataplaneError(
+                "the programs were replaced while their flows were being read: try again", kind=ErrorKind.TRY_AGAIN
+            )
 
         return in_slices(while_current(), PAUSE_S)
 

@@ -3,7 +3,7 @@
 Two things outlive a change of a service for the sake of open connections: the flags of slots that have moved to another
 node (modes l2 and l3), and the numbers of listeners that are no longer served. A flag costs a lookup for each TCP
 packet in its slot, and listener numbers are scarce, so gale/dataplane/maintenance.py runs the sweeps in this module to
-remove them. Ordinary l4 flows do not expire here, but in the packet path (bpf/flow_timeout.h).
+remove them. Ordinary l4 flows do not expire here, but in the packet path (bpf/flows/flow_timeout.h).
 """
 
 from collections import defaultdict

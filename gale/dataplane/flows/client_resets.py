@@ -1,8 +1,8 @@
 """Resets the client's end of TCP connections whose flows have been removed.
 
-A client that sends something gets a reset from bpf/reset.c or from the kernel. A client that only waits is sent an old
-acknowledgement first. TCP replies to it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which then gets the
-reset.
+A client that sends something gets a reset from bpf/entry/reset.c or from the kernel. A client that only waits is sent
+an old acknowledgement first. TCP replies to it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which then gets
+the reset.
 
 A flow may have been opened by another load balancer and replicated here (sharing.py). Until its node has sent something
 through this machine, its return path has no sequence number, so the client gets two acknowledgements with different
@@ -32,7 +32,9 @@ REPEAT_S, REPEATS = 1.0, 2  # The acknowledgements are repeated at this interval
 REPEATED_MAX = 100_000  # At most this many clients wait for a repetition.
 
 _TAGS, _OUTER_8021AD = 3, 4  # These are bits in the field `tags` of a return path (bpf/abi.h).
-_REPLICATED_ROUTE = 8  # This value of `tags` marks a route that came from another load balancer (bpf/client_routes.c).
+_REPLICATED_ROUTE = (
+    8  # This value of `tags` marks a route that came from another load balancer (bpf/nat/client_routes.c).
+)
 _SEQUENCES = 1 << 32
 _MACS, _ETHERNET = 12, 14  # These are the bytes of both MAC addresses, and of the whole Ethernet header.
 _MAPPED = bytes(10) + b"\xff\xff"

@@ -1,6 +1,7 @@
 """Replicates the SYN cookies that clients have seen, so that they cannot be replayed through another load balancer.
 
-bpf/syn_cookies.c explains why gale remembers them. The packet path appends each one to a ring, which this module reads.
+bpf/proxy/syn_cookies.c explains why gale remembers them. The packet path appends each one to a ring, which this module
+reads.
 """
 
 import struct
@@ -14,7 +15,7 @@ from gale.types import SHARED_COOKIE_SIZE, SharedFlows
 
 VALID_S = 125  # Linux accepts a cookie for at most two minutes.
 _IN_MESSAGE, _IN_FRAME = 2_048, 128  # A message and a frame each hold at most this many cookies.
-_FRAME_HEAD = bytes(14 + 16)  # This is an Ethernet header and `struct sync_header` of bpf/flow_sync.c.
+_FRAME_HEAD = bytes(14 + 16)  # This is an Ethernet header and `struct sync_header` of bpf/failover/flow_sync.c.
 _SEEN = struct.Struct("=12xI")  # This reads the time in a `struct cookie`.
 
 

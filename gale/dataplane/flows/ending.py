@@ -3,7 +3,7 @@
 Anything that may end flows asks for a scan of the flow table. The scan classifies each flow by everything that is known
 at that moment, so one scan serves all requests that have come since the last one. For a flow that must end, it
 
-1. removes its entries from both tables (bpf/kill.c),
+1. removes its entries from both tables (bpf/flows/kill.c),
 2. resets the client (client_resets.py) and the server (server_resets.py), if it is a TCP connection,
 3. records the reason for the log, the metrics and `gale-ctl flows resets`.
 
@@ -81,7 +81,7 @@ class FlowEnder:
         self._tables = tables
         self._classifier = FlowClassifier(tables)
         self._is_started = False
-        self._clients = ClientResets(lambda: self._tables.settings.public_interface)
+        self.clients = ClientResets(lambda: self._tables.settings.public_interface)
         self.servers = ServerResets(self._holds_source)
         self._kills: list[_Kill] = []
         self.scans = Job(self._scan, retry_s=RETRY_S)
@@ -115,7 +115,7 @@ class FlowEnder:
     def close(self) -> None:
         self.scans.stop()
         self.idle_scans.stop()
-        self._clients.close()
+        self.clients.close()
         self.servers.close()
 
     # Requests
@@ -283,7 +283,7 @@ class FlowEnder:
                 if own and index in requests:
                     requests[index].count += 1
                     self.killed += 1
-            yield from self._clients.flush()
+            yield from self.clients.flush()
             yield None
 
     def _finish(self, entry: Any, ending: EndCause, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
@@ -304,7 +304,7 @@ class FlowEnder:
             if address and (source := tables.source(listener, source_number)):
                 ports = socket.ntohs(entry.source_port), socket.ntohs(entry.node_port)
                 self.servers.add(Server(address, source), *ports)
-            add = self._clients.add if own else self._clients.add_later
+            add = self.clients.add if own else self.clients.add_later
             add(entry, Destination(packed(listener.address), listener.port))
         if own and (is_connected or state != "ended"):
             record = EndedFlow(

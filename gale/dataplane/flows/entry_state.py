@@ -1,4 +1,4 @@
-"""Interprets the 64-bit state word of a flow entry (bpf/flow.h).
+"""Interprets the 64-bit state word of a flow entry (bpf/flows/flow.h).
 
 From the highest bits to the lowest, the word holds the flag SPLICED, a version (15 bits), flags (8), the generation of
 the node (8), and the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that
@@ -21,14 +21,14 @@ SPLICED = 1 << 63
 @cache
 def flags() -> dict[str, int]:
     """Return the bit of each flag within the eight flag bits, by its name in lower case."""
-    text = (BPF_DIRECTORY / "flow.h").read_text()
+    text = (BPF_DIRECTORY / "flows/flow.h").read_text()
     return {match["name"].lower(): 1 << int(match["bit"]) for match in _FLAG.finditer(text)}
 
 
 @cache
 def idle_timeouts_s() -> dict[str, int]:
-    """Return the seconds without a packet after which a flow has ended, by state in lower case (bpf/flow_timeout.h)."""
-    text = (BPF_DIRECTORY / "flow_timeout.h").read_text()
+    """Return the seconds without a packet after which a flow has ended, by state in lower case (flow_timeout.h)."""
+    text = (BPF_DIRECTORY / "flows/flow_timeout.h").read_text()
     return {match["name"].lower(): int(match["seconds"]) for match in _TIMEOUT.finditer(text)}
 
 

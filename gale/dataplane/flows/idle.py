@@ -1,7 +1,7 @@
 """Finds the TCP connections that have been idle for their service's `idle_timeout`. ending.py then resets them.
 
 The packet path cannot do this, because an idle connection has no packet that would run it. UDP flows need no reset, so
-they simply expire there (bpf/flow_timeout.h).
+they simply expire there (bpf/flows/flow_timeout.h).
 """
 
 import time

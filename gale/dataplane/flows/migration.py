@@ -52,7 +52,7 @@ def index_program(program: Program, secrets: Secrets | None = None) -> Program:
     load_constants = dict(program.load_constants)
     if secrets:
         load_constants |= {"SECRET_0": secrets.first, "SECRET_1": secrets.second}
-    return load_source(source("rehash.c"), cflags, names, load_constants=load_constants)
+    return load_source(source("flows/rehash.c"), cflags, names, load_constants=load_constants)
 
 
 def fingerprint_changes(

@@ -1,7 +1,7 @@
 """Reads the table of pinned connections: TCP connections of l2 and l3 that stay on their node after their slot has
 moved.
 
-The packet path writes this table (bpf/pinned_connections.h), whose map is called `strays`. This module counts its
+The packet path writes this table (bpf/dsr/pinned_connections.h), whose map is called `strays`. This module counts its
 entries for operators and for drains. cleanup.py deletes those that are no longer needed, and pinned_sharing.py
 replicates them.
 """

@@ -1,4 +1,4 @@
-"""Takes the records of the connection log out of the kernel (bpf/connection_log.c), a batch at a time.
+"""Takes the records of the connection log out of the kernel (bpf/flows/connection_log.c), a batch at a time.
 
 Nothing here does work for a single record. gale/lb/connection_log/ stores the batches and searches them.
 """
@@ -16,7 +16,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
 
 KEYS_PER_RUN = 128
-"""This is KEYS_PER_FRAME of bpf/connection_log.c."""
+"""This is KEYS_PER_FRAME of bpf/flows/connection_log.c."""
 _FRAME_HEAD = bytes(14)
 _DROPPED, _REPORTED = 0, 1  # These are the entries of the map `log_drops`.
 

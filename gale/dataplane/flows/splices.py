@@ -1,4 +1,4 @@
-"""Reads and copies the state of spliced flows, whose handshake gale has answered itself (bpf/splice.h).
+"""Reads and copies the state of spliced flows, whose handshake gale has answered itself (bpf/splice/splice.h).
 
 The client and the node of such a flow count the node's bytes from different numbers. The table `splices` has the
 difference, at the index of the flow's return path.

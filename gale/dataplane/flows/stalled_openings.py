@@ -1,8 +1,8 @@
 """Prompts the clients of spliced connections whose node has not answered, so that the packet path tries again.
 
 The packet path has no timer. It repeats its SYN to a node, tries another one or gives up only when a segment of the
-client arrives (bpf/splice_client.c). A client that waits for the server's greeting, as in SMTP, sends none. So this
-module sends it a keepalive, which it answers with an ACK.
+client arrives (bpf/splice/splice_client.c). A client that waits for the server's greeting, as in SMTP, sends none. So
+this module sends it a keepalive, which it answers with an ACK.
 """
 
 import random
@@ -47,6 +47,9 @@ class StalledOpenings:
             if listener is None:
                 continue
             path = _path_to_client(hello, returns)
+            # Another holder cannot use an ACK that lies behind the client's first bytes, which it repeats anyway.
+            if hello.have and not self._tables.is_own(hello.listener, getattr(path, "source", 0)):
+                continue
             path.isn = socket.htonl(opening.cookie)
             to, acknowledged = Destination(packed(listener.address), listener.port), hello.first + opening.acked
             with suppress(OSError):  # The interface is busy or down. The next round tries again.

@@ -35,7 +35,7 @@ _STAMP = 0xFFFFFFFF
 _LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
 _ALL_FLAGS = range(0x100)
 PORT_REUSE_S = 120
-"""This is the longer one of the two PORT_REUSE_DELAY times in bpf/flow_timeout.h."""
+"""This is the longer one of the two PORT_REUSE_DELAY times in bpf/flows/flow_timeout.h."""
 
 NodeGenerations = Callable[[int], int | None]
 """This function returns the generation of the node with a given number, or None if no node has the number."""
@@ -217,7 +217,7 @@ def is_port_reusable(word: int, protocol: int, now: int, idle_timeout_s: int) ->
 def _states(idle_timeout_s: int) -> Mapping[int, list[tuple[str, int]]]:
     """Return, for each protocol and combination of flags, the flow's state and the idle jiffies after which it ends.
 
-    This is the same rule as is_expired() in bpf/flow_timeout.h.
+    This is the same rule as is_expired() in bpf/flows/flow_timeout.h.
     """
     flag, timeouts_s, ticks_per_s = flags(), idle_timeouts_s(), jiffies.per_second()
     configured = idle_jiffies(idle_timeout_s)

@@ -32,7 +32,7 @@ FILTERS = {
 ACCEPT_LOCAL = Sysctl("net/ipv4/conf/lo/accept_local", 1, equivalent=range(1, 1 << 31))
 """The loopback interface must accept packets whose source is one of the machine's own addresses."""
 
-# bpf/hairpin.h
+# bpf/entry/hairpin.h
 _KEY = struct.Struct("=I")
 _ENTRANCE = struct.Struct("=IHH")
 _ENDPOINT = struct.Struct("=16sHH4x")

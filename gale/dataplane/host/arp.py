@@ -3,7 +3,7 @@
 By default, every interface answers for every address of the machine with its own MAC address. A second NIC on the same
 switch, or the NIC below a macvlan, would then attract packets to an interface where gale has no program. Floating
 addresses have the same problem: they are on the loopback interface of every load balancer, but only the packet path of
-their holder may answer for them (bpf/floating.c).
+their holder may answer for them (bpf/failover/floating.c).
 
 The sysctls are described in the kernel's Documentation/networking/ip-sysctl.rst.
 """

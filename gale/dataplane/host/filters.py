@@ -2,8 +2,9 @@
 
 - The private interface has the filter that translates the nodes' replies in mode l4. The same program also runs on
   every other interface that leads to a node, such as a bridge.
-- The public interface has the filter of bpf/reset.c in mode l4. It also has the handover filter (bpf/handover.c) as
-  soon as a node needs it: XDP marks the frames that it cannot redirect itself, and that filter sends them on.
+- The public interface has the filter of bpf/entry/reset.c in mode l4. It also has the handover filter
+  (bpf/output/handover.c) as soon as a node needs it: XDP marks the frames that it cannot redirect itself, and that
+  filter sends them on.
 - The hairpin (gale/dataplane/hairpin/) says which filters it needs, and so does the detour (public_hook.py).
 
 During a hot restart, the new filters are added in front of the previous ones, which are removed after the XDP swap.

@@ -1,7 +1,7 @@
 """Attaches the public side of the packet path to its interface, in XDP or in TC (gale/core/hooks.py).
 
 In TC, the XDP program still handles the first packets of each flow. It then runs on the far end of a veth pair, which
-is called the detour (bpf/public_tc.c).
+is called the detour (bpf/entry/public_tc.c).
 
 The public interface always has a program while the hook changes. XDP runs before TC, so traffic moves over at the
 moment when the XDP program is attached to it or detached from it.

@@ -9,6 +9,7 @@ address in hexadecimal, because file names there cannot contain dots.
 | setting_NAME_IFINDEX  | INTERFACE/NAME=BEFORE      | an ARP sysctl                                      |
 | accept_local          | 0                          | accept_local of the loopback interface             |
 | sysctl_HEX            | NAME=VALUE=BEFORE          | any other sysctl                                   |
+| retrans_HEX           | BEFORE                     | retrans_time_ms; only neighbour_retrans.py uses it |
 | lo_HEX                | lo                         | an address on the loopback interface               |
 | local_mtu_HEX         | the MTU, or "gale"         | the MTU of a local route                           |
 | reserved_RANGE        | gale                       | reserved local ports                               |

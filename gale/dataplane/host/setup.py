@@ -1,10 +1,11 @@
 """Lists what the BPF programs need from the machine, keeps that in place, and removes it again for `--detach`."""
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 
 import structlog
 
+from gale.core.interface_checks import LARGE_RECEIVE_OFFLOAD
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
@@ -44,12 +45,13 @@ class HostSetup:
         self.hairpin = Hairpin(settings, program, self._undo_log)
         self.filters = TcFilters(self._public, self._private, program, self.hairpin, hook, self._undo_log)
 
-    def _requirements(self, host: HostState) -> list[Requirement]:
+    def _requirements(self, host: HostState, is_attached: bool = True) -> list[Requirement]:
+        """Return what the programs need. The floating addresses wait for them, or the kernel would refuse clients."""
         floating = _floating_addresses(self.settings)
         return [
             *arp.requirements(self._public, bool(floating), host),
             *self._listener_requirements(host),
-            *floating,
+            *(floating if is_attached else ()),
         ]
 
     def _listener_requirements(self, host: HostState) -> list[Requirement]:
@@ -58,7 +60,13 @@ class HostSetup:
 
     def prepare(self) -> None:
         """Add what the new programs need, but keep what the previous ones need, since those are still forwarding."""
-        self._reconcile(keep=lambda change: True)
+        self._reconcile(keep=lambda change: True, is_attached=False)
+        for side in {self._public, self._private} if self.settings.has_l4 else {self._public}:
+            # The kernel does the same for interfaces that it forwards from itself.
+            links = offloads.read_interface_stack(side).values()
+            self._disable(
+                {link.name: [LARGE_RECEIVE_OFFLOAD] for link in links if LARGE_RECEIVE_OFFLOAD in link.features}
+            )
 
     def reconcile(self) -> list[str]:
         """Add what is missing and revert what is no longer needed. Return a line for each repair."""
@@ -73,9 +81,9 @@ class HostSetup:
             keep=lambda change: not isinstance(change, LocalRouteMtu | ReservedPorts),
         )
 
-    def _reconcile(self, keep: Callable[[HostChange], bool]) -> list[str]:
+    def _reconcile(self, keep: Callable[[HostChange], bool], is_attached: bool = True) -> list[str]:
         host = HostState(self._undo_log)
-        applied = reconcile(self._requirements(host), host, keep)
+        applied = reconcile(self._requirements(host, is_attached), host, keep)
         if any(map(arp.is_arp_change, applied)):
             for interface in {self._public, self._private}:
                 arp.announce(interface)
@@ -91,7 +99,9 @@ class HostSetup:
         """Return whether a change must stay although `_requirements` does not list it."""
         if change.key == ACCEPT_LOCAL.key:
             return self.hairpin.is_needed or _has_other_hairpin(self._public)
-        return is_tc_change(change) or (isinstance(change, DisabledOffload) and not self._hook.in_tc)
+        if isinstance(change, DisabledOffload):
+            return change.feature == LARGE_RECEIVE_OFFLOAD or not self._hook.in_tc
+        return is_tc_change(change)
 
     def disable_receive_offloads(self) -> None:
         """Stop the NICs below the public interface from merging segments (GRO), until gale-lb is detached.
@@ -99,20 +109,22 @@ class HostSetup:
         Generic XDP on a VLAN, macvlan, bridge or bond interface sees packets after the NIC has merged them. They then
         exceed the MTU, and cannot be forwarded.
         """
-        for interface, features in offloads.merging_offloads_below(self._public).items():
+        self._disable(offloads.merging_offloads_below(self._public))
+
+    def _disable(self, offloads_by_interface: Mapping[str, Sequence[str]]) -> None:
+        for interface, features in offloads_by_interface.items():
             required = [BestEffort(DisabledOffload(interface, feature), lambda error: None) for feature in features]
             apply_missing(required, HostState(self._undo_log))
             still_on = sorted(ethtool.features(interface).intersection(features))
             if turned_off := [feature for feature in features if feature not in still_on]:
                 log.info(
-                    "offloads that merge segments switched off below the public interface",
+                    "offloads that merge segments switched off",
                     interface=interface,
                     off=turned_off,
                 )
             if still_on:
                 log.warning(
-                    "merged segments are larger than the MTU of the public interface, which drops them: switch merging"
-                    " off",
+                    "merged segments cannot be forwarded, and are dropped: switch merging off",
                     interface=interface,
                     public_interface=self._public,
                     command=f"ethtool -K {interface} {' '.join(f'{feature} off' for feature in still_on)}",

@@ -1,7 +1,7 @@
 """Decides how packets for nodes get to an interface: XDP either redirects them to its driver, or hands them over to TC.
 
 Redirecting is faster. Many drivers accept redirected frames only while they run an XDP program themselves, so gale
-attaches one that passes every packet. The handover (bpf/handover.c) works with every interface.
+attaches one that passes every packet. The handover (bpf/output/handover.c) works with every interface.
 """
 
 import ctypes

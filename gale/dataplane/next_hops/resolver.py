@@ -11,37 +11,14 @@ from gale.dataplane.links import hairpin_mac
 from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.interfaces import EgressInterface, XdpFeatures, has_ethernet, read_egress_interfaces
-from gale.linux.netlink.messages import (
-    MAC_KNOWN,
-    NDMSG,
-    NLM_F_ACK,
-    NLM_F_CREATE,
-    NLM_F_REPLACE,
-    NUD_NOARP,
-    NUD_PERMANENT,
-    NUD_REACHABLE,
-    RTM_DELNEIGH,
-    RTM_GETNEIGH,
-    RTM_NEWNEIGH,
-    RTMSG,
-    Neighbour,
-    attributes,
-    number,
-)
+from gale.linux.netlink.messages import MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, number
 from gale.linux.netlink.routes import route_request, vrf_of
-from gale.types import Reached
+from gale.types import NextHopStatus
 
-# These constants come from linux/rtnetlink.h.
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_METRICS, _RTA_VIA = 1, 4, 5, 8, 18
-_RTAX_MTU = 2
-_RTN_UNICAST, _RTN_LOCAL = 1, 2
-_NDA_DST, _NDA_LLADDR = 1, 2
-
-# These constants come from linux/neighbour.h.
-_CERTAIN = NUD_REACHABLE | NUD_PERMANENT
-_NTF_USE = 0x01
+_CERTAIN = nl.NUD_REACHABLE | nl.NUD_PERMANENT
 
 _FAMILIES = {4: AF_INET, 16: AF_INET6}  # by the length of an address
 _MAC_SIZE = 6
@@ -117,11 +94,11 @@ THIS_MACHINE = NextHop(
 )
 
 
-def describe_next_hop(address: str, next_hop: NextHop) -> Reached:
+def describe_next_hop(address: str, next_hop: NextHop) -> NextHopStatus:
     """Describe the next hop of an address for operators."""
     if next_hop.error:
-        return Reached(address, next_hop.error)
-    return Reached(
+        return NextHopStatus(address, next_hop.error)
+    return NextHopStatus(
         address,
         "" if next_hop.is_reachable else "an unknown MAC address",
         next_hop.interface,
@@ -206,7 +183,7 @@ class Resolver:
         sources, vrf = self._origin
         requests = [route_request(address, sources.get(len(address), b""), vrf) for address in map(plain, nodes)]
         replies = self._kernel.ask_all(requests)
-        return [_route(request.attributes[_RTA_DST], reply) for request, reply in zip(requests, replies, strict=True)]
+        return [_route(request.attributes[nl.RTA_DST], reply) for request, reply in zip(requests, replies, strict=True)]
 
     def _find_origin(self) -> tuple[dict[int, bytes], int]:
         """Return the source addresses by their length in bytes, and the VRF of the private interface.
@@ -224,19 +201,19 @@ class Resolver:
 
         This also makes the kernel discover the unknown ones, and verify those that it has not used recently.
         """
-        replies = self._kernel.ask_all([_neighbour_request(RTM_GETNEIGH, hop) for hop in hops])
+        replies = self._kernel.ask_all([_neighbour_request(nl.RTM_GETNEIGH, hop) for hop in hops])
         states = [_state(reply) for reply in replies]
         self._solicit([hop for hop, state in zip(hops, states, strict=True) if not state & _CERTAIN])
         return [
-            reply.attributes.get(_NDA_LLADDR) if state & MAC_KNOWN else None
+            reply.attributes.get(nl.NDA_LLADDR) if state & MAC_KNOWN else None
             for reply, state in zip(replies, states, strict=True)
         ]
 
     def _solicit(self, hops: list[Neighbour]) -> None:
         """Make the kernel send ARP requests or neighbour solicitations for these neighbours."""
-        flags = NLM_F_ACK | NLM_F_REPLACE | NLM_F_CREATE
+        flags = nl.NLM_F_ACK | nl.NLM_F_REPLACE | nl.NLM_F_CREATE
         replies = self._kernel.ask_all(
-            [_neighbour_request(RTM_NEWNEIGH, hop, use=_NTF_USE, flags=flags) for hop in hops]
+            [_neighbour_request(nl.RTM_NEWNEIGH, hop, use=nl.NTF_USE, flags=flags) for hop in hops]
         )
         self.full = any(reply.error == errno.ENOBUFS for reply in replies)
 
@@ -248,10 +225,10 @@ class Resolver:
         """
         hops = list(neighbours)
         try:
-            replies = self._kernel.ask_all([_neighbour_request(RTM_GETNEIGH, hop) for hop in hops])
+            replies = self._kernel.ask_all([_neighbour_request(nl.RTM_GETNEIGH, hop) for hop in hops])
             states = zip(hops, map(_state, replies), strict=True)
-            stale = [hop for hop, state in states if not state & (NUD_NOARP | NUD_PERMANENT)]
-            self._kernel.ask_all([_neighbour_request(RTM_DELNEIGH, hop, flags=NLM_F_ACK) for hop in stale])
+            stale = [hop for hop, state in states if not state & (nl.NUD_NOARP | nl.NUD_PERMANENT)]
+            self._kernel.ask_all([_neighbour_request(nl.RTM_DELNEIGH, hop, flags=nl.NLM_F_ACK) for hop in stale])
             self._solicit(stale)
         except OSError as error:
             raise DataplaneError(f"the kernel's neighbour entries cannot be refreshed: {error}") from error
@@ -310,7 +287,7 @@ class Resolver:
 def _neighbour_request(kind: int, hop: Neighbour, *, use: int = 0, flags: int = 0) -> NetlinkRequest:
     ifindex, address = hop
     head = NDMSG.pack(_FAMILIES[len(address)], ifindex, 0, use)
-    return NetlinkRequest(kind, head, {_NDA_DST: address}, flags)
+    return NetlinkRequest(kind, head, {nl.NDA_DST: address}, flags)
 
 
 def _state(reply: NetlinkReply) -> int:
@@ -320,13 +297,13 @@ def _state(reply: NetlinkReply) -> int:
 def _route(address: bytes, reply: NetlinkReply) -> _Route | NextHop:
     """Return the route in the kernel's reply if it leads to another machine, and otherwise the final NextHop."""
     values = reply.attributes
-    if reply.error or _RTA_OIF not in values:
+    if reply.error or nl.RTA_OIF not in values:
         return NextHop(error="there is no route")
-    if RTMSG.unpack(reply.head)[3] == _RTN_LOCAL and not ip_address(address).is_loopback:
+    if RTMSG.unpack(reply.head)[3] == nl.RTN_LOCAL and not ip_address(address).is_loopback:
         return THIS_MACHINE
-    if RTMSG.unpack(reply.head)[3] != _RTN_UNICAST:
+    if RTMSG.unpack(reply.head)[3] != nl.RTN_UNICAST:
         return NextHop(error="the route does not lead to another machine")
     # This is a gateway of the other IP version, after two bytes for its address family.
-    via = values.get(_RTA_VIA, b"")[2:]
-    mtu = attributes(values.get(_RTA_METRICS, b"")).get(_RTAX_MTU, b"")
-    return _Route(number(values[_RTA_OIF]), values.get(_RTA_GATEWAY) or via or address, number(mtu))
+    via = values.get(nl.RTA_VIA, b"")[2:]
+    mtu = attributes(values.get(nl.RTA_METRICS, b"")).get(nl.RTAX_MTU, b"")
+    return _Route(number(values[nl.RTA_OIF]), values.get(nl.RTA_GATEWAY) or via or address, number(mtu))

@@ -13,7 +13,7 @@ from gale.linux.bpf.compiler import source, why_no_bcc
 
 FRAGMENTS = 16384
 REHASH_ENTRIES = 32
-"""One run of a program in bpf/rehash.c handles at most this many entries."""
+"""One run of a program in bpf/flows/rehash.c handles at most this many entries."""
 
 EXPLAIN_FLAG = "-DWITH_EXPLAIN"
 REHASH_FLAG = f"-DENTRIES={REHASH_ENTRIES}"
@@ -31,8 +31,8 @@ def all_builds() -> Iterator[tuple[bytes, list[str]]]:
         flags = packet_path_flags(floating=floating, routed=routed)
         yield source(), flags
         yield source(), [*flags, EXPLAIN_FLAG]
-        yield source("rehash.c"), [*flags, REHASH_FLAG]
-    yield source("decap.c"), []
+        yield source("flows/rehash.c"), [*flags, REHASH_FLAG]
+    yield source("node/decap.c"), []
 
 
 def why_unavailable() -> str:

@@ -46,12 +46,14 @@ REUSED_MAPS = (
     "cookie_filter",
     "hellos",
     "floods",
+    "mirror",
     "identification",
     "verdicts",
     "service_traffic",
     "node_traffic",
     "logged_flows",
     "finished",
+    "byte_counters",
     "log_drops",
     "hairpin",
     "entrances",
@@ -59,7 +61,7 @@ REUSED_MAPS = (
     "hairpin_notes",
     "source_holders",
 )
-"""New programs reuse these maps of the previous ones. The names are shared with released versions."""
+"""New programs reuse these maps of the previous ones. Their names must not change between releases."""
 
 _KERNEL_FILES = {"maps.debug", "progs.debug"}
 """The kernel puts these files into every BPF file system."""
@@ -75,6 +77,7 @@ _DESCRIBED = (
     "uplink",
     "sources",
     "load_balancers",
+    "splice_control",
 )
 """The layouts of these maps are stored, because the next build reads the maps and may itself use other layouts."""
 

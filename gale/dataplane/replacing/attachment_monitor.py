@@ -13,6 +13,7 @@ from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import INGRESS
 from gale.linux.netlink.client import NetlinkSocket
@@ -21,8 +22,6 @@ from gale.linux.netlink.events import ChangeAlarm
 POLL_S = 10.0
 PAUSE_S = 1.0
 """After a repair or an error, the next check waits this long, so gale does not race with whatever removes programs."""
-
-_UP, _LOWER_UP = 1 << 0, 1 << 16  # linux/if.h
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +49,6 @@ class AttachmentMonitor:
         self._alarm = ChangeAlarm()
         self._checked_s = float("-inf")
         self._unreported_repairs: tuple[str, ...] = ()
-        self.check_count = 0
         self.last_result = MonitorResult()
 
     def close(self) -> None:
@@ -65,7 +63,6 @@ class AttachmentMonitor:
         if self._is_due():
             self.last_result = self._check()
             self._checked_s = time.monotonic()
-            self.check_count += 1
             self._unreported_repairs += self.last_result.repairs
         if self.last_result.error:
             raise self.last_result.error.with_traceback(None)
@@ -76,7 +73,7 @@ class AttachmentMonitor:
         elapsed_s = time.monotonic() - self._checked_s
         if self.last_result.error or self.last_result.repairs:
             return elapsed_s >= PAUSE_S
-        return elapsed_s >= POLL_S or self._alarm.rang()
+        return elapsed_s >= POLL_S or self._alarm.has_changed()
 
     def _check(self) -> MonitorResult:
         interface_recreated = self._was_interface_recreated()
@@ -121,9 +118,9 @@ class AttachmentMonitor:
             link = dumps.interface(name, self._kernel)
             if link is None:
                 return DataplaneError(f"there is no interface {name}")
-            if not link.flags & _UP:
+            if not link.flags & nl.IFF_UP:
                 return DataplaneError(f"{name} is down", remedy=f"ip link set {name} up")
-            if not link.flags & _LOWER_UP:
+            if not link.flags & nl.IFF_LOWER_UP:
                 return DataplaneError(f"{name} has no carrier", remedy="check its link, or the interface below it")
         return None
 

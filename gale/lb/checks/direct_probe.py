@@ -15,7 +15,7 @@ from gale.core.checks.tally import CheckTarget
 from gale.dataplane import packets
 from gale.net.probe import Result
 from gale.net.source_ports import LOWEST
-from gale.types import Reached
+from gale.types import NextHopStatus
 
 PORT = LOWEST - 1
 _RST, _SO_ATTACH_FILTER = 0x04, 26
@@ -33,7 +33,7 @@ class DirectProbe:
             asyncio.get_running_loop().remove_reader(packet_socket)
             packet_socket.close()
 
-    async def ask(self, target: CheckTarget, hop: Reached, timeout_s: float) -> Result:
+    async def ask(self, target: CheckTarget, hop: NextHopStatus, timeout_s: float) -> Result:
         """Send a SYN through this next hop, wait for the reply, and reset the connection."""
         sequence = secrets.randbits(31)
         self._waiting[sequence + 1] = reply = asyncio.get_running_loop().create_future()
@@ -49,7 +49,7 @@ class DirectProbe:
         finally:
             self._waiting.pop(sequence + 1, None)
 
-    def _send(self, target: CheckTarget, hop: Reached, sequence: int, flags: int) -> None:
+    def _send(self, target: CheckTarget, hop: NextHopStatus, sequence: int, flags: int) -> None:
         """Send one segment, to the node's MAC address in l2 or through an IP tunnel in l3."""
         source, destination = ip_address(target.source), ip_address(target.service_address)
         segment = packets.segment((PORT, target.check.tcp), sequence, 0, flags)

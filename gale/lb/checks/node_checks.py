@@ -37,6 +37,7 @@ class NodeChecks(Feature):
     name = "reports of checks"
 
     def __init__(self, controller: Controller, sources: Callable[[], OwnSources], probe: Probe) -> None:
+        super().__init__(controller.clock)
         self._lb = controller
         self._health = controller.health
         self._now_ms = controller.clock.monotonic_ms

@@ -1,15 +1,13 @@
 """Probes members that seem to accept no connections, and keeps them ejected in the kernel until they do.
 
-The packet path finds the suspects (bpf/retry.c), and gale/core/checks/outliers.py decides what the results mean.
+The packet path finds the suspects (bpf/nat/retry.c), and gale/core/checks/outliers.py decides what the results mean.
 """
 
 import asyncio
-import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Protocol
 
 import structlog
 
@@ -18,10 +16,8 @@ from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.outliers import Outliers
 from gale.core.checks.tally import CheckTarget
 from gale.core.services.service import ip_version
-from gale.core.state import ClusterState
-from gale.core.view import View
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.ejections import MemberPort
-from gale.dataplane.listeners import Directory
 from gale.errors import DataplaneError
 from gale.lb.checks.prober import Probe
 from gale.lb.feature import Feature
@@ -40,36 +36,6 @@ TIMEOUT_S = 1.5
 ROUND_PAUSE_S = 0.2
 
 
-class EjectionTable(Protocol):
-    """An EjectionTable holds the members that new flows avoid (gale/dataplane/ejections.py)."""
-
-    @property
-    def new_flows(self) -> int: ...
-
-    def read(self) -> dict[MemberPort, int]: ...
-
-    def silent_nodes(self, nodes: Iterable[int]) -> list[int]: ...
-
-    def eject(self, member: MemberPort, listener: int) -> None: ...
-
-    def restore(self, member: MemberPort) -> None: ...
-
-
-class EjectingDataplane(Protocol):
-    """An EjectingDataplane is the part of the running programs that outlier detection uses."""
-
-    @property
-    def ejections(self) -> EjectionTable: ...
-
-    @property
-    def directory(self) -> Directory: ...
-
-    @property
-    def view(self) -> View: ...
-
-    def node_generation(self, number: int) -> int | None: ...
-
-
 class OutlierDetection(Feature):
     """OutlierDetection polls the kernel for suspects, and runs one task for each that probes it until it recovers."""
 
@@ -77,56 +43,51 @@ class OutlierDetection(Feature):
 
     def __init__(
         self,
-        dataplane: Callable[[], EjectingDataplane],
+        dataplane: Callable[[], BpfDataplane],
         outliers: Outliers,
         clock: Clock,
         sources: Callable[[], OwnSources],
         probe: Probe,
     ) -> None:
+        super().__init__(clock)
         self._dataplane = dataplane
         self._outliers = outliers
         self._now_ms = clock.monotonic_ms
         self._sources = sources
         self._probe = probe
-        self._state = ClusterState()
-        self._polled_ms = 0
         self._new_flows = 0
-        self._frequent_until_ms = 0
+        self._polls = self.add_job(self._poll, POLL_MS)
         self._watches: dict[MemberPort, asyncio.Task[None]] = {}
         self._lines = LogRateLimiter("more members were marked than this")
 
-    def step(self, state: ClusterState) -> None:
-        self._state = state
+    def _poll(self) -> None:
         plane, now_ms = self._dataplane(), self._now_ms()
-        if now_ms - self._polled_ms < POLL_MS or not plane.directory.retry_listeners:
+        if not plane.directory.retry_listeners:
             return
-        self._polled_ms = now_ms
         self._lines.settle(now_ms)
         suspects = plane.ejections.read()
         silent = self._outliers.next_silent_node(plane.ejections.silent_nodes(plane.view.nodes), now_ms)
         if suspects or plane.ejections.new_flows != self._new_flows:
             self._new_flows = plane.ejections.new_flows
-            self._frequent_until_ms = now_ms + AFTER_FLOW_MS
+            self._polls.keep_pace(AFTER_FLOW_MS)
         if silent is not None:
             suspects |= self._ports_of(silent)
         for member, listener in suspects.items():
             if member not in self._watches and len(self._watches) < WATCHED_MAX:
                 self._watches[member] = asyncio.create_task(self._watch(member, listener))
 
-    def idle_ms(self, now_ms: int) -> float:
-        return 0 if now_ms < self._frequent_until_ms else math.inf
-
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, refusing=self._outliers.reasons())
 
     def close(self) -> None:
+        super().close()
         for watch in self._watches.values():
             watch.cancel()
 
     def _ports_of(self, node: int) -> dict[MemberPort, int]:
         """Return the node's ports in the services that retry, each with the number of its listener."""
         plane = self._dataplane()
-        addresses, generation = plane.view.nodes.get(node), plane.node_generation(node)
+        addresses, generation = plane.view.nodes.get(node), plane.nodes.generation(node)
         if addresses is None or generation is None:
             return {}
         ports = (
@@ -143,7 +104,7 @@ class OutlierDetection(Feature):
         service = shared.by_name.get(plane.directory.service_of(entry)) if entry and entry.served else None
         if not entry or not service or not node or member.node not in self._state.slot_owners(service.name):
             return None
-        if (plane.node_generation(member.node), node.port or entry.target_port) != (member.generation, member.port):
+        if (plane.nodes.generation(member.node), node.port or entry.target_port) != (member.generation, member.port):
             return None
         all_sources = nat_sources(shared, service, self._sources())
         sources = [source for source in all_sources if ip_version(source) == member.version]

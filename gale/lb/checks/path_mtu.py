@@ -10,20 +10,20 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Operator
 from gale.core.conditions import Condition, Severity
+from gale.lb.feature import Feature
 from gale.net.ping import HEADER, REPLY, SMALL, echo_request
 
 log = structlog.get_logger()
 
-EVERY_S = 60.0
-START_S = 2.0
+EVERY_MS = 60_000
+START_MS = 2_000
 """This shorter pause applies until there are nodes."""
 REPLY_S = 1.0
 TRIES = 3
@@ -39,11 +39,19 @@ _BLACK_HOLE = Condition("path_mtu", severity=Severity.NOTICE, cleared_event="lar
 _BLACK_HOLE_TEXT = "only small packets reach a node: lower the MTU towards it, unless a firewall drops just large pings"
 
 
-class PathMtuCheck:
-    """A PathMtuCheck pings all nodes in use. Without the capability CAP_NET_RAW, it finds nothing."""
+class PathMtuCheck(Feature):
+    """A PathMtuCheck pings all nodes in use. Without the capability CAP_NET_RAW, it finds nothing.
 
-    def __init__(self) -> None:
-        self._conditions = ConditionTracker()
+    `expected` returns the MTU towards each of their addresses.
+    """
+
+    name = "path_mtu"
+
+    def __init__(self, expected: Callable[[], Mapping[str, int]] = dict) -> None:
+        super().__init__()
+        self._expected = expected
+        self._mtus: Mapping[str, int] = {}  # as of the last round
+        self.add_job(self._round, lambda _: EVERY_MS if self._mtus else START_MS, early=True)
         self._identifier = int.from_bytes(os.urandom(2))
         self._socket: socket.socket | None = None
         try:
@@ -59,14 +67,13 @@ class PathMtuCheck:
         return frozenset(condition.subject for condition in self._conditions)
 
     def close(self) -> None:
+        super().close()
         if self._socket:
             self._socket.close()
 
-    async def run(self, operator: Operator) -> None:
-        while True:
-            mtus = _expected_mtus(operator)
-            self.record(mtus, await self.probe(mtus))
-            await asyncio.sleep(EVERY_S if mtus else START_S)
+    async def _round(self) -> None:
+        self._mtus = self._expected()
+        self.record(self._mtus, await self.probe(self._mtus))
 
     def record(self, nodes: Collection[str], arrive: Mapping[str, bool]) -> None:
         """Update `small_only` from a result of `probe`. A node that replies to no ping keeps its last result."""
@@ -124,7 +131,7 @@ class PathMtuCheck:
                     yield sequence
 
 
-def _expected_mtus(operator: Operator) -> dict[str, int]:
+def expected_mtus(operator: Operator) -> dict[str, int]:
     """Return the MTU of the next hop for the IPv4 address of each node that gets packets."""
     return {
         hop.address: hop.mtu

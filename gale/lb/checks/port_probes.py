@@ -55,7 +55,8 @@ class ClosedPortProber:
             self._closed_ports.waiting_agents = None
 
     async def _after_agent_failure(self, name: str, reason: str) -> None:
-        causes = await self._causes_at(self._closed_ports.probes_after_agent(self._lb.state, name, reason))
+        causes, endpoints = self._closed_ports.probes_after_agent(self._lb.state, name, reason)
+        causes |= await self._causes_at(endpoints)
         self._agents.discard(name)
         self._lb.health.record_agent_ports(name, causes)
         self._lb.wake()

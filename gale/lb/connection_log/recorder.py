@@ -3,35 +3,34 @@
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from gale.conditions import ConditionTracker
 from gale.config.lb import ConnectionLogKeys
 from gale.core.conditions import Condition, Severity
 from gale.core.connection_log import Batch, Query, SearchResult
 from gale.core.state import ClusterState
 from gale.dataplane.flows.records import KernelRecords
-from gale.errors import DataplaneError
 from gale.lb.connection_log.journal import LINES_MAX, WINDOW_S, JournalCopy
 from gale.lb.connection_log.search import Indexes, Search
 from gale.lb.connection_log.segments import SegmentWriter
 from gale.lb.feature import Feature
-from gale.runner import PAUSE_S, Job, WaitingSteps, run_steps
+from gale.runner import PAUSE_S, WaitingSteps, run_steps
 from gale.types import LocalStatus
 
 DIRECTORY = "connections"
-INTERVAL_S = 1.0
+INTERVAL_MS = 1_000
 QUEUED_MAX = 256
 """While this many batches wait for the disk, further records stay in the kernel."""
 SEARCH_S = 20.0
 SHOWN_S = 60.0
 """The status reports lost records for this long."""
 
+UNREADABLE = Condition("connection_log", "the connection log cannot be read from the kernel")
 UNWRITABLE = Condition("connection_log_disk")
 DROPPING = Condition("connection_log_drops", severity=Severity.WARNING, log_changes=False)
 JOURNAL_LIMITED = Condition("connection_log_journal", severity=Severity.WARNING)
@@ -59,16 +58,17 @@ class ConnectionLog(Feature):
     def __init__(
         self, kernel: Callable[[], KernelRecords | None], state_directory: Path, keys: Callable[[], ConnectionLogKeys]
     ) -> None:
+        super().__init__()
         self._kernel = kernel
         self._keys = keys
         self._directory = state_directory / DIRECTORY
-        self._job = Job(self._collect)
+        # The event loop continues a collection between the controller's steps, which would be too rare under load.
+        self.add_job(self._collect, INTERVAL_MS, kind=UNREADABLE).start()
         self._thread = ThreadPoolExecutor(1, "connection-log")
         self._queued: deque[Future[_Outcome]] = deque()
         self._collected_ms = 0  # The drops that the first collection finds may be of any age.
         self._indexes: Indexes = {}
         self._searching = asyncio.Lock()
-        self._conditions = ConditionTracker()
         self._lost_s = {"dropped": -SHOWN_S, "not_in_journal": -SHOWN_S}  # when each count last rose
         self.counts = Counter[str]()
 
@@ -79,10 +79,6 @@ class ConnectionLog(Feature):
         self._unrecorded_since_ms = 0
 
     def step(self, state: ClusterState) -> None:
-        kernel = self._kernel()
-        if kernel and kernel.in_use:
-            self._job.repeat(INTERVAL_S)
-            self._job.start()
         while self._queued and self._queued[0].done():
             outcome = self._queued.popleft().result()
             self._count("dropped" if outcome.error else "written", outcome.records)
@@ -90,22 +86,17 @@ class ConnectionLog(Feature):
             self._conditions.report(UNWRITABLE.because(outcome.error, "connections are forwarded, but not logged"))
         if self.counts:
             self._report_losses()
-        if self._job.error:
-            raise DataplaneError(f"the connection log cannot be read from the kernel: {self._job.error}")
 
     def idle_ms(self, now_ms: int) -> float:
-        """Ask for a step right after each collection, which plans the next one and counts what was written."""
-        return 0 if self._queued else self._job.idle_ms
+        """Allow no rest until a step has counted what was written."""
+        return 0 if self._queued else super().idle_ms(now_ms)
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, connection_records=dict(self.counts))
 
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
-
     def close(self) -> None:
         """Write the queued batches. All other records stay in the kernel for the next gale-lb."""
-        self._job.stop()
+        super().close()
         self._thread.shutdown()
         with suppress(OSError):
             self._writer.close()
@@ -115,7 +106,10 @@ class ConnectionLog(Feature):
         search, problem = Search(query, limit), ""
         try:
             async with asyncio.timeout(SEARCH_S), self._searching:
-                if kernel := self._kernel():
+                kernel = self._kernel()
+                if kernel and kernel.in_use:  # A sweep brings the bytes of open connections up to date.
+                    await run_steps(self._while_current(kernel, kernel.sweep()), PAUSE_S)
+                if kernel and self._kernel() is kernel:
                     await run_steps(search.add_batches(self._while_current(kernel, kernel.peek())), PAUSE_S)
                 if kernel is None or self._kernel() is not kernel:
                     problem = "open and recent connections are missing, because new programs are being loaded"
@@ -143,7 +137,7 @@ class ConnectionLog(Feature):
         self._conditions.report(DROPPING.because(dropped if "dropped" in recent else ""))
         self._conditions.report(JOURNAL_LIMITED.because(limited if "not_in_journal" in recent else ""))
 
-    def _while_current(self, kernel: KernelRecords, parts: Iterator[T]) -> Iterator[T]:
+    def _while_current(self, kernel: KernelRecords, parts: Iterator[T]) -> Generator[T, None, None]:
         """Stop reading the kernel once its programs are being replaced.
 
         They then no longer know which flows exist, and the descriptors of their maps are about to be closed and reused.
@@ -156,7 +150,7 @@ class ConnectionLog(Feature):
     def _collect(self) -> WaitingSteps[None]:
         """Finish the records of the flows that are over, and queue all finished ones for the disk."""
         kernel = self._kernel()
-        if kernel is None:
+        if kernel is None or not kernel.in_use:
             return
         yield from self._while_current(kernel, kernel.sweep())
         if self._kernel() is not kernel:
@@ -170,7 +164,7 @@ class ConnectionLog(Feature):
                 dropped = 0
             yield None
             while len(self._queued) >= QUEUED_MAX:
-                yield INTERVAL_S / 10
+                yield INTERVAL_MS / 10_000
 
     def _store(self, batch: Batch, dropped: int, previous_ms: int, keys: ConnectionLogKeys) -> _Outcome:
         """Write one batch to the disk, and to the journal if that is wanted. This runs in the log's thread."""

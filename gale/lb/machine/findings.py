@@ -14,6 +14,8 @@ from functools import partial
 
 from gale.config import LbConfig
 from gale.core.hooks import choose_hook
+from gale.core.host_port import host_of
+from gale.core.listing import join_some
 from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState
 from gale.dataplane.hairpin.hairpin import Endpoint
@@ -96,7 +98,7 @@ def detect_settings(config: LbConfig) -> DataplaneSettings:
     public = own_public_addresses(config)
     if config.wireguard:  # gale-lb creates the private interface itself.
         return initial_settings(config, "0.0.0.0", "::", public)
-    source = own_address(config, interface_addresses(config.private_interface)).rpartition(":")[0]
+    source = host_of(own_address(config, interface_addresses(config.private_interface)))
     return initial_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
 
 
@@ -156,9 +158,8 @@ def _node_findings(config: LbConfig, settings: DataplaneSettings) -> Iterator[tu
                 addresses_by_finding[
                     not next_hop.can_receive_replies(settings), describe_detour(next_hop, settings)
                 ].append(address)
-    for (fails, text), (first, *others) in addresses_by_finding.items():
-        more = f" and {len(others)} more" if others else ""
-        yield fails, f"node {first}{more}: {text}"
+    for (fails, text), addresses in addresses_by_finding.items():
+        yield fails, f"node {join_some(addresses, 1)}: {text}"
 
 
 def describe_detour(next_hop: NextHop, settings: DataplaneSettings) -> str:

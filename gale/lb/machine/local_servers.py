@@ -1,4 +1,4 @@
-"""Finds the servers that run on a load balancer's own machine, which packets reach through bpf/hairpin.c."""
+"""Finds the servers that run on a load balancer's own machine, which packets reach through bpf/entry/hairpin.c."""
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace

@@ -1,21 +1,20 @@
 """Monitors this machine while gale-lb runs, and keeps the hairpin informed of the servers on it."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import islice
-from typing import Protocol
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
+from gale.core.host_port import host_of
 from gale.core.state import ClusterState, Phase
 from gale.dataplane.hairpin.hairpin import Endpoint
+from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.machine.findings import cautions, describe_detour, routes_to
 from gale.lb.machine.local_servers import loopback_only_warnings, nodes_at, servers_of
 from gale.linux.netlink import dumps
-from gale.pacing import Period
 
 POLL_MS = 1_000
 FORMER_SERVERS_MAX = 4_096
@@ -28,39 +27,6 @@ SERVER_ON_LOOPBACK = Condition("server on loopback", severity=Severity.NOTICE)
 CAUTION = Condition("caution", severity=Severity.NOTICE)
 
 
-class HairpinPath(Protocol):
-    """The HairpinPath leads packets to servers on this machine, and from clients on other interfaces."""
-
-    @property
-    def error(self) -> str:
-        """Return why the hairpin could not be set up, or an empty string."""
-
-    @property
-    def shared(self) -> Collection[str]:
-        """Return the addresses at which a local server and a listener use the same port."""
-
-    def set_servers(self, servers: Collection[Endpoint], senders: Iterable[str], shared: Collection[str]) -> None: ...
-
-
-class RunningPrograms(Protocol):
-    """RunningPrograms is what the monitor reads from the programs that forward now."""
-
-    @property
-    def hairpin(self) -> HairpinPath: ...
-
-    def verdicts(self) -> Mapping[str, int]: ...
-
-
-class MachineDataplane(Protocol):
-    """MachineDataplane is the part of the data plane that the monitor needs. Its values change with the programs."""
-
-    @property
-    def settings(self) -> DataplaneSettings: ...
-
-    @property
-    def inspection(self) -> RunningPrograms: ...
-
-
 class MachineMonitor(Feature):
     """The MachineMonitor reports what keeps services from working on this machine.
 
@@ -70,14 +36,13 @@ class MachineMonitor(Feature):
 
     name = "machine"
 
-    def __init__(self, controller: Controller, dataplane: MachineDataplane) -> None:
+    def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
+        super().__init__(controller.clock)
         self._controller = controller
         self._dataplane = dataplane
-        self._conditions = ConditionTracker()
-        self._wrong_interface = ""
         self._returned_before = self._returned()
         self._started_ms = controller.clock.monotonic_ms()
-        self._polls = Period(POLL_MS, self._started_ms)
+        self.add_job(self._examine, POLL_MS)
         self._own = _own_addresses()
         shared = controller.me.shared
         self._servers: set[Endpoint] = servers_of(
@@ -89,27 +54,19 @@ class MachineMonitor(Feature):
         self._report_cautions(dataplane.settings)
 
     def step(self, state: ClusterState) -> None:
-        """Update the hairpin at every step, and examine the machine once a second."""
-        now_ms = self._controller.clock.monotonic_ms()
         self._update_hairpin(state)
-        if self._polls.is_due(now_ms):
-            self._own = _own_addresses()
-            self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._servers))
-            if self._dataplane.settings is not self._settings:
-                self._report_cautions(self._dataplane.settings)
-            self._wrong_interface = self._find_wrong_interface(state)
-        # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
-        is_overdue = now_ms - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
-        severity = Severity.PROBLEM if is_overdue else Severity.STATE
-        if self._wrong_interface:
-            wrong_interface = WRONG_PRIVATE_INTERFACE.because(self._wrong_interface, subject="private interface")
-            self._conditions.report(replace(wrong_interface, severity=severity))
-        else:
-            self._conditions.clear(WRONG_PRIVATE_INTERFACE, "private interface")
         self._report_hairpin()
 
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
+    def _examine(self) -> None:
+        """Read the machine's addresses and sockets again, and look for a wrong private interface."""
+        self._own = _own_addresses()
+        self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._servers))
+        if self._dataplane.settings is not self._settings:
+            self._report_cautions(self._dataplane.settings)
+        # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
+        is_overdue = self._clock.monotonic_ms() - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
+        finding = WRONG_PRIVATE_INTERFACE.because(self._find_wrong_interface(self._state), subject="private interface")
+        self._conditions.report(replace(finding, severity=Severity.PROBLEM if is_overdue else Severity.STATE))
 
     def check_source(self, address: str, source: str) -> str:
         """Return the source address for checking a node.
@@ -134,7 +91,7 @@ class MachineMonitor(Feature):
     def _update_hairpin(self, state: ClusterState) -> None:
         """Give the hairpin the current and former local servers, and the addresses of the other load balancers."""
         shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
-        others = {member.rpartition(":")[0] for member in (*state.members, *self._controller.me.members)} - self._own
+        others = {host_of(member) for member in (*state.members, *self._controller.me.members)} - self._own
         hairpin, machines = self._dataplane.inspection.hairpin, self._own | others
         known = [state.nodes[name] for address in machines for name in state.addresses.get(address, ())]
         inputs = hairpin, shared, settings, machines, {(node.info, node.phase.forwards) for node in known}

@@ -1,13 +1,10 @@
 """Reports when a SYN flood begins and ends. The packet path detects and absorbs it without gale-lb."""
 
-import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.state import ClusterState
 from gale.core.syn_floods import SHARED_PORTS, Sighting, next_sightings
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
@@ -25,24 +22,15 @@ class SynFloodMonitor(Feature):
     name = "SYN floods"
 
     def __init__(self, services_over_limit: Callable[[], Collection[str]], clock: Clock) -> None:
+        super().__init__(clock)
         self._services_over_limit = services_over_limit
-        self._clock = clock
-        self._polled_ms = clock.monotonic_ms()
         self._sightings: dict[str, Sighting] = {}
-        self._conditions = ConditionTracker()
+        self._polls = self.add_job(self._poll, POLL_MS)
 
-    def step(self, state: ClusterState) -> None:
-        now_ms = self._clock.monotonic_ms()
-        if now_ms - self._polled_ms >= POLL_MS:
-            self._polled_ms = now_ms
-            self._sightings = next_sightings(self._sightings, self._services_over_limit(), now_ms)
-            self._conditions.report_all(SYN_FLOOD, map(_condition, self._flooded()))
-
-    def idle_ms(self, now_ms: int) -> float:
-        return self._polled_ms + POLL_MS - now_ms if self._sightings else math.inf
-
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
+    def _poll(self) -> None:
+        self._sightings = next_sightings(self._sightings, self._services_over_limit(), self._clock.monotonic_ms())
+        self._conditions.report_all(SYN_FLOOD, map(_condition, self._flooded()))
+        self._polls.keep_pace(POLL_MS if self._sightings else 0)
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, flooded=self._flooded())

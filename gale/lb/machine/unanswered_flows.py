@@ -1,18 +1,15 @@
 """Reports services whose new flows get no reply. gale/core/unanswered.py makes the decision."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
+from gale.core.listing import abridged
 from gale.core.shared_config import Service
-from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.unanswered import HandshakeCounts, HandshakeHistory, describe_cause
 from gale.lb.feature import Feature
-from gale.pacing import Period
-from gale.runner import Job
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000  # A round starts this often. With many busy services, it may take longer.
@@ -32,43 +29,26 @@ class UnansweredFlowsMonitor(Feature):
     name = "answers"
 
     def __init__(self, read_counts: ReadHandshakeCounts, clock: Clock) -> None:
+        super().__init__(clock)
         self._read_counts = read_counts
-        self._services: Sequence[Service] = ()
-        self._rounds = Job(self._round, clock=lambda: clock.monotonic_ms() / 1_000)
-        self._clock = clock
-        self._period = Period(ROUND_MS, clock.monotonic_ms())
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         # For each service, these are the cause and a line that explains it.
         self._found: dict[str, tuple[str, str]] = {}
-        self._conditions = ConditionTracker()
-
-    def step(self, state: ClusterState) -> None:
-        self._services = state.shared.services
-        if not self._rounds.is_running and self._period.is_due(self._clock.monotonic_ms()):
-            self._rounds.request()
-        self._rounds.advance()
-        lines = [self._found[name][1] for name in sorted(self._found)[:NAMED_MAX]]
-        if len(self._found) > NAMED_MAX:
-            lines.append(f"and {len(self._found) - NAMED_MAX} more services")
-        self._conditions.report(UNANSWERED.because("; ".join(lines)))
-
-    def idle_ms(self, now_ms: int) -> float:
-        return self._rounds.idle_ms
-
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
+        self.add_job(self._round, ROUND_MS)
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})
 
     def _round(self) -> Steps[None]:
-        """Examine each service once, and forget the services that are gone."""
-        services = self._services
+        """Examine each service once, forget the services that are gone, and report the findings."""
+        services = self._state.shared.services
         self._histories = {service.name: self._histories.get(service.name, {}) for service in services}
         self._found = {name: finding for name, finding in self._found.items() if name in self._histories}
         for service in services:
             self._examine(service)
             yield
+        lines = abridged([self._found[name][1] for name in sorted(self._found)], NAMED_MAX, "services")
+        self._conditions.report(UNANSWERED.because("; ".join(lines)))
 
     def _examine(self, service: Service) -> None:
         """Add the last second to a service's histories, and update its finding."""

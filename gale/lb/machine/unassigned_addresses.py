@@ -1,13 +1,12 @@
 """Reports services at addresses that no load balancer has, where clients' packets may never arrive."""
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import ip_address
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
+from gale.core.listing import abridged
 from gale.core.shared_config import SharedConfig
 from gale.core.state import ClusterState
 from gale.lb.feature import Feature
@@ -34,6 +33,10 @@ def _is_local(address: str) -> bool:
     return parsed.is_loopback or parsed.is_link_local
 
 
+def _pause_ms(round_ms: int) -> int:
+    return min(max(PAUSE_MS, PAUSE_FACTOR * round_ms), PAUSE_MAX_MS)
+
+
 class UnassignedAddressMonitor(Feature):
     """This feature reports service addresses that are neither floating nor on any load balancer's interface.
 
@@ -45,40 +48,23 @@ class UnassignedAddressMonitor(Feature):
     name = "service addresses"
 
     def __init__(self, clock: Clock, ask_hosts: Callable[[bool, bool], Awaitable[Sequence[Host]]]) -> None:
-        self._clock = clock
+        super().__init__(clock)
         self._ask_hosts = ask_hosts
-        self._task: asyncio.Task[None] | None = None
         self._shared: SharedConfig | None = None
-        self._due_ms = 0
         # For each address, this is its services' flow count when it was found missing.
         self._baselines: dict[str, int] | None = None
         self._reached = set[str]()  # Clients have arrived at these addresses.
         self.found: Mapping[str, str] = {}  # For each unassigned address, this says what it means for clients.
-        self._conditions = ConditionTracker()
+        self._rounds = self.add_job(self._update_findings, _pause_ms)
 
     def step(self, state: ClusterState) -> None:
-        idle = self._task is None or self._task.done()
-        if idle and (state.shared is not self._shared or self._clock.monotonic_ms() >= self._due_ms):
+        if state.shared is not self._shared:
             self._shared = state.shared
-            self._task = asyncio.get_running_loop().create_task(self._round(state))
+            self._rounds.request()
 
-    def conditions(self) -> Iterable[Condition]:
-        return self._conditions
-
-    def close(self) -> None:
-        if self._task:
-            self._task.cancel()
-
-    async def _round(self, state: ClusterState) -> None:
-        began_ms = self._clock.monotonic_ms()
-        try:
-            await self._update_findings(state)
-        finally:
-            now_ms = self._clock.monotonic_ms()
-            self._due_ms = now_ms + min(max(PAUSE_MS, PAUSE_FACTOR * (now_ms - began_ms)), PAUSE_MAX_MS)
-
-    async def _update_findings(self, state: ClusterState) -> None:
+    async def _update_findings(self) -> None:
         """Ask all load balancers for their addresses, and update the findings."""
+        state = self._state
         fixed = fixed_addresses(state.shared)
         self._reached &= fixed.keys()
         missing = fixed.keys() - self._reached
@@ -96,10 +82,8 @@ class UnassignedAddressMonitor(Feature):
             found[address] = unassigned_address_warning(address, fixed[address], hosts)
             if is_on_link(address, hosts):
                 problems.append(found[address])
-        if len(problems) > NAMED_MAX:
-            problems[NAMED_MAX:] = [f"and {len(problems) - NAMED_MAX} more addresses"]
         self.found = found
-        self._conditions.report(UNASSIGNED.because("; ".join(problems)))
+        self._conditions.report(UNASSIGNED.because("; ".join(abridged(problems, NAMED_MAX, "addresses"))))
 
     async def _record_clients(
         self, shared: SharedConfig, missing: Mapping[str, Sequence[str]], hosts: Sequence[Host]

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.errors import DataplaneError
-from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout
+from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout, fields
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.bpf.syscall import (
     MAP_DELETE_ELEM,
@@ -211,6 +211,11 @@ class BpfMap:
         """Return a live view of a mappable array, in which the packet path's writes show at once."""
         count = self.max_entries if count is None else count
         return StructArray(memoryview(self.mmap(first, count))[: count * self.stride], self.Leaf)
+
+    def field(self, name: str) -> memoryview:
+        """Return a live view of the bytes of one field in the first value of a mappable array."""
+        start, size = fields(self.Leaf)[name]
+        return memoryview(self.mmap())[start : start + size]
 
     def batches(self, most: int, delete: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values of all entries, at most `most` at a time. Each batch takes one system call.

@@ -33,7 +33,7 @@ _KINDS = ("struct", "union", "struct_packed")
 ENUM = "enum"
 
 # linux/bpf.h, enum bpf_map_type
-ARRAY, PERCPU_ARRAY, DEVMAP = 2, 6, 14
+ARRAY, PERCPU_ARRAY, LRU_HASH, DEVMAP = 2, 6, 9, 14
 MMAPABLE = 1 << 10  # BPF_F_MMAPABLE in linux/bpf.h
 
 

@@ -1,11 +1,11 @@
-"""Appends the global functions of bpf/functions.h to a program, and describes them to the kernel in BTF."""
+"""Appends the global functions of bpf/lib/functions.h to a program, and describes them to the kernel in BTF."""
 
 import re
 import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-_DEFINITION = re.compile(r"^long (\w+)\(", re.MULTILINE)
+_DEFINITION = re.compile(r"^(long|enum verdict|enum step) (\w+)\(", re.MULTILINE)
 _INSTRUCTION = struct.Struct("=BBhi")
 _CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
 # The opcode is BPF_JMP | BPF_JEQ. After an unconditional jump, the verifier would reject the code as unreachable.
@@ -28,7 +28,20 @@ class Function(NamedTuple):
 
 def names_in(text: str) -> list[str]:
     """Return the global functions that a text defines. A call refers to a function by its index in this list."""
-    return list(dict.fromkeys(_DEFINITION.findall(text)))
+    return list(_result_types(text))
+
+
+def macros_for(text: str) -> list[str]:
+    """Return the compiler flags from which each call in a text learns its function's index and result type."""
+    return [
+        flag
+        for number, (name, result) in enumerate(_result_types(text).items())
+        for flag in (f"-DFUNCTION_{name}={number}", f"-DRESULT_{name}={result}")
+    ]
+
+
+def _result_types(text: str) -> dict[str, str]:
+    return {name: result for result, name in _DEFINITION.findall(text)}
 
 
 def link(program: str, names: Sequence[str], code_of: Callable[[str], bytes]) -> tuple[bytes, list[Function]]:

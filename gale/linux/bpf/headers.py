@@ -26,7 +26,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A Verdict is one entry of bpf/verdict.h or bpf/decap.c. Its name is in lower case, as the counters show it."""
+    """A Verdict is one entry of bpf/verdict.h or decap.c. Its name is in lower case, as the counters show it."""
 
     name: str
     action: Action

@@ -28,8 +28,8 @@ DIRECTORY = Path("/var/cache/gale")
 FILES_MAX = 256
 LOCK_WAIT_S = 20.0
 
-_FORM = b"2"
-"""This is the version of the file format."""
+_TOOLS = [Path(__file__).with_name(f"{name}.py") for name in ("compiler", "functions", "c_types", "bpf_object")]
+"""These modules compile, link and serialise the programs."""
 _SUFFIX = ".bpf"
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _USER_API_VERSION = Path("/usr/include/linux/version.h")
@@ -61,7 +61,7 @@ def is_cached(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> bo
 def key(text: bytes, cflags: Sequence[str], programs: Iterable[str]) -> str:
     """Return a hash of everything that the compiler's output depends on."""
     parts = [
-        _FORM,
+        *(path.read_bytes() for path in _TOOLS),
         text,
         *(flag.encode() for flag in cflags),
         b"programs",

@@ -16,7 +16,7 @@ duration, some unused fields, and flags.
 """
 
 _ROOM_TO_GROW = 1500
-"""A node's SYN/ACK can become a segment with a client's first bytes (bpf/splice_node.c)."""
+"""A node's SYN/ACK can become a segment with a client's first bytes (bpf/splice/splice_node.c)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,18 +2,20 @@
 
 reconcile([Sysctl("net/ipv4/conf/all/arp_ignore", 1), LoopbackAddress("192.0.2.1")], HostState(undo_log))
 reconcile([], HostState(undo_log))  # leaves the machine as it was found
+
+`execute` is the only code that applies and reverts recorded changes. gale-node calls it with a plan of its own.
 """
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Protocol
 
 import structlog
 
 from gale.errors import GaleError, HostError
-from gale.linux.host.plan import Change, HostChange, Key, Reverted, UndoLog, plan_changes
+from gale.linux.host.plan import Change, HostChange, Key, Plan, Reverted, UndoLog, plan_changes
 from gale.linux.netlink import dumps
 
 log = structlog.get_logger()
@@ -89,12 +91,16 @@ def reconcile(
     missing = [change for requirement in requirements.values() if (change := requirement.missing(host))]
     kept = {key for key, change in host.recorded.items() if keep(change)}
     plan = plan_changes(missing, host.recorded.values(), needed=kept | requirements.keys())
-    for unneeded in plan.revert:
-        try:
-            revert_recorded(unneeded, host.undo_log)
-        except HostError as error:
-            log_not_reverted(unneeded, error)
-    return [change for change in plan.apply if _apply(change, requirements[change.key], host)]
+
+    def on_error(change: KernelChange, error: GaleError) -> None:
+        requirement = requirements[change.key]
+        if requirement.missing(HostState(host.undo_log)) is None:  # Its interface has disappeared in the meantime.
+            return
+        if not isinstance(requirement, BestEffort):
+            raise error
+        requirement.on_error(error)
+
+    return execute(plan, host, lambda change: change.apply(), on_error)
 
 
 def apply_missing(required: Iterable[Requirement], host: HostState) -> list[KernelChange]:
@@ -102,21 +108,38 @@ def apply_missing(required: Iterable[Requirement], host: HostState) -> list[Kern
     return reconcile(required, host, keep=lambda change: True)
 
 
-def _apply(change: KernelChange, requirement: Requirement, host: HostState) -> bool:
-    """Apply one change, and return whether it was made."""
-    try:
-        apply_recorded(change, host.recorded.get(change.key), host.undo_log, change.apply)
-    except GaleError as error:
-        if requirement.missing(HostState(host.undo_log)) is None:  # Its interface has disappeared in the meantime.
-            return False
-        if not isinstance(requirement, BestEffort):
-            raise
-        requirement.on_error(error)
-        return False
-    return True
+def execute(
+    plan: Plan[Change],
+    host: HostState,
+    apply: Callable[[Change], None],
+    on_error: Callable[[Change, GaleError], None],
+    revert: Callable[[HostChange], Reverted] = lambda change: change.revert(),
+) -> list[Change]:
+    """Carry out a plan with `revert` and `apply`, keep the undo log up to date, and return the changes that were made.
+
+    A change whose reversal raises HostError is logged and stays recorded. One that cannot be applied is passed to
+    `on_error`, which raises if the remaining changes must not be made.
+    """
+    for unneeded in plan.revert:
+        try:
+            if revert(unneeded) is not Reverted.STILL_IN_USE:
+                host.undo_log.forget(unneeded)
+        except HostError as error:
+            log.warning("cannot be undone", what=" ".join(unneeded.key), reason=str(error))
+    made = []
+    for change in plan.apply:
+        try:
+            apply_recorded(change, host.recorded.get(change.key), host.undo_log, partial(apply, change))
+        except GaleError as error:
+            on_error(change, error)
+        else:
+            made.append(change)
+    return made
 
 
-def apply_recorded(change: Change, previous: Change | None, undo_log: UndoLog, apply: Callable[[], None]) -> None:
+def apply_recorded(
+    change: HostChange, previous: HostChange | None, undo_log: UndoLog, apply: Callable[[], None]
+) -> None:
     """Record a change, and then call `apply` to make it. `previous` is the current record of its key, if there is one.
 
     If `apply` raises GaleError, a record that is new is removed again.
@@ -132,15 +155,3 @@ def apply_recorded(change: Change, previous: Change | None, undo_log: UndoLog, a
         raise
     if change != provisional:
         undo_log.record(change)
-
-
-def revert_recorded(change: HostChange, undo_log: UndoLog) -> Reverted:
-    """Revert a change, and then remove its record. Raises GaleError."""
-    outcome = change.revert()
-    if outcome is not Reverted.STILL_IN_USE:
-        undo_log.forget(change)
-    return outcome
-
-
-def log_not_reverted(change: HostChange, error: GaleError) -> None:
-    log.warning("cannot be undone", what=" ".join(change.key), reason=str(error))

@@ -6,19 +6,17 @@ import socket
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import open_socket
 from gale.linux.netlink.messages import IFINFOMSG, MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, messages
 
 # linux/rtnetlink.h
-_NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 24, 25
-_NEWNEIGH, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP = 28, 32, 33, 104, 105
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
 """These groups report links and neighbours, the addresses, routes and rules of both IP versions, and next hops."""
 _ALARM_GROUPS = (1, 4, 5, 9)
 """These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
 _ALARM_DATAGRAMS_MAX = 1000
 
-_DST, _LLADDR = 1, 2  # RTA_DST and NDA_DST; NDA_LLADDR
 
 _LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # These are the lengths of an address in bytes.
 _SO_RCVBUFFORCE = 33
@@ -93,7 +91,7 @@ class ChangeAlarm:
     def close(self) -> None:
         self._kernel.close()
 
-    def rang(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether something has changed since the last call."""
         return sum(1 for _ in _receive(self._kernel, _ALARM_DATAGRAMS_MAX)) > 0
 
@@ -109,7 +107,7 @@ async def watch_interfaces(changed: Callable[[], None]) -> None:
             await readable.wait()
             loop.remove_reader(alarm.fileno())
             readable.clear()
-            if alarm.rang():
+            if alarm.has_changed():
                 changed()
     finally:
         loop.remove_reader(alarm.fileno())
@@ -132,14 +130,14 @@ def _receive(kernel: socket.socket, limit: int) -> Iterator[bytes | None]:
 
 def _event(kind: int, data: bytes, begin: int, end: int) -> Event | None:
     """Parse a message. Return None if it changes no next hop: a neighbour that expires keeps its MAC address."""
-    if kind == _NEWNEIGH:
+    if kind == nl.RTM_NEWNEIGH:
         return _neighbour(data, begin, end)
-    if kind in (_NEWROUTE, _DELROUTE):
+    if kind in (nl.RTM_NEWROUTE, nl.RTM_DELROUTE):
         return _route(data, begin, end)
-    if kind in (_NEWLINK, _DELLINK):
+    if kind in (nl.RTM_NEWLINK, nl.RTM_DELLINK):
         _, _, index, _, _ = IFINFOMSG.unpack_from(data, begin)
         return LinkChanged(index)
-    if kind in (_NEWADDR, _DELADDR, _NEWRULE, _DELRULE, _NEWNEXTHOP, _DELNEXTHOP):
+    if kind in (nl.RTM_NEWADDR, nl.RTM_DELADDR, nl.RTM_NEWRULE, nl.RTM_DELRULE, nl.RTM_NEWNEXTHOP, nl.RTM_DELNEXTHOP):
         return EverythingChanged()
     return None
 
@@ -149,12 +147,12 @@ def _neighbour(data: bytes, begin: int, end: int) -> NeighbourLearned | None:
     if family not in _LENGTHS or not state & MAC_KNOWN:
         return None
     values = attributes(data, begin + NDMSG.size, end)
-    return NeighbourLearned((index, values.get(_DST, b"")), values.get(_LLADDR, b""))
+    return NeighbourLearned((index, values.get(nl.RTA_DST, b"")), values.get(nl.NDA_LLADDR, b""))
 
 
 def _route(data: bytes, begin: int, end: int) -> RouteChanged | None:
     family, bits, _, _ = RTMSG.unpack_from(data, begin)
     if family not in _LENGTHS:
         return None
-    prefix = attributes(data, begin + RTMSG.size, end).get(_DST, b"")
+    prefix = attributes(data, begin + RTMSG.size, end).get(nl.RTA_DST, b"")
     return RouteChanged(prefix or bytes(_LENGTHS[family]), bits)

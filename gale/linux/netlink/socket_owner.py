@@ -4,6 +4,7 @@ import socket
 import struct
 from contextlib import closing, suppress
 
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.messages import RTMSG
 from gale.linux.netlink.routes import route_request
@@ -11,9 +12,9 @@ from gale.linux.netlink.routes import route_request
 Endpoint = tuple[str, int]
 """An Endpoint is an IPv4 address and a port."""
 
-# linux/netlink.h, sock_diag.h, inet_diag.h, rtnetlink.h and net/tcp_states.h
+# linux/netlink.h, sock_diag.h, inet_diag.h and net/tcp_states.h
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
-_RTN_LOCAL, _ESTABLISHED = 2, 1
+_ESTABLISHED = 1
 _NO_COOKIE = b"\xff" * 8
 _REQUEST = struct.Struct("=BBxxI")  # the start of struct inet_diag_req_v2: family, protocol, states
 _SOCKET_ID = struct.Struct("!HH16s16s4x8s")  # struct inet_diag_sockid: both ports, both addresses, cookie
@@ -27,7 +28,7 @@ def is_local(address: str) -> bool:
     with closing(NetlinkSocket()) as kernel:
         # The second question also finds the addresses of interfaces in a VRF.
         to_it, from_it = kernel.ask(route_request(packed), route_request(packed, source=packed))
-    return not from_it.error or (not to_it.error and RTMSG.unpack(to_it.head)[3] == _RTN_LOCAL)
+    return not from_it.error or (not to_it.error and RTMSG.unpack(to_it.head)[3] == nl.RTN_LOCAL)
 
 
 def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:

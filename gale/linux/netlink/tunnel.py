@@ -14,6 +14,7 @@ from pathlib import Path
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
+from gale.core.host_port import split_host_port
 from gale.core.wireguard.peers import address6
 from gale.errors import HostError
 from gale.linux.netlink import dumps
@@ -186,10 +187,10 @@ def source_addresses(endpoints: Iterable[str]) -> frozenset[str]:
 def _routes(endpoints: Iterable[str]) -> Iterator[tuple[str, int]]:
     """Yield the source address and the MTU for each endpoint that there is a route to."""
     for endpoint in endpoints:
-        host, _, port = endpoint.rpartition(":")
+        host, port = split_host_port(endpoint)
         family, level, option = socket.AF_INET, socket.IPPROTO_IP, _IP_MTU
         if ":" in host:
             family, level, option = socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_MTU
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host.strip("[]"), int(port)))  # This sends nothing. The kernel only looks up the route.
+            probe.connect((host.strip("[]"), port))  # This sends nothing. The kernel only looks up the route.
             yield probe.getsockname()[0], probe.getsockopt(level, option)

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 from pyroute2 import WireGuard
 from pyroute2.netlink.exceptions import NetlinkError
 
+from gale.core.host_port import split_host_port
 from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer
 from gale.errors import HostError
 
@@ -99,8 +100,9 @@ class GoDevice:
         except OSError as error:
             raise HostError(f"{self._path}: wireguard-go does not answer: {error}") from error
         pairs = [(name, value) for name, _, value in (line.partition("=") for line in reply.decode().split()) if name]
-        code = int(dict(pairs).get("errno", "0"))
-        if code:
+        if not reply.endswith(b"\n\n") or "errno" not in dict(pairs):
+            raise HostError(f"{self._path}: wireguard-go has closed the connection before the end of its reply")
+        if code := int(dict(pairs)["errno"]):
             raise HostError(f"{self._path}: wireguard-go refuses it: {os.strerror(abs(code))}")
         return pairs
 
@@ -212,8 +214,8 @@ def _entry(peer: WireGuardPeer) -> dict[str, object]:
         "allowed_ips": sorted(peer.allowed),
     }
     if peer.endpoint:
-        address, _, port = peer.endpoint.rpartition(":")
-        entry |= {"endpoint_addr": address.strip("[]"), "endpoint_port": int(port)}
+        address, port = split_host_port(peer.endpoint)
+        entry |= {"endpoint_addr": address.strip("[]"), "endpoint_port": port}
     return entry
 
 

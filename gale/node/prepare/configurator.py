@@ -8,9 +8,9 @@ import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.dataplane.programs.program import Program
-from gale.errors import GaleError, HostError
-from gale.linux.host.plan import HostChange, Reverted, UndoLog
-from gale.linux.host.reconcile import KernelChange, log_not_reverted, revert_recorded
+from gale.errors import DataplaneError, HostError
+from gale.linux.host.plan import HostChange, Reverted
+from gale.linux.host.reconcile import KernelChange
 from gale.linux.host.routing import LoopbackAddress
 from gale.linux.host.sysctls import SysctlChange, read_sysctl
 from gale.linux.netlink.interfaces import interfaces
@@ -66,16 +66,15 @@ def is_possible(change: NodeChange) -> bool:
     return True
 
 
-def revert(change: HostChange, undo_log: UndoLog) -> None:
-    """Revert a change and remove its record. If that fails, the error is logged and the record stays."""
+def revert(change: HostChange) -> Reverted:
+    """Revert a change, and log that. Raises HostError."""
     try:
         with _explaining_errors(change):
-            outcome = revert_recorded(change, undo_log)
-    except GaleError as error:
-        log_not_reverted(change, error)
-        return
+            outcome = change.revert()
+    except DataplaneError as error:  # A program that cannot be detached must not hold up the other changes.
+        raise HostError(str(error)) from error
     if outcome is not Reverted.DONE:
-        return
+        return outcome
     match change:
         case SysctlChange(name, _, before):
             log.info("setting put back", setting=name, value=before)
@@ -83,6 +82,7 @@ def revert(change: HostChange, undo_log: UndoLog) -> None:
             log.info("service address taken off loopback", address=address)
         case Attached(interface, name):
             log.info("program taken off", interface=interface, program=name)
+    return outcome
 
 
 @contextmanager

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TypeVar
 
 import structlog
@@ -15,7 +14,7 @@ from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.errors import GaleError
 from gale.linux.host.plan import Key, Plan, in_revert_order
-from gale.linux.host.reconcile import apply_recorded
+from gale.linux.host.reconcile import HostState, execute
 from gale.linux.netlink.attach import NoEgressError
 from gale.node.prepare.configurator import NodeConfigurator, is_possible, revert
 from gale.node.prepare.plan import NodeChange, needed_keys, plan
@@ -93,8 +92,7 @@ class Preparer:
         """
         if self._undo_log or self._undo_file.read():
             undo_log = self._locked_undo_log()
-            for change in in_revert_order(undo_log.read()):
-                revert(change, undo_log)
+            self._execute(Plan(revert=in_revert_order(undo_log.read())), undo_log)
         return not self.done
 
     @property
@@ -134,20 +132,18 @@ class Preparer:
 
     def _execute(self, steps: Plan[NodeChange], undo_log: LockedUndoLog) -> None:
         """Carry out a plan. A change that fails does not hold up the others, which may be for other services."""
-        for unneeded in steps.revert:
-            revert(unneeded, undo_log)
-        records = {change.key: change for change in undo_log.read()}
-        for change in steps.apply:
-            make = partial(self._configurator.make, change, again=change.key in steps.repairs)
-            subject = " ".join(change.key)
-            try:
-                apply_recorded(change, records.get(change.key), undo_log, make)
-                self._conditions.clear(_NOT_CLAMPED, subject)
-            except NoEgressError as error:
-                self._conditions.report(_NOT_CLAMPED.because(str(error), subject=subject))
-            except GaleError as error:
-                if is_possible(change):
-                    self._failed[change.key] = str(error)
+
+        def make(change: NodeChange) -> None:
+            self._configurator.make(change, again=change.key in steps.repairs)
+            self._conditions.clear(_NOT_CLAMPED, " ".join(change.key))
+
+        execute(steps, HostState(undo_log), make, self._note_failure, revert)
+
+    def _note_failure(self, change: NodeChange, error: GaleError) -> None:
+        if isinstance(error, NoEgressError):
+            self._conditions.report(_NOT_CLAMPED.because(str(error), subject=" ".join(change.key)))
+        elif is_possible(change):
+            self._failed[change.key] = str(error)
 
 
 class PreparationLoop:

@@ -1,4 +1,4 @@
-"""Loads the programs of bpf/decap.c, fills their maps, and attaches them. They keep running if gale-node dies."""
+"""Loads the programs of bpf/node/decap.c, fills their maps, and attaches them. They keep running if gale-node dies."""
 
 import hashlib
 import struct
@@ -29,7 +29,7 @@ from gale.linux.netlink.attach import (
 )
 from gale.linux.netlink.interfaces import has_ethernet, interfaces
 
-_SOURCES = ("decap.c", "address.h", "csum.h")
+_SOURCES = ("node/decap.c", "lib/address.h", "lib/csum.h")
 _ANY = 1  # This value is used in maps where only the key matters.
 
 DECAP, CLAMP = "gale_decap", "gale_clamp"
@@ -85,7 +85,7 @@ def build() -> str:
 
 def loaded(contents: Contents) -> Program:
     """Load the programs. Raises HostError if this machine cannot, and DataplaneError if the kernel refuses them."""
-    program = load_source(source("decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"})
+    program = load_source(source("node/decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"})
     _fill(program, "load_balancers", dict.fromkeys(contents.load_balancers, _ANY))
     _fill(program, "own_addresses", dict.fromkeys(contents.own, _ANY))
     _fill(program, "segments", dict(contents.segments))
@@ -99,7 +99,9 @@ def _fill(program: Program, name: str, entries: Mapping[str, int]) -> None:
 def counted(program: Program) -> dict[tuple[str, str], int]:
     """Return the number of packets by verdict and action, summed over all interfaces."""
     totals = program.maps["decap_verdicts"].totals()
-    return {(verdict.name, verdict.action.value): totals[index][0] for index, verdict in enumerate(verdicts("decap.c"))}
+    return {
+        (verdict.name, verdict.action.value): totals[index][0] for index, verdict in enumerate(verdicts("node/decap.c"))
+    }
 
 
 def attach(program: Program, name: str, interface: str) -> str:

@@ -28,7 +28,7 @@ LOOPBACK = "lo"
 
 SERVICE_ADDRESSES_MAX, LOAD_BALANCERS_MAX = 1024, 64
 """A node supports this many service addresses, and this many addresses of load balancers. These are the sizes of the
-maps in bpf/decap.c.
+maps in bpf/node/decap.c.
 """
 
 

@@ -6,12 +6,11 @@ moment, even while the cluster changes.
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-import grpc
-
 from gale.core.steps import Steps
+from gale.rpc.calls import Call, InvalidRequestError, Method
 from gale.runner import run_steps
 
 PAGE_BYTES = 1 << 20
@@ -20,8 +19,6 @@ LINES_BYTES = 3 << 20  # The lines in the response to a change may take this man
 KEPT_S = 60.0  # A response is cached for this long after the last request for one of its pages.
 KEPT_MAX = 16  # At most this many responses are cached.
 KEPT_BYTES = 128 << 20
-
-Method = Callable[[Any, grpc.aio.ServicerContext], Awaitable[Any]]
 
 
 class Pages:
@@ -37,20 +34,20 @@ class Pages:
         A page token works only for the method that issued it, so it cannot bypass that method's authorisation.
         """
 
-        async def paged(request: Any, context: grpc.aio.ServicerContext) -> Any:
+        async def paged(request: Any, call: Call) -> Any:
             """Return the cached page that the token names, or else call the method and return its first page."""
             if request.page_token:
                 key, _, number = request.page_token.partition(".")
                 pages, size, _ = self._kept.get(name + key, ([], 0, None))
                 if not (number.isdecimal() and len(number) < 10 and int(number) < len(pages)):
                     reason = "the page_token is unknown or has expired: ask this load balancer for the first page again"
-                    await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
+                    raise InvalidRequestError(reason)
                 self._keep(name + key, pages, size)
                 return pages[int(number)]
             if not (entries := request.page_size):
-                return await method(request, context)
+                return await method(request, call)
             request.page_size = 0  # the method may pass the request on to the other load balancers
-            answer = await method(request, context)
+            answer = await method(request, call)
             pages = await run_steps(paginate(answer, entries))
             key = secrets.token_hex(16)
             for following, page in enumerate(pages[:-1], 1):

@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 
+from gale.core.changes.owners import Preview
+from gale.core.changes.shared_ports import sharing_warnings
+from gale.core.changes.warnings import conflicts, losses, services_with_new_endpoints
+from gale.core.config_change import Changed
 from gale.core.hosts import Host
-from gale.core.services.change import Changed
-from gale.core.services.owners import Preview
-from gale.core.services.shared_ports import sharing_warnings
-from gale.core.services.warnings import conflicts, losses, services_with_new_endpoints
+from gale.core.listing import abridged
 from gale.core.state import ClusterState
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
@@ -55,12 +56,15 @@ class Review:
         if self.accept is None:
             return True
         warnings = [*self.extra_warnings, *warnings]
-        self.warnings = warnings[:WARNINGS_MAX]
-        if len(warnings) > WARNINGS_MAX:
-            self.warnings.append(f"and {len(warnings) - WARNINGS_MAX} more warnings")
+        self.warnings = some_warnings(warnings)
         token = sha256("\n".join((*differences, *warnings)).encode()).hexdigest()[:16]
         self.token = token if warnings and self.accept not in (ANY, token) else ""
         return not self.token
+
+
+def some_warnings(warnings: Sequence[str]) -> list[str]:
+    """Return the first warnings, and a line that counts the others."""
+    return abridged(warnings, WARNINGS_MAX, "warnings")
 
 
 def review_of(

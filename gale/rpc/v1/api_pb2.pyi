@@ -6,6 +6,9 @@ with the same field names.
 """
 
 from collections import abc as _abc
+from gale.rpc.v1 import orders_pb2 as _orders_pb2
+from gale.rpc.v1 import tokens_pb2 as _tokens_pb2
+from gale.rpc.v1 import wireguard_pb2 as _wireguard_pb2
 from gale.rpc.v1.backup_pb2 import BackupSummary as BackupSummary
 from gale.rpc.v1.backup_pb2 import GetBackupRequest as GetBackupRequest
 from gale.rpc.v1.backup_pb2 import GetBackupResponse as GetBackupResponse
@@ -69,6 +72,7 @@ from gale.rpc.v1.orders_pb2 import GetEventsResponse as GetEventsResponse
 from gale.rpc.v1.orders_pb2 import HandOverRequest as HandOverRequest
 from gale.rpc.v1.orders_pb2 import HandOverResponse as HandOverResponse
 from gale.rpc.v1.orders_pb2 import MoveAddressRequest as MoveAddressRequest
+from gale.rpc.v1.orders_pb2 import Replication as Replication
 from gale.rpc.v1.orders_pb2 import SetBanRequest as SetBanRequest
 from gale.rpc.v1.orders_pb2 import SetDrainRequest as SetDrainRequest
 from gale.rpc.v1.orders_pb2 import SetDrainResponse as SetDrainResponse
@@ -236,6 +240,92 @@ class ClusterStatus(_message.Message):
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
 
 @_typing.final
+class PreviewCommandRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SET_DRAIN_FIELD_NUMBER: _builtins.int
+    SET_BAN_FIELD_NUMBER: _builtins.int
+    SET_WEIGHT_FIELD_NUMBER: _builtins.int
+    HAND_OVER_FIELD_NUMBER: _builtins.int
+    MOVE_ADDRESS_FIELD_NUMBER: _builtins.int
+    DRAIN_LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    REMOVE_LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    INVITE_NODE_FIELD_NUMBER: _builtins.int
+    EXPEL_NODE_FIELD_NUMBER: _builtins.int
+    REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def set_drain(self) -> _orders_pb2.SetDrainRequest: ...
+    @_builtins.property
+    def set_ban(self) -> _orders_pb2.SetBanRequest: ...
+    @_builtins.property
+    def set_weight(self) -> _orders_pb2.SetWeightRequest: ...
+    @_builtins.property
+    def hand_over(self) -> _orders_pb2.HandOverRequest: ...
+    @_builtins.property
+    def move_address(self) -> _orders_pb2.MoveAddressRequest: ...
+    @_builtins.property
+    def drain_load_balancer(self) -> _orders_pb2.DrainLoadBalancerRequest: ...
+    @_builtins.property
+    def remove_load_balancer(self) -> Global___RemoveLoadBalancerRequest: ...
+    @_builtins.property
+    def invite_node(self) -> _wireguard_pb2.InviteNodeRequest: ...
+    @_builtins.property
+    def expel_node(self) -> _wireguard_pb2.ExpelNodeRequest: ...
+    @_builtins.property
+    def revoke_join_token(self) -> _tokens_pb2.RevokeJoinTokenRequest: ...
+    def __init__(
+        self,
+        *,
+        set_drain: _orders_pb2.SetDrainRequest | None = ...,
+        set_ban: _orders_pb2.SetBanRequest | None = ...,
+        set_weight: _orders_pb2.SetWeightRequest | None = ...,
+        hand_over: _orders_pb2.HandOverRequest | None = ...,
+        move_address: _orders_pb2.MoveAddressRequest | None = ...,
+        drain_load_balancer: _orders_pb2.DrainLoadBalancerRequest | None = ...,
+        remove_load_balancer: Global___RemoveLoadBalancerRequest | None = ...,
+        invite_node: _wireguard_pb2.InviteNodeRequest | None = ...,
+        expel_node: _wireguard_pb2.ExpelNodeRequest | None = ...,
+        revoke_join_token: _tokens_pb2.RevokeJoinTokenRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["set_drain", "set_ban", "set_weight", "hand_over", "move_address", "drain_load_balancer", "remove_load_balancer", "invite_node", "expel_node", "revoke_join_token"]  # noqa: Y015
+    _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
+
+Global___PreviewCommandRequest: _TypeAlias = PreviewCommandRequest  # noqa: Y015
+
+@_typing.final
+class CommandPreview(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """This has one line for each difference, and is empty if the command is already in effect."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Each line describes harm that the command may do."""
+
+    def __init__(
+        self,
+        *,
+        differences: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandPreview: _TypeAlias = CommandPreview  # noqa: Y015
+
+@_typing.final
 class RemoveLoadBalancerRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -291,6 +381,82 @@ class RemoveLoadBalancerResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveLoadBalancerResponse: _TypeAlias = RemoveLoadBalancerResponse  # noqa: Y015
+
+@_typing.final
+class RecoverClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    GIVE_UP_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    why: _builtins.str
+    @_builtins.property
+    def give_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """This confirms `given_up` from a dry run. The call fails if any other load balancer does not answer."""
+
+    def __init__(
+        self,
+        *,
+        dry_run: _builtins.bool = ...,
+        give_up: _abc.Iterable[_builtins.str] | None = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "give_up", b"give_up", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoverClusterRequest: _TypeAlias = RecoverClusterRequest  # noqa: Y015
+
+@_typing.final
+class RecoverClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
+    MANAGED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    """This is the quorum address of the survivor."""
+    managed: _builtins.bool
+    """The cluster manages its list of load balancers."""
+    @_builtins.property
+    def given_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These load balancers do not answer, and are no longer part of the cluster."""
+
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These load balancers answer. They copy the survivor's log, and then vote again."""
+
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the kept load balancers that had not finished copying when the call returned."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These say what may be lost."""
+
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        given_up: _abc.Iterable[_builtins.str] | None = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        behind: _abc.Iterable[_builtins.str] | None = ...,
+        managed: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "given_up", b"given_up", "kept", b"kept", "load_balancer", b"load_balancer", "managed", b"managed", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoverClusterResponse: _TypeAlias = RecoverClusterResponse  # noqa: Y015
 
 @_typing.final
 class LoadBalancerStatus(_message.Message):
@@ -372,6 +538,11 @@ class LoadBalancerStatus(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     HOOK_REASON_FIELD_NUMBER: _builtins.int
+    ALIVE_FIELD_NUMBER: _builtins.int
+    IN_CONTACT_FIELD_NUMBER: _builtins.int
+    LOST_S_FIELD_NUMBER: _builtins.int
+    HOST_NAME_FIELD_NUMBER: _builtins.int
+    NOT_READY_REASONS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """This is leader, follower, learner, joining, leaving, unreachable or ignored."""
@@ -388,6 +559,14 @@ class LoadBalancerStatus(_message.Message):
     """An operator has drained it, so it takes no floating address."""
     hook_reason: _builtins.str
     """This says why the public interface has XDP or TC."""
+    alive: _builtins.bool
+    """The leader is in contact with it. If its role is "unreachable" all the same, only its API has not answered in time."""
+    in_contact: _builtins.bool
+    """Raft messages arrive from it. If its role is "unreachable" all the same, gale-ctl calls it slow."""
+    lost_s: _builtins.int
+    """The leader lost contact with it this many seconds ago. It is 0 if that is not so, or not known."""
+    host_name: _builtins.str
+    """This is empty if no load balancer that answers has learned its host name."""
     @_builtins.property
     def degraded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It has removed these nodes locally, because it has no quorum and cannot reach them."""
@@ -416,6 +595,10 @@ class LoadBalancerStatus(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These describe settings that work but are unsafe, and that an operator should change."""
 
+    @_builtins.property
+    def not_ready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These say why its /readyz fails. There are none while clients may use it."""
+
     def __init__(
         self,
         *,
@@ -435,10 +618,15 @@ class LoadBalancerStatus(_message.Message):
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         hook_reason: _builtins.str = ...,
+        alive: _builtins.bool = ...,
+        in_contact: _builtins.bool = ...,
+        lost_s: _builtins.int = ...,
+        host_name: _builtins.str = ...,
+        not_ready_reasons: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "hook_reason", b"hook_reason", "node_interfaces", b"node_interfaces", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -483,6 +671,7 @@ class NodeStatus(_message.Message):
     CHECKED_BY_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     FAILED_IN_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     phase: _builtins.str
@@ -502,6 +691,8 @@ class NodeStatus(_message.Message):
     """This is "gale-node", "load balancers" (for a [[node]] of lb.toml) or "both"."""
     backup: _builtins.bool
     """A backup gets new flows only while no other node of the service is healthy."""
+    state: _builtins.str
+    """This describes its state for people, such as "routing, failed in web". Scripts should read `phase`."""
     @_builtins.property
     def checks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This has the number of checks passed in a row at each load balancer."""
@@ -532,10 +723,11 @@ class NodeStatus(_message.Message):
         checked_by: _builtins.str = ...,
         backup: _builtins.bool = ...,
         failed_in: _abc.Iterable[_builtins.str] | None = ...,
+        state: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "banned_until", b"banned_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "address", b"address", "address6", b"address6", "backup", b"backup", "banned_until", b"banned_until", "checked_by", b"checked_by", "checks", b"checks", "drained", b"drained", "failed_in", b"failed_in", "fails", b"fails", "id", b"id", "phase", b"phase", "reason", b"reason", "services", b"services", "since", b"since", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until", "address", b"address", "address6", b"address6", "backup", b"backup", "banned_until", b"banned_until", "checked_by", b"checked_by", "checks", b"checks", "drained", b"drained", "failed_in", b"failed_in", "fails", b"fails", "id", b"id", "phase", b"phase", "reason", b"reason", "services", b"services", "since", b"since", "state", b"state", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__banned_until: _TypeAlias = _typing.Literal["banned_until"]  # noqa: Y015
     _WhichOneofArgType__banned_until: _TypeAlias = _typing.Literal["_banned_until", b"_banned_until"]  # noqa: Y015
@@ -747,6 +939,47 @@ class LocalStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ReplicationEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _orders_pb2.Replication: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _orders_pb2.Replication | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class HostNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -768,9 +1001,16 @@ class LocalStatus(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     CONFLICTS_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
+    REPLICATION_FIELD_NUMBER: _builtins.int
     DOUBTED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     HOOK_REASON_FIELD_NUMBER: _builtins.int
+    BIRTH_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    HOST_NAMES_FIELD_NUMBER: _builtins.int
+    NOT_READY_REASONS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -784,6 +1024,10 @@ class LocalStatus(_message.Message):
     refused: _builtins.int
     hook_reason: _builtins.str
     """This says why the public interface has XDP or TC."""
+    birth: _builtins.str
+    """These are the name of its log, and the term and the index of the last entry. They are empty before version 0.6."""
+    last_term: _builtins.int
+    last_index: _builtins.int
     @_builtins.property
     def verdicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts packets by verdict, since the maps were created."""
@@ -827,12 +1071,28 @@ class LocalStatus(_message.Message):
         """This has the number of flows that it has not yet sent, for each load balancer that receives its flows."""
 
     @_builtins.property
+    def replication(self) -> _containers.MessageMap[_builtins.str, _orders_pb2.Replication]:
+        """This says how current its copies of each other load balancer's flows are."""
+
+    @_builtins.property
     def doubted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It checks these nodes itself, although they run gale-node."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These describe settings that work but are unsafe, and that an operator should change."""
+
+    @_builtins.property
+    def connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """It has Raft connections with these load balancers. This field and the next two are empty before version 0.6."""
+
+    @_builtins.property
+    def host_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """These are its own host name, and those of the load balancers that it has met since its start."""
+
+    @_builtins.property
+    def not_ready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These say why its /readyz fails."""
 
     def __init__(
         self,
@@ -858,13 +1118,20 @@ class LocalStatus(_message.Message):
         leases: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         behind: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        replication: _abc.Mapping[_builtins.str, _orders_pb2.Replication] | None = ...,
         doubted: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         hook_reason: _builtins.str = ...,
+        birth: _builtins.str = ...,
+        last_term: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        connected: _abc.Iterable[_builtins.str] | None = ...,
+        host_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        not_ready_reasons: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "config_hash", b"config_hash", "conflicts", b"conflicts", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "hook_reason", b"hook_reason", "ignored", b"ignored", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
@@ -1487,6 +1754,46 @@ Global___GetServicesResponse: _TypeAlias = GetServicesResponse  # noqa: Y015
 class ServiceStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StatesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class FailuresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
@@ -1499,6 +1806,8 @@ class ServiceStatus(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
     CHECK_SUMMARY_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     ALLOW_FIELD_NUMBER: _builtins.int
@@ -1556,6 +1865,14 @@ class ServiceStatus(_message.Message):
     @_builtins.property
     def protocols(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def states(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """This counts its members by the `state` that Share has. It is empty before version 0.6."""
+
+    @_builtins.property
+    def failures(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """This has the reasons of the first five members that have failed or were ejected."""
+
+    @_builtins.property
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___Share]: ...
     @_builtins.property
     def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1586,6 +1903,8 @@ class ServiceStatus(_message.Message):
         nodes: _builtins.int = ...,
         routing: _builtins.int = ...,
         failed: _builtins.int = ...,
+        states: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        failures: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         check_summary: _builtins.str = ...,
         shares: _abc.Iterable[Global___Share] | None = ...,
         allow: _abc.Iterable[_builtins.str] | None = ...,
@@ -1604,7 +1923,7 @@ class ServiceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1628,6 +1947,9 @@ class Share(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    AWAITS_CHECK_FIELD_NUMBER: _builtins.int
+    UNCHECKED_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     service: _builtins.str
     phase: _builtins.str
@@ -1645,6 +1967,14 @@ class Share(_message.Message):
     """This is the health check of this member alone, or empty."""
     reason: _builtins.str
     """This says why it gets no new flows, or why it still gets them although it was removed. Otherwise it is empty."""
+    state: _builtins.str
+    """This is its state for people: healthy, standby, failed, ejected, or else its phase. It is empty before version 0.6."""
+    awaits_check: _builtins.bool
+    """This is true while its phase does not follow from its own check yet, as for a moment after it was added to a
+    service. Only GetServices sets it.
+    """
+    unchecked: _builtins.bool
+    """This is true if it has no health check, so that only its gale-node says whether it is healthy."""
     def __init__(
         self,
         *,
@@ -1660,10 +1990,13 @@ class Share(_message.Message):
         priority: _builtins.int = ...,
         check: _builtins.str = ...,
         reason: _builtins.str = ...,
+        state: _builtins.str = ...,
+        awaits_check: _builtins.bool = ...,
+        unchecked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_check", b"awaits_check", "backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "state", b"state", "unchecked", b"unchecked", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

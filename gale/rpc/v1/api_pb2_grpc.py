@@ -37,7 +37,7 @@ class ManagementServiceStub:
 
     A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
     of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
-    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+    response comes in one piece. docs/reference/api.md explains how to join the pages.
 
     Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
     balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
@@ -68,10 +68,20 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_orders__pb2.SetDrainRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_orders__pb2.SetDrainResponse.FromString,
                 _registered_method=True)
+        self.PreviewCommand = channel.unary_unary(
+                '/gale.v1.ManagementService/PreviewCommand',
+                request_serializer=gale_dot_v1_dot_api__pb2.PreviewCommandRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_api__pb2.CommandPreview.FromString,
+                _registered_method=True)
         self.RemoveLoadBalancer = channel.unary_unary(
                 '/gale.v1.ManagementService/RemoveLoadBalancer',
                 request_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
+                _registered_method=True)
+        self.RecoverCluster = channel.unary_unary(
+                '/gale.v1.ManagementService/RecoverCluster',
+                request_serializer=gale_dot_v1_dot_api__pb2.RecoverClusterRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_api__pb2.RecoverClusterResponse.FromString,
                 _registered_method=True)
         self.GetCounters = channel.unary_unary(
                 '/gale.v1.ManagementService/GetCounters',
@@ -275,7 +285,7 @@ class ManagementServiceServicer:
 
     A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
     of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
-    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+    response comes in one piece. docs/reference/api.md explains how to join the pages.
 
     Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
     balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
@@ -307,9 +317,24 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PreviewCommand(self, request, context):
+        """Says what one of the admin commands would do, and changes nothing. Fails as that command would.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RemoveLoadBalancer(self, request, context):
         """Takes a load balancer out of a cluster that manages its list, and revokes its certificate. Fails with
         FAILED_PRECONDITION if the others would have no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecoverCluster(self, request, context):
+        """Lets the load balancer that is called continue without a lost majority. Fails with FAILED_PRECONDITION while the
+        cluster has a quorum, or while a load balancer that answers has a newer log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -609,10 +634,20 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     request_deserializer=gale_dot_v1_dot_orders__pb2.SetDrainRequest.FromString,
                     response_serializer=gale_dot_v1_dot_orders__pb2.SetDrainResponse.SerializeToString,
             ),
+            'PreviewCommand': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewCommand,
+                    request_deserializer=gale_dot_v1_dot_api__pb2.PreviewCommandRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_api__pb2.CommandPreview.SerializeToString,
+            ),
             'RemoveLoadBalancer': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveLoadBalancer,
                     request_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.FromString,
                     response_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.SerializeToString,
+            ),
+            'RecoverCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecoverCluster,
+                    request_deserializer=gale_dot_v1_dot_api__pb2.RecoverClusterRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_api__pb2.RecoverClusterResponse.SerializeToString,
             ),
             'GetCounters': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCounters,
@@ -822,7 +857,7 @@ class ManagementService:
 
     A call whose response can exceed gRPC's default limit of 4 MiB supports pages. Set `page_size` to the maximum number
     of list entries in a page, and repeat the call with each `next_page_token` as `page_token`. Without `page_size`, the
-    response comes in one piece. docs/REFERENCE.md explains how to join the pages.
+    response comes in one piece. docs/reference/api.md explains how to join the pages.
 
     Many responses have a list called `load_balancers`, with one part from each load balancer. A part has that load
     balancer's quorum address, and an `error` if it did not answer. If the request sets `here`, the load balancer answers
@@ -914,6 +949,33 @@ class ManagementService:
             _registered_method=True)
 
     @staticmethod
+    def PreviewCommand(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/PreviewCommand',
+            gale_dot_v1_dot_api__pb2.PreviewCommandRequest.SerializeToString,
+            gale_dot_v1_dot_api__pb2.CommandPreview.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def RemoveLoadBalancer(request,
             target,
             options=(),
@@ -930,6 +992,33 @@ class ManagementService:
             '/gale.v1.ManagementService/RemoveLoadBalancer',
             gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
             gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecoverCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/RecoverCluster',
+            gale_dot_v1_dot_api__pb2.RecoverClusterRequest.SerializeToString,
+            gale_dot_v1_dot_api__pb2.RecoverClusterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -271,10 +271,13 @@ class ReloadPreview(_message.Message):
     REFUSAL_FIELD_NUMBER: _builtins.int
     NEEDS_RESTART_FIELD_NUMBER: _builtins.int
     LAGGING_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """This is the load balancer that answers."""
     refusal: _builtins.str
     """This says why the file would be refused, and is empty if it would be accepted."""
+    file: _builtins.str
+    """This is the path of the file that a reload reads. Versions before 0.6 leave it empty."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """This has one line for each entry of the cluster's configuration that would change."""
@@ -295,10 +298,11 @@ class ReloadPreview(_message.Message):
         refusal: _builtins.str = ...,
         needs_restart: _abc.Iterable[_builtins.str] | None = ...,
         lagging: _abc.Iterable[_builtins.str] | None = ...,
+        file: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changes", b"changes", "lagging", b"lagging", "needs_restart", b"needs_restart", "refusal", b"refusal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "changes", b"changes", "file", b"file", "lagging", b"lagging", "needs_restart", b"needs_restart", "refusal", b"refusal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -490,7 +490,7 @@ class FlowReset(_message.Message):
     source_port: _builtins.int
     """This is the source port that the node saw."""
     reason: _builtins.str
-    """This is a code such as node_failed or client_banned. docs/CONCEPTS.md lists them."""
+    """This is a code such as node_failed or client_banned. docs/reference/flows.md lists them."""
     cause: _builtins.str
     """This is the text of the event or operator command that ended the flow. It is meant for people, and may be empty."""
     def __init__(
@@ -673,7 +673,7 @@ class LoggedConnection(_message.Message):
     """These count the payload from the client, and to the client."""
     bytes_out: _builtins.int
     ended_by: _builtins.str
-    """This is "open", or a code such as client_closed or node_failed. docs/MONITORING.md lists them."""
+    """This is "open", or a code such as client_closed or node_failed. docs/reference/monitoring.md lists them."""
     resumed: _builtins.bool
     """This is true if the connection was already open at `start`, for example on another load balancer."""
     def __init__(
@@ -710,19 +710,28 @@ class FollowFlowsRequest(_message.Message):
 
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     FORM_FIELD_NUMBER: _builtins.int
+    MIRROR_TOKEN_FIELD_NUMBER: _builtins.int
+    MIRROR_SERIAL_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     """This is the quorum address of the load balancer that wants to receive the flows."""
     form: _builtins.int
     """This is the entry layout that the caller can read. 1 is struct shared_flow in bpf/abi.h."""
+    mirror_token: _builtins.int
+    """With a token, the caller also asks for a UDP datagram from the kernel about each new TCP connection. The datagrams
+    carry the token, and serial numbers above `mirror_serial` (bpf/failover/replication.h).
+    """
+    mirror_serial: _builtins.int
     def __init__(
         self,
         *,
         load_balancer: _builtins.str = ...,
         form: _builtins.int = ...,
+        mirror_token: _builtins.int = ...,
+        mirror_serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["form", b"form", "load_balancer", b"load_balancer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["form", b"form", "load_balancer", b"load_balancer", "mirror_serial", b"mirror_serial", "mirror_token", b"mirror_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -781,6 +790,9 @@ class FlowBatch(_message.Message):
     WAYS_FIELD_NUMBER: _builtins.int
     COOKIES_FIELD_NUMBER: _builtins.int
     SPLICES_FIELD_NUMBER: _builtins.int
+    SENT_MS_FIELD_NUMBER: _builtins.int
+    SCANNED_MS_FIELD_NUMBER: _builtins.int
+    MIRRORED_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """Each entry has 32 bytes."""
     complete: _builtins.bool
@@ -795,12 +807,18 @@ class FlowBatch(_message.Message):
     """
     cookies: _builtins.bytes
     """These are possible SYN cookies of services that use the PROXY protocol. Each has 16 bytes, as struct cookie in
-    bpf/syn_cookies.h.
+    bpf/proxy/syn_cookies.h.
     """
     splices: _builtins.bytes
-    """These translate connections whose handshake gale has answered. Each has 16 bytes, as struct splice in bpf/splice.h.
+    """These translate connections whose handshake gale has answered. Each has 16 bytes, as struct splice in bpf/splice/splice.h.
     There is one for each entry whose listener number has its highest bit set, in the same order.
     """
+    sent_ms: _builtins.int
+    """This is the sender's monotonic clock. Versions before 0.6.0 send neither this nor the next two fields."""
+    scanned_ms: _builtins.int
+    """By the same clock, all flows that were established at this time have been sent."""
+    mirrored: _builtins.int
+    """This is the serial number of the last datagram that the sender's kernel has sent to the caller."""
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
         """The entries refer to these listeners by number."""
@@ -822,12 +840,26 @@ class FlowBatch(_message.Message):
         ways: _builtins.bytes = ...,
         cookies: _builtins.bytes = ...,
         splices: _builtins.bytes = ...,
+        sent_ms: _builtins.int | None = ...,
+        scanned_ms: _builtins.int | None = ...,
+        mirrored: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__mirrored: _TypeAlias = _typing.Literal["mirrored"]  # noqa: Y015
+    _WhichOneofArgType__mirrored: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored"]  # noqa: Y015
+    _WhichOneofReturnType__scanned_ms: _TypeAlias = _typing.Literal["scanned_ms"]  # noqa: Y015
+    _WhichOneofArgType__scanned_ms: _TypeAlias = _typing.Literal["_scanned_ms", b"_scanned_ms"]  # noqa: Y015
+    _WhichOneofReturnType__sent_ms: _TypeAlias = _typing.Literal["sent_ms"]  # noqa: Y015
+    _WhichOneofArgType__sent_ms: _TypeAlias = _typing.Literal["_sent_ms", b"_sent_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mirrored) -> _WhichOneofReturnType__mirrored | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scanned_ms) -> _WhichOneofReturnType__scanned_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sent_ms) -> _WhichOneofReturnType__sent_ms | None: ...
 
 Global___FlowBatch: _TypeAlias = FlowBatch  # noqa: Y015
 

@@ -74,20 +74,26 @@ class GetDrainingRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     HERE_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
+    ASSIGNED_INDEX_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     here: _builtins.bool
     service: _builtins.str
     """If this is set, the query is about a member of this service, and `node` is "NODE" or "NODE:PORT"."""
+    assigned_index: _builtins.int
+    """This is the log index of the newest assignment of a floating address that the asking load balancer knows. One that
+    has not applied it yet may be the new holder, so it reports no count.
+    """
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         here: _builtins.bool = ...,
         service: _builtins.str = ...,
+        assigned_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "node", b"node", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_index", b"assigned_index", "here", b"here", "node", b"node", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -121,6 +127,7 @@ class Draining(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
+    EXCUSED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     phase: _builtins.str
@@ -129,6 +136,8 @@ class Draining(_message.Message):
     """This counts the node's remaining flows here. It is absent until the drain has reached this load balancer's kernel
     and the flows have been counted.
     """
+    excused: _builtins.bool
+    """It did not answer, and a drain need not wait for it: it is down, and holds no floating address."""
     def __init__(
         self,
         *,
@@ -136,10 +145,11 @@ class Draining(_message.Message):
         error: _builtins.str = ...,
         phase: _builtins.str = ...,
         flows: _builtins.int | None = ...,
+        excused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "flows", b"flows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "address", b"address", "error", b"error", "flows", b"flows", "phase", b"phase"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "address", b"address", "error", b"error", "excused", b"excused", "flows", b"flows", "phase", b"phase"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flows: _TypeAlias = _typing.Literal["flows"]  # noqa: Y015
     _WhichOneofArgType__flows: _TypeAlias = _typing.Literal["_flows", b"_flows"]  # noqa: Y015
@@ -328,6 +338,27 @@ class AddressStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ReplicationEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Replication: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Replication | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
@@ -341,6 +372,7 @@ class AddressStatus(_message.Message):
     CONFLICTS_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     IN_USE_FIELD_NUMBER: _builtins.int
+    REPLICATION_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Commands and events use this name. It is the first public address, or else the lowest address of the ranges."""
     holder: _builtins.str
@@ -376,6 +408,10 @@ class AddressStatus(_message.Message):
     def in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Services use these addresses inside `ranges`."""
 
+    @_builtins.property
+    def replication(self) -> _containers.MessageMap[_builtins.str, Global___Replication]:
+        """This says how current each other load balancer's copies of the holder's flows are, as that one reports it."""
+
     def __init__(
         self,
         *,
@@ -392,16 +428,51 @@ class AddressStatus(_message.Message):
         conflicts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         ranges: _abc.Iterable[_builtins.str] | None = ...,
         in_use: _abc.Iterable[_builtins.str] | None = ...,
+        replication: _abc.Mapping[_builtins.str, Global___Replication] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ms: _TypeAlias = _typing.Literal["lease_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_ms: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_ms) -> _WhichOneofReturnType__lease_ms | None: ...
 
 Global___AddressStatus: _TypeAlias = AddressStatus  # noqa: Y015
+
+@_typing.final
+class Replication(_message.Message):
+    """A Replication says how current one load balancer's copies of another one's flows are."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    MIRRORED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    lag_ms: _builtins.int
+    """It has received everything that the other one had sent this long ago."""
+    delay_ms: _builtins.int
+    """It has every flow that was established this long ago."""
+    mirrored: _builtins.bool
+    """New TCP connections arrive from the other one's kernel, before their clients can see them."""
+    lost: _builtins.int
+    """This many of those messages did not arrive."""
+    def __init__(
+        self,
+        *,
+        lag_ms: _builtins.int = ...,
+        delay_ms: _builtins.int = ...,
+        mirrored: _builtins.bool = ...,
+        lost: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms", "lag_ms", b"lag_ms", "lost", b"lost", "mirrored", b"mirrored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Replication: _TypeAlias = Replication  # noqa: Y015
 
 @_typing.final
 class MoveAddressRequest(_message.Message):

@@ -108,6 +108,10 @@ class Hello(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     MANAGED_FIELD_NUMBER: _builtins.int
     ROSTER_VERSION_FIELD_NUMBER: _builtins.int
+    APPLIED_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    HOST_NAME_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """This is the version of this protocol."""
     address: _builtins.str
@@ -118,7 +122,9 @@ class Hello(_message.Message):
     key: _builtins.bytes
     """This key authenticates heartbeats to and from the sender until it restarts. It is empty if the sender has none."""
     birth: _builtins.str
-    """This identifies the cluster, by when its log started and who its first leader was."""
+    """This identifies the cluster, by when its log started and who its first leader was. Each recovery from a lost
+    majority appends ";", its time and the survivor's address.
+    """
     begins: _builtins.bool
     """The sender has started a log with others, but nothing is committed in it yet."""
     alone: _builtins.bool
@@ -132,6 +138,16 @@ class Hello(_message.Message):
     of, and `roster_version` is the version of that list, or 0 for the first contacts in its lb.toml.
     """
     roster_version: _builtins.int
+    applied: _builtins.int
+    """This is the index of the last entry that the sender has applied. It and the next two fields are empty before 0.6."""
+    leader: _builtins.str
+    """This is the leader that the sender follows, which may be itself."""
+    refusal: _builtins.str
+    """The sender does not accept the receiver as a peer for this reason. It leaves out `shared` and `key`, and closes the
+    connection.
+    """
+    host_name: _builtins.str
+    """This is the host name of the sender's machine, for the status. It is empty before 0.6."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The sender is configured with this list of load balancers."""
@@ -157,10 +173,14 @@ class Hello(_message.Message):
         version: _builtins.str = ...,
         managed: _builtins.bool = ...,
         roster_version: _builtins.int = ...,
+        applied: _builtins.int = ...,
+        leader: _builtins.str = ...,
+        refusal: _builtins.str = ...,
+        host_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shared", b"shared"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "key", b"key", "managed", b"managed", "members", b"members", "protocol", b"protocol", "renews", b"renews", "roster_version", b"roster_version", "shared", b"shared", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alone", b"alone", "applied", b"applied", "begins", b"begins", "birth", b"birth", "enforces", b"enforces", "fresh", b"fresh", "host_name", b"host_name", "key", b"key", "leader", b"leader", "managed", b"managed", "members", b"members", "protocol", b"protocol", "refusal", b"refusal", "renews", b"renews", "roster_version", b"roster_version", "shared", b"shared", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,13 +7,13 @@
 "use strict";
 
 const EVERY_MS = 2000, LATE_MS = 8000, CHART_MIN_S = 10, CHART_S = 180;
-const PROBLEMS_SHOWN = 5, PROBLEMS_MAX = 200, SERVICES_STEP = 25, NAMES_SHOWN = 3;
+const PROBLEMS_SHOWN = 5, SERVICES_STEP = 25, NAMES_SHOWN = 3;
 const $ = (id) => document.getElementById(id);
 let before = null, now = null, lastResponseMs = 0, timer = 0, request = null;
 let servicesShown = SERVICES_STEP, allProblems = false, chosen = "";
 let chartS = CHART_MIN_S; // The charts are this wide. They grow from the moment when the page was opened.
 let histories = new Map(); // For each service, this has the rates of the last CHART_S seconds, the oldest first.
-const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "" };
+const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", leader: "good", follower: "good", unreachable: "bad", ignored: "bad" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
 // ---- Formatting numbers
@@ -105,61 +105,29 @@ const byName = (items) => new Map((items ?? []).map((item) => [item.name, item])
 
 // ---- Problems
 
-// Returns one sentence for each problem. Those that keep clients from being served come first.
-function listProblems(shown) {
-  const cluster = shown.cluster, wrong = [];
-  for (const reason of shown.unready) wrong.push(`This load balancer is not ready for traffic: ${reason}`);
-  for (const address of shown.without_holder) wrong.push(`No load balancer holds the floating address ${address}: its clients get no answer.`);
-  const down = shown.services.filter((service) => !service.nodes).map((service) => service.name);
-  if (down.length) wrong.push(`${down.length === 1 ? `Service ${down[0]} has` : `Services ${some(down)} have`} no healthy member, so new connections are refused.`);
-  if (!cluster.quorum) wrong.push("No quorum: no changes can be committed. Forwarding continues with the last committed state, without the nodes that this load balancer cannot reach.");
-  for (const [part, reason] of Object.entries(shown.troubles)) if (part !== "consensus") wrong.push(`${part}: ${reason}`);
-  if (cluster.committed > cluster.generation && !shown.troubles.dataplane && isUnchanged(shown)) wrong.push(`The kernel holds generation ${cluster.generation}, and ${cluster.committed} is committed.`);
-  for (const lb of shown.load_balancers) {
-    if (lb.ignored) wrong.push(`Load balancer ${lb.address} is ignored: ${lb.ignored}`);
-    else if (lb.differs) wrong.push(`Load balancer ${lb.address} has a different configuration: ${lb.differs}`);
-    if (!lb.heard) wrong.push(`Load balancer ${lb.address} is unreachable.`);
-  }
-  return [...wrong, ...listFailures(shown.services)];
-}
-
-// A member that fails in many services for the same reason is one problem.
-function listFailures(services) {
-  const failures = new Map(), many = [];
-  for (const service of services) {
-    if (service.failed > service.failures.length) many.push(`Service ${service.name} has ${counted(service.failed, "failed member")}.`);
-    for (const { member, reason } of service.failures) {
-      const key = `${member} ${reason}`;
-      if (!failures.has(key)) failures.set(key, { member, reason, names: [] });
-      failures.get(key).names.push(service.name);
-    }
-  }
-  return [...many, ...[...failures.values()].map(({ member, reason, names }) => `Member ${member} has failed in ${some(names)}: ${reason}`)];
-}
-
 // Fills the list of a section, and hides the section if there is nothing to say.
 function showList(section, lines) {
   const list = section.querySelector("ul");
   section.hidden = lines.length === 0;
   if (list.dataset.said === lines.join("\n")) return;
   list.dataset.said = lines.join("\n");
-  list.replaceChildren(...lines.map((text) => Object.assign(document.createElement("li"), { textContent: text })));
+  list.replaceChildren(...lines.map(() => document.createElement("li")));
+  lines.forEach((line, index) => setContent(list.children[index], line));
 }
 
+// gale-lb has reached the verdict and sorted the problems, with the same code as gale-ctl status.
 function showProblems(shown) {
-  const wrong = listProblems(shown), more = $("more-problems");
-  const listed = wrong.slice(0, allProblems ? PROBLEMS_MAX : PROBLEMS_SHOWN);
-  if (allProblems && wrong.length > listed.length) listed.push(`There are ${formatCount(wrong.length - listed.length)} more.`);
+  const count = shown.problem_count, more = $("more-problems");
+  const listed = shown.problems.slice(0, allProblems ? count : PROBLEMS_SHOWN).map((problem) => [[problem.text], [`Next: ${problem.next_step}`, "faint"]]);
+  if (allProblems && count > listed.length) listed.push(`There are ${formatCount(count - listed.length)} more.`);
   showList($("wrong"), listed);
   const warnings = shown.warnings.slice(0, PROBLEMS_SHOWN), others = shown.warnings.length - warnings.length;
   showList($("warnings"), others ? [...warnings, `gale-ctl cluster status lists ${formatCount(others)} more.`] : warnings);
-  more.hidden = wrong.length <= PROBLEMS_SHOWN;
-  setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(wrong.length - PROBLEMS_SHOWN)} more`);
-  document.title = wrong.length ? `gale: ${counted(wrong.length, "problem")}` : "gale";
-  setContent($("standing"), shown.unready.length ? ["not ready", "bad"] : wrong.length ? ["forwarding, with problems", "warn"] : ["healthy", "good"]);
+  more.hidden = count <= PROBLEMS_SHOWN;
+  setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(count - PROBLEMS_SHOWN)} more`);
+  document.title = count ? `gale: ${counted(count, "problem")}` : "gale";
+  setContent($("standing"), [shown.verdict, shown.impact !== "none" ? "bad" : count ? "warn" : "good"]);
 }
-
-const isUnchanged = (shown) => before !== null && before.cluster.generation === shown.cluster.generation && before.cluster.committed === shown.cluster.committed;
 
 // ---- Services
 
@@ -210,6 +178,7 @@ function serverNames(service, names = service.server_names) {
 }
 
 const chartSpan = () => `last ${chartS < 100 ? `${Math.round(chartS)} s` : `${Math.round(chartS / 60)} min`}`;
+const nameOf = (address) => now.load_balancers.find((lb) => lb.address === address)?.name ?? address;
 const ownerOf = (service) => (service.owner === "lb.toml" ? "" : service.owner);
 
 function showServices(shown) {
@@ -235,9 +204,9 @@ function showServices(shown) {
   rows($("service-rows"), listed, (service) => service.name, [
     (service, cell) => fillName(cell, service),
     (service) => [[some(endpoints(service))], [serverNames(service)], [[service.protocols.join(" and "), service.mode, ownerOf(service)].filter(Boolean).join(" · "), "faint"],
-      [service.held_by.length ? `traffic goes to ${service.held_by.join(", ")}` : "", "faint"]],
+      [service.held_by.length ? `traffic goes to ${service.held_by.map(nameOf).join(", ")}` : "", "faint"]],
     (service) => memberCounts(service),
-    (service) => (service.mode === "l4" ? formatCount(service.open) : ["not counted", "faint"]),
+    (service) => (service.mode !== "l4" ? ["not counted", "faint"] : formatCount(service.open) || ["counting", "faint"]),
     (service) => formatRate(ratesOf(service).flows),
     (service) => trafficParts(service),
     (service, cell) => void chart(cell, service),
@@ -251,13 +220,10 @@ function fillName(cell, service) {
 }
 
 function memberCounts(service) {
-  const waiting = service.out.filter((member) => !service.failures.some((failure) => member.startsWith(`${failure.member} `)));
   return [
-    [`${formatCount(service.nodes)} healthy`, service.nodes ? "good" : "bad"],
-    [service.failed ? `${formatCount(service.failed)} failed` : "", "bad"],
+    ...service.states.map(([state, count]) => [`${formatCount(count)} ${state}`, count ? TONE[state] ?? "warn" : "bad"]),
     [service.unanswered && `no answers: ${service.unanswered}`, "bad"],
-    [service.standby ? `${formatCount(service.standby)} on standby` : "", "faint"],
-    [waiting.slice(0, NAMES_SHOWN).join(", ") + (waiting.length > NAMES_SHOWN ? ", …" : ""), "faint"],
+    ...service.remarks.slice(0, NAMES_SHOWN).map((remark) => [remark, "faint"]),
   ];
 }
 
@@ -320,7 +286,7 @@ function showDetails(shown) {
 // ---- The whole page
 
 function show(shown) {
-  $("address").textContent = shown.address;
+  $("address").textContent = shown.name;
   showProblems(shown);
   showServices(shown);
   if (chosen) showDetails(shown);
@@ -339,14 +305,13 @@ function rates(shown, list) {
 function showCluster(shown) {
   const cluster = shown.cluster;
   rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
-    (lb) => lb.address + (lb.here ? " (this one)" : ""),
-    (lb) => (lb.ignored ? ["ignored", "bad"] : !lb.heard ? ["unreachable", "bad"] : [lb.leads ? "leader" : "follower", "good"]),
+    (lb) => [[lb.name + (lb.here ? " (this one)" : "")], [lb.name === lb.address ? "" : lb.address, "faint"]],
+    (lb) => [lb.role, TONE[lb.role] ?? "warn"],
     (lb) => lb.version,
-    (lb) => [lb.ignored || (lb.differs ? `different configuration: ${lb.differs}` : ""), lb.drained ? "drained" : "",
-      lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
+    (lb) => [lb.reason, lb.drained ? "drained" : "", lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
   facts($("facts"), [
-    ["leader", cluster.leader || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
+    ["leader", nameOf(cluster.leader) || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
     ["generation", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
     ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
     ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${phase}`).join(", ") || "none"],
@@ -370,12 +335,8 @@ function showNodes(shown) {
   $("found").textContent = counted(shown.found, "node") + (shown.found > shown.nodes.length ? `, ${shown.nodes.length} shown` : "");
   document.body.classList.toggle("watching", !shown.may_order);
   rows($("node-rows"), shown.nodes, (node) => node.name, [
-    (node) => [[node.name], [[...node.addresses, ...node.hostnames].filter((address) => address !== node.name).join(" "), "faint"]],
-    (node) => {
-      const partly = node.phase === "routing" && node.failed_in.length > 0;
-      const remarks = (node.drained ? ", to be drained" : "") + (node.taken_away ? ", removed on this load balancer only" : "") + (partly ? `, failed in ${node.failed_in.join(", ")}` : "");
-      return [node.phase + remarks, node.taken_away ? "bad" : partly ? "warn" : TONE[node.phase]];
-    },
+    (node) => [[node.name], [node.addresses.filter((address) => address !== node.name).join(" "), "faint"]],
+    (node) => [node.state, TONE[node.state] ?? (node.state.startsWith("failed") ? "bad" : "warn")],
     (node) => formatDuration(Date.now() - node.since_ms),
     (node) => formatCount(node.open),
     (node) => formatRate(rateOf(node, "flows")),
@@ -391,11 +352,8 @@ function showNodes(shown) {
 function showEvents(shown) {
   rows($("event-rows"), shown.events, (event) => event.sequence, [
     (event) => formatTime(event.time_ms),
-    (event) => event.subject,
-    (event) => `${event.before} → ${event.after}`,
-    (event) => event.cause,
+    (event) => event.text,
     (event) => event.who,
-    (event) => String(event.index || ""),
   ]);
 }
 

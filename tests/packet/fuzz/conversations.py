@@ -75,7 +75,9 @@ class Conversation:
         self._steps -= 1
         if self._expected is None:
             syn = Tcp(SYN, (self._first - 1) % NUMBERS, 0, 64240, self._syn_options(self._stamp, 0))
-            self._expected = self._model.cookies(*self._client, self._dispatcher).make(syn) + 1
+            self._expected = (
+                self._model.cookies(*self._client, self._dispatcher).make(syn, self._dispatcher.servers) + 1
+            )
             if rng.random() < 0.8:
                 self._pieces.append((0, 0))
             return PUBLIC, syn.frame(self._link, self._client, self._service)

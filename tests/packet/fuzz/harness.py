@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 
+from gale.core.splice_offers import TcpOptions
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.sources import numbers_of, write_sources
@@ -20,8 +21,8 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 from gale.linux.bpf.syscall import PROG_TEST_RUN
-from tests.packet.balancer import hold_for_ever
-from tests.packet.fuzz.scenarios import LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, START_NS, Change
+from tests.packet.balancer import clear_globals, hold_for_ever
+from tests.packet.fuzz.scenarios import LIMITED_SERVERS, LINK, NODES, PRIVATE_MACS, PUBLIC_MACS, START_NS, Change
 from tests.packet.moving_slots import forget_moves, pass_time
 from tests.packet.oracle import Hop, World
 from tests.packet.oracle.floating import HOLDER_MAC, Floating, LeaseState
@@ -54,12 +55,12 @@ struct floods {
     __u64 stopped, jiffies, boot_ns;""",
 )
 """This lets the harness set the clocks. It borrows room in a map that the programs can read without a lookup."""
-_SPLICE_NODE = '#line 1 "bpf/splice_node.c"'
+_SPLICE_NODE = '#line 1 "bpf/splice/splice_node.c"'
 PROBES = (_SPLICE_NODE, Path(__file__).with_name("probes.c").read_text() + _SPLICE_NODE)
 _BPF = 321 if os.uname().machine == "x86_64" else 280
 _BUFFER_SIZE = 4096
 _FOR_EVER = 1 << 63
-_INCLUDE = re.compile(r'^#include "(\w+\.h)"$', re.MULTILINE)
+_INCLUDE = re.compile(r'^#include "([\w/]+\.h)"$', re.MULTILINE)
 
 
 class NotFound(Exception):
@@ -152,7 +153,7 @@ class Side:
 
 
 SPLIT = 0x10000
-"""A handover mark has this flag if the packet has to be fragmented (bpf/ip_fragmentation.c)."""
+"""A handover mark has this flag if the packet has to be fragmented (bpf/output/ip_fragmentation.c)."""
 
 
 class Handover:
@@ -193,6 +194,7 @@ class Harness:
             hold_for_ever(settings, self.program.maps)
         self._settings = settings
         self._numbers: set[int] = set()
+        self._arrived: list[int] = []
         self._traffic: dict[str, tuple[int, ...]] = {}
         self._tables = [self.program.maps[name].mmap() for name in ("flows", "returns")]
         hellos = self.program.maps["hellos"]
@@ -220,6 +222,13 @@ class Harness:
         world.cookie_key = struct.pack("<2Q", constants["SPLICE_KEY_0"], constants["SPLICE_KEY_1"])
         if world.now_ns:
             self.set_clocks(world.now_ns)
+        self.maps.offers.set_options(
+            {
+                number: TcpOptions(*options)
+                for number, entry in self.maps.directory.entries.items()
+                if (options := LIMITED_SERVERS.get((entry.address, entry.port)))
+            }
+        )
         self.maps.access.set_bans(0, set(world.access.bans))
         for number in self._numbers | world.nodes.keys():
             self.change(world, ("node", number))
@@ -237,23 +246,30 @@ class Harness:
 
     def run(self, side: str, frame: bytes) -> Result:
         """Run a frame on one side. If the program sends copies, they come before the frame in the result."""
+        for number in self._arrived:  # An address counts as new for two seconds only.
+            self._write_lease(number, True, ago_s=0)
         verdict, left = self.sides[side].run(frame)
         if size := self.probes.copied:
             self.probes.copied = 0
             return verdict, ctypes.string_at(self.probes.copies, size) + left
         return verdict, left
 
+    def _write_lease(self, number: int, is_held: bool, ago_s: int) -> None:
+        since_ns = (time.monotonic_ns() - ago_s * 10**9) % (1 << 64)
+        self.program.maps["leases"].update(number, struct.pack("=2Q", _FOR_EVER * is_held, since_ns))
+
     def set_floating(self, floating: Floating) -> None:
         """Write the leases and holders as the model has them, and discard what the programs have learned."""
-        maps, now_ns = self.program.maps, time.monotonic_ns()
+        maps = self.program.maps
+        self._arrived = [
+            n for n, address in enumerate(floating.addresses, 1) if address.state is LeaseState.JUST_ARRIVED
+        ]
         for number, address in enumerate(floating.addresses, 1):
-            ago_s = 10 if address.state is LeaseState.JUST_ARRIVED else 3600
-            since_ns = (now_ns - ago_s * 10**9) % (1 << 64)
-            maps["leases"].update(number, struct.pack("=2Q", _FOR_EVER * address.held, since_ns))
+            self._write_lease(number, address.held, ago_s=0 if number in self._arrived else 3600)
             maps["holders"].update(number, mac_number(HOLDER_MAC) * (address.state is LeaseState.ELSEWHERE))
         if floating.routed:
             source = numbers_of(self._settings.floating, maps["sources"])[floating.opens_with]
-            maps["routing"].update(0, struct.pack("=QI4x", _FOR_EVER * floating.awaited, source))
+            maps["globals"].field("routing")[:] = struct.pack("=QI4x", _FOR_EVER * floating.awaited, source)
         maps["load_balancers"].clear()
         floating.claimed = False
 
@@ -318,12 +334,12 @@ class Harness:
         """Remove all flows, fragments, waiting connections, pinned connections, ejections and slot moves."""
         for table in self._tables:
             table[:] = bytes(len(table))
-        for name in ("fragments", "strays", "outliers", "attempts", "suspects"):
+        for name in ("fragments", "strays", "outliers", "attempts"):
             self.program.maps[name].clear()
+        clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies")
         if self.program.load_constants["SPLICING"]:
             self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
-            for name in ("unproved_segments", "cached_splices"):
-                self.program.maps[name].clear()
+            self.program.maps["cached_splices"].clear()
         forget_moves(self.maps)
 
 

@@ -1,5 +1,5 @@
 /*
- * The harness inserts this text before bpf/splice_node.c. It gives tests what a test run of a TC program cannot: the
+ * The harness inserts this text before bpf/splice/splice_node.c. It gives tests what a test run of a TC program cannot: the
  * copies that the program sends, and another CPU that interferes at the worst moment.
  */
 

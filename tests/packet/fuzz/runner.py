@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from random import Random
 from zlib import crc32
 
+from gale.dataplane.own_ports import write_machine_ports
 from tests.packet.fuzz.conversations import SplicedTraffic
 from tests.packet.fuzz.harness import LONGEST, SHORTEST_TC, SHORTEST_XDP, Harness
 from tests.packet.fuzz.scenarios import SCENARIOS, Scenario, event
@@ -18,9 +19,17 @@ from tests.packet.oracle.splicing import SplicingModel
 
 EXPLAINED = 32
 """One in this many frames is explained before it is sent, to check that an explanation is right and leaves no trace."""
-UNEXPLAINED = {"opened", "too_big", "too_big_quiet", "derived", "address_answered", "address_claimed", "not_held"}
+UNEXPLAINED = {
+    "opened",
+    "too_big",
+    "too_big_quiet",
+    "address_answered",
+    "address_claimed",
+    "not_held",
+    "wrong_connection",
+}
 """An explanation cannot predict every byte for these verdicts, or it ignores them because they are for ARP and
-neighbour discovery."""
+neighbour discovery. The last one depends on a flow's exact age, which may change between the two runs."""
 UNFOLLOWED = {"hello_kept", "cookie_unproved", "splice_awaited"}
 """An explanation stops with one of these verdicts at a connection that no node has taken over yet."""
 EPOCH = 1000
@@ -83,6 +92,9 @@ class Fuzzer:
         self.harness.set_world(model.world)
         self.harness.forget()  # This also forgets that slots have moved since the previous world.
         self.harness.traffic()
+        machine_ports = (range(32_768, 61_000), range(33_280, 65_536), range(1_024, 5_000))[number % 3]
+        write_machine_ports(self.harness.program.maps, machine_ports)
+        model.flows.avoided = dict.fromkeys((model.world.source, model.world.source6), machine_ports)
         return rng, model
 
     def _on_existing_side(self, sent: Input) -> Input:

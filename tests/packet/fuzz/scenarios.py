@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
 
-from gale.core.access.networks import AccessList
+from gale.core.services.networks import AccessList
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings, Splicing
 from gale.dataplane.settings import Listener as Setting
@@ -19,7 +19,7 @@ from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Address, Floating, LeaseState
 from tests.packet.oracle.parse import TCP, UDP
 from tests.packet.oracle.pinned import LEARNING_S
-from tests.packet.oracle.world import Dispatcher
+from tests.packet.oracle.world import USUAL_OPTIONS, Dispatcher, ServerOptions
 
 SLOTS = 64
 NODES = 11
@@ -96,6 +96,13 @@ def _spliced() -> tuple[Setting, ...]:
     return *named, *guarded
 
 
+LIMITED_SERVERS = {
+    ("192.0.2.71", 443): ServerOptions(1360, 1152, sack=False, timestamps=True, scaling=True),
+    ("2001:db8::70", 80): ServerOptions(1220, 8000, sack=True, timestamps=False, scaling=False),
+}
+"""The servers behind these destinations have fewer TCP options than gale."""
+
+
 def _at_one_destination(entries: Sequence[Setting]) -> Listener:
     """Return the model's listener for the settings that share an address, a port and a protocol."""
     first = entries[0]
@@ -107,7 +114,8 @@ def _at_one_destination(entries: Sequence[Setting]) -> Listener:
     names = {name: listener for names, listener in listeners.items() for name in names}
     if not names and not first.cookies:
         return listeners[()]
-    return Dispatcher("", *destination, 0, names=names, rest=listeners.get(()))
+    servers = LIMITED_SERVERS.get((first.address, first.port), USUAL_OPTIONS)
+    return Dispatcher("", *destination, 0, names=names, rest=listeners.get(()), servers=servers)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ ICMP errors are translated together with the packet that they quote. Any padding
 from struct import Struct
 
 from tests.packet.oracle.checksum import checksum_of, number, updated_checksum, updated_udp_checksum
-from tests.packet.oracle.parse import LATER, RST, TCP, Packet
+from tests.packet.oracle.parse import LATER, TCP, Packet
 from tests.packet.oracle.world import Hop
 
 _OUTER4 = Struct("!BBHHHBBH4s4s")
@@ -78,15 +78,6 @@ def translated(
     change += source_port + destination_port - packet.source_port - packet.destination_port
     _PORTS.pack_into(out, at, source_port, destination_port)
     _update_transport_checksum(out, at, packet.protocol, change)
-    return bytes(out)
-
-
-def as_reset(frame: bytes, packet: Packet, sequence: int) -> bytes:
-    """Turn a TCP segment without data into a reset with this sequence number."""
-    out, at = bytearray(frame), packet.transport
-    out[at + 4 : at + 12] = sequence.to_bytes(4) + bytes(4)
-    out[at + 13] = RST
-    _update_transport_checksum(out, at, TCP, number(bytes(out[at : at + 16])) - number(frame[at : at + 16]))
     return bytes(out)
 
 

@@ -31,6 +31,7 @@ class Opening:
     first: int
     expected: int
     offer: Offer
+    own_window: int = LIMIT
     stream: Stream = field(default_factory=Stream)
     acknowledged: int = 0
     window: int = 0
@@ -41,6 +42,8 @@ class Opening:
     is_answered: bool = False
     node_mss: int = 0
     node_awaits: int = 0
+    later_segments: int = 0
+    """A node with SYN cookies may answer this many more segments with a reset, because it has missed the first."""
     turns: int = 0
     """gale may reply to this many of the node's segments before it hears from the client again."""
 
@@ -53,6 +56,9 @@ class Opening:
         if (stamp := segment.stamp) is not None and (self.stamp is None or signed(stamp - self.stamp) > 0):
             self.stamp = stamp
 
+    def count_later(self, segments: int) -> None:
+        self.later_segments = min(self.later_segments + segments, 255)
+
     def take_turn(self) -> bool:
         self.turns -= 1
         return self.turns >= 0
@@ -62,7 +68,7 @@ class Opening:
         options = timestamps(self.expected, self.stamp)
         if islands and self.offer.permits_sack:
             options += sack(*(self.first + edge for edge in islands[0]))
-        window = LIMIT if self.offer.scale is None else LIMIT >> OWN_SCALE
+        window = self.own_window >> (0 if self.offer.scale is None else OWN_SCALE)
         return Tcp(ACK, self.expected, self.first + self.acknowledged, window, options)
 
     def keepalive(self) -> Tcp:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from tests.packet.oracle.segments import End, Tcp
 from tests.packet.oracle.slots import splitmix
+from tests.packet.oracle.world import ServerOptions
 
 EPOCH_NS = 1 << 35
 _MTUS = (576, 1280, 1400, 1500)
@@ -64,11 +65,11 @@ class Cookies(NamedTuple):
     destination: End
     now_ns: int
 
-    def make(self, syn: Tcp) -> int:
+    def make(self, syn: Tcp, servers: ServerOptions) -> int:
         """Return the sequence number for the SYN/ACK. The segment size is rounded down, but not below the smallest."""
         size = sum(syn.mss + headers_size(self.client[0]) >= mtu for mtu in _MTUS[1:])
-        scale = 0 if syn.scale is None else syn.scale + 1
-        low = self.now_ns // EPOCH_NS % 2 << 7 | syn.permits_sack << 6 | size << 4 | scale
+        scale = 0 if syn.scale is None or not servers.scaling else syn.scale + 1
+        low = self.now_ns // EPOCH_NS % 2 << 7 | (syn.permits_sack and servers.sack) << 6 | size << 4 | scale
         return self._tagged(self._proof(low, syn.seq + 1) | low)
 
     def is_tagged(self, cookie: int) -> bool:

@@ -71,9 +71,9 @@ class Floating:
         if address is None:
             return ""
         if self.routed and not opens:
-            return "flow_awaited" if self.awaited else ""
+            return "flow_awaited" if self.awaited or not address.held else ""
         if address.held:
-            return "derived" if continues and address.state is LeaseState.JUST_ARRIVED else ""
+            return "flow_awaited" if continues and address.state is LeaseState.JUST_ARRIVED else ""
         return "to_holder" if address.state is LeaseState.ELSEWHERE and not self.routed else "not_held"
 
     def unexpected(self, source: bytes, port: int, syn: bool) -> str:

@@ -62,6 +62,7 @@ class Flow:
     source: bytes
     source_port: int
     return_routes: list[tuple[bytes, bytes]] = field(default_factory=list)
+    floats: bool = False  # Its service is at a floating address.
     client_fin: bool = False
     node_fin: bool = False
     opened_s: float = 0
@@ -122,6 +123,7 @@ class Flow:
     def _from_node(self, segment: Segment) -> bool:
         """Track a node's segment other than a SYN/ACK, and return whether it is a reset that ends the flow."""
         flags, (awaited, following) = segment.flags, self.numbers
+        was_ended = self.reset or (self.client_fin and self.node_fin)
         if flags & ACK and not flags & RST and self.established and not (self.client_fin and self.node_fin):
             self.ended_s, self.reset = None, False  # The node has ignored the reset.
         self.node_fin |= bool(flags & FIN)
@@ -129,16 +131,22 @@ class Flow:
             fits = _near(segment.seq, following) or bool(flags & ACK and _near(segment.ack, awaited))
             return fits or not (self.established and any(self.numbers))
         self._record(segment)
-        if not self.answered and self.isn:  # The node has confirmed a derived flow.
-            self.answered = self.established = True
+        if self.floats and self.answered and not was_ended and self.numbers != (awaited, following):
+            self.established = True  # The client may have completed the handshake through another load balancer.
         return False
 
-    def is_of_other_connection(self, segment: Segment | None) -> bool:
-        """Return whether the flow is derived, and a node's segment does not continue what its client has sent."""
-        if segment is None or segment.flags & (SYN | RST) or self.answered or not self.isn:
+    def is_of_other_connection(self, segment: Segment | None, is_dropped: bool, ran: Span) -> bool:
+        """Return whether a node's segment must not reach the client, because it is for an unknown connection.
+
+        A new SYN/ACK is suspect once the flow has been silent for some time. The model does not track that time
+        exactly, so it accepts the program's decision, `is_dropped`, unless the flow is too young for it.
+        """
+        if not self.floats or segment is None or segment.flags & (ACK | RST) != ACK:
             return False
-        acknowledges = not self.numbers[0] or _near(segment.ack, self.numbers[0], 1 << 26)
-        return not (acknowledges and _near(segment.seq, self.isn, 1 << 22))
+        if segment.flags & SYN:
+            is_new = self.answered and self.isn != (segment.seq + 1) % NUMBERS
+            return is_new and is_dropped and ran.ended_s - self.opened_s >= ENDED_S - CLOCK_S
+        return not (self.answered or self.established) and segment.length > bool(segment.flags & FIN)
 
     def _record(self, segment: Segment) -> None:
         if segment.flags & (ACK | RST) == ACK:
@@ -156,6 +164,7 @@ class Flows:
         self.crowded = crowded
         self.by_key: dict[Key, Flow] = {}
         self.by_node_tuple: dict[NodeTuple, Flow] = {}
+        self.avoided: dict[bytes, range] = {}  # the ports of the machine's own connections, at each of its addresses
         self.opened = 0
         self.moved = 0
         """This counts the flows that did not get their client's port, although no flow had it."""
@@ -170,12 +179,15 @@ class Flows:
         """Add a flow and return "", or return why the program should not have given it its port."""
         if flow.source_port != flow.client_port and flow.source_port < 1024:
             return f"source port {flow.source_port} is neither the client's nor 1024 or higher"
+        avoided = self.avoided.get(flow.source, ())
+        if flow.source_port in avoided and not self.crowded:
+            return f"source port {flow.source_port} is for the machine's own connections"
         holder = self.by_node_tuple.get(flow.node_tuple)
         if holder and holder.key != flow.key and not self.may_have_expired(holder, ran):
             return f"source port {flow.source_port} belongs to another flow of that node"
         self.opened += 1
         flow.opened_s = ran.began_s
-        if flow.source_port != flow.client_port:
+        if flow.source_port != flow.client_port and flow.client_port not in avoided:
             wanted = self.by_node_tuple.get((*flow.node_tuple[:-1], flow.client_port))
             self.moved += wanted is None
         if holder and self.by_key.get(holder.key) is holder:

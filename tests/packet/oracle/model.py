@@ -3,7 +3,7 @@
 from collections import Counter
 
 from tests.packet.oracle import build, neighbours
-from tests.packet.oracle.floating import HOLDER_MAC
+from tests.packet.oracle.floating import HOLDER_MAC, LeaseState
 from tests.packet.oracle.flows import Flow, Flows, Segment, Span
 from tests.packet.oracle.parse import (
     ACK,
@@ -37,7 +37,7 @@ IPV6_MINIMUM_MTU = 1280
 ERRORS = ("error_forwarded", "error_forwarded")
 """An ICMP error that goes to a node has this verdict in l2 and in l3."""
 
-TRANSLATED = ("forwarded", "opened", "derived", "returned")
+TRANSLATED = ("forwarded", "opened", "returned")
 LEFT_ALONE = ("other_host", "not_ip", "other_protocol", "not_a_reply")
 """A frame with one of these verdicts may be an ARP request or a neighbour solicitation."""
 
@@ -317,8 +317,7 @@ class Model:
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
         if flow and (back := return_route(frame, packet)) not in flow.return_routes:
             flow.return_routes.append(back)
-        if flow and self._is_left_to_holder(flow, opens, got):
-            del self.flows.by_key[flow.key]
+        if flow and (self._is_left_to_holder(flow, opens, got) or (opens and self._has_lost_source(flow))):
             flow = None
         if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
             begun = self._without_flow(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
@@ -343,7 +342,7 @@ class Model:
         return (node.hop4, source, node.address) if len(source) == 4 else (node.hop6, source, node.address6)
 
     def _is_left_to_holder(self, flow: Flow, opens: bool, got: Result) -> bool:
-        """Return whether a load balancer that does not hold the flow's address gives the flow up.
+        """Return whether a load balancer that does not hold the flow's address leaves the packet to the holder.
 
         It must do so at a SYN, and it may do so once the flow has ended.
         """
@@ -352,27 +351,31 @@ class Model:
             return False
         return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
 
+    def _has_lost_source(self, flow: Flow) -> bool:
+        """Return whether a UDP flow has to open again, because routers still send it here while its source has gone."""
+        floating = self.world.floating
+        address = floating.on_link(flow.source, public=False)
+        if not floating.routed or address is None or flow.listener.protocol != UDP:
+            return False
+        return not address.held and address is not floating.addresses[floating.opens_with]
+
     def _without_flow(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, opens: bool
     ) -> Result | str | None:
         """Return the expected result for a packet that has no flow, or None if it is passed to the kernel."""
         continues = packet.protocol == TCP and packet.fragment != LATER and not packet.flags & (SYN | RST)
         verdict = self.world.floating.without_flow(listener.address, opens, continues) or ("opened" if opens else "")
-        if verdict in ("opened", "derived"):
-            return self._open(frame, packet, listener, got, ran, verdict)
+        if verdict == "opened":
+            return self._open(frame, packet, listener, got, ran)
         if verdict != "to_holder":
             return (verdict, frame) if verdict else None
         if packet.ttl <= 1:
             return "ttl_expired", frame
         return verdict, build.forwarded_to_holder(frame, packet, HOLDER_MAC + max(self.world.public_macs))
 
-    def _open(
-        self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
-    ) -> Result | str:
+    def _open(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
         """Return the expected result for a packet that opens a flow, and add the flow with the port that it got."""
-        number = self._owner(listener, packet.source, packet.source_port)
-        if verdict == "opened":
-            number = self.retries.member((packet.source, packet.source_port, listener))
+        number = self.retries.member((packet.source, packet.source_port, listener))
         node = self.world.nodes.get(number)
         if node is None:
             return "no_node", frame
@@ -385,20 +388,18 @@ class Model:
             return self._too_big(frame, packet, hop.mtu, got)
         if got[0] in ("no_port", "no_room") and self.flows.crowded:
             return got[0], frame
-        if got[0] != verdict:
-            return verdict, b""
+        if got[0] != "opened":
+            return "opened", b""
         at = 14 + len(hop.tags) + packet.transport - packet.at
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
         flow.return_routes.append(return_route(frame, packet))
-        if verdict == "derived":
-            flow.isn = int.from_bytes(frame[packet.transport + 8 : packet.transport + 12])
-            flow.numbers = (packet.sequence, flow.isn) if flow.isn else (0, 0)
+        flow.floats = self.world.floating.of_service(listener.address) is not None
         if complaint := self.flows.open(flow, ran):
             return complaint
         flow.track(Segment.of(frame, packet), True, ran)
-        self._count(listener, number, packet, True, verdict == "opened")
-        return verdict, build.translated(
+        self._count(listener, number, packet, True, True)
+        return "opened", build.translated(
             frame, packet, hop.macs, hop.tags, source, destination, port, listener.target_port
         )
 
@@ -476,20 +477,24 @@ class Model:
         )
         if flow is None or (may_be_gone and got[0] == unexpected):
             return unexpected, frame
+        if got[0] == "wrong_connection" and packet.flags & (SYN | RST) and self._may_be_superseded(flow, may_be_gone):
+            return got[0], frame
         return self._reply(frame, packet, flow, got, ran)
+
+    def _may_be_superseded(self, flow: Flow, may_be_gone: bool) -> bool:
+        """Return whether the client of an unanswered flow may have connected through another load balancer since."""
+        address = self.world.floating.on_link(flow.source, public=False)
+        return bool(address and not flow.answered and (may_be_gone or address.state is LeaseState.JUST_ARRIVED))
 
     def _reply(self, frame: bytes, packet: Packet, flow: Flow, got: Result, ran: Span) -> Result | str:
         """Return the expected result for a node's packet that has a flow."""
         if packet.ttl <= 1:
             return "ttl_expired", frame
         segment, verdict = Segment.of(frame, packet), "returned"
-        if segment and flow.is_of_other_connection(segment):
-            if packet.fragment or segment.length != bool(segment.flags & FIN):
-                return "flow_awaited", frame
-            verdict, frame = "wrong_connection", build.as_reset(frame, packet, flow.isn)
-            self.flows.forget(flow)
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
+        if flow.is_of_other_connection(segment, got[0] == "wrong_connection", ran):
+            return "wrong_connection", frame
         if self.retries.follows(flow, frame, packet):
             verdict = "retry_asked"
             self.flows.forget(flow)

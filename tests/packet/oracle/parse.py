@@ -245,7 +245,7 @@ def quoted(frame: bytes, packet: Packet) -> Packet | None:
         inner.transport = at
     if (inner.protocol != TCP and inner.protocol != UDP) or end < inner.transport + 8:
         return None
-    if not inner.transport + 8 - inner.at <= length <= 0xFFFF:
+    if length < inner.transport + 8 - inner.at:
         return None
     inner.source_port, inner.destination_port = _WORDS.unpack_from(frame, inner.transport)
     return inner

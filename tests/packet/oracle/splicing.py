@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from tests.packet.oracle.client_hello import LIMIT, best_match, server_name
 from tests.packet.oracle.connection import OWN_SCALE, Opening, Splice, signed
 from tests.packet.oracle.cookies import Cookies, Offer, headers_size
-from tests.packet.oracle.flows import NEAR, NUMBERS, Flow, Key, NodeTuple, Segment, Span
+from tests.packet.oracle.flows import CLOCK_S, ENDED_S, NEAR, NUMBERS, Flow, Key, NodeTuple, Segment, Span
 from tests.packet.oracle.model import IPV6_MINIMUM_MTU, Model, Result, return_route
 from tests.packet.oracle.parse import ACK, FIN, LATER, RST, SYN, TCP, WHOLE, Packet, parse
 from tests.packet.oracle.retries import is_unreachable
@@ -14,7 +14,7 @@ from tests.packet.oracle.segments import Tcp, missing_sum, syn_options, timestam
 from tests.packet.oracle.world import Dispatcher, Listener, World
 
 SYN_INTERVAL_MS, CONNECT_TIMEOUT_MS = 100, 10_000
-ETHERNET_MTU = 1500
+ETHERNET_MTU, SMALL_WINDOW = 1500, 4096
 FLIGHT = 1 << 20
 """No client has more than this many bytes in flight before its first one is acknowledged."""
 PASSED = ("no_flow", "node_gone", "unrelated_error")
@@ -43,6 +43,8 @@ class SplicingModel(Model):
         self.openings: dict[Key, Opening] = {}
         """The listener in these keys is the dispatcher."""
         self.splices: dict[NodeTuple, Splice] = {}
+        self._spent = set[tuple[Key, int, int]]()
+        """These are the numbers of the first segments whose connections a node has accepted."""
         self._unproved = Counter[tuple[Key, int, int]]()
 
     def cookies(self, client: bytes, client_port: int, dispatcher: Listener) -> Cookies:
@@ -68,11 +70,9 @@ class SplicingModel(Model):
             expected = got[0], expected[1]  # An expired flow's entry may outlast the loss of its port.
         return super()._compare(expected, got)
 
-    def _open(
-        self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, verdict: str
-    ) -> Result | str:
+    def _open(self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span) -> Result | str:
         """Open a flow, and forget the splice of any earlier one that had the same port."""
-        result = super()._open(frame, packet, listener, got, ran, verdict)
+        result = super()._open(frame, packet, listener, got, ran)
         if result[0] == "opened" == got[0]:
             self.splices.pop(self.flows.by_key[packet.source, packet.source_port, listener].node_tuple, None)
         return result
@@ -118,11 +118,14 @@ class SplicingModel(Model):
                 return self._reset(frame, packet, key, segment, "splice_failed")
             cookies, cookie = self.cookies(*key), (segment.ack - 1) % NUMBERS
             if cookies.is_tagged(cookie):
-                if cookies.is_proved(cookie, segment.seq):
-                    self.openings[key] = Opening(segment.seq, segment.ack, Offer.in_cookie(cookie, packet.source))
+                is_proved = cookies.is_proved(cookie, segment.seq)
+                if is_proved and (key, segment.seq, segment.ack) not in self._spent:
+                    offer = Offer.in_cookie(cookie, packet.source)
+                    self.openings[key] = Opening(segment.seq, segment.ack, offer, _window_at(listener, offer.scale))
                     return self._advance(frame, packet, key, segment, got, ran)
-                may_be_last_ack = splice and not segment.data and not segment.flags & FIN
-                if not may_be_last_ack and self._may_be_proved_later(key, segment, got):
+                is_bare = not segment.data and not segment.flags & FIN
+                may_be_last_ack = splice and is_bare and _has_just_ended(flow, got, ran)
+                if not is_proved and not may_be_last_ack and self._may_be_proved_later(key, segment, got):
                     return "cookie_unproved", frame
         if splice and not is_handed_over:
             return "splice_awaited", frame
@@ -143,16 +146,24 @@ class SplicingModel(Model):
     def _cookie(self, frame: bytes, packet: Packet, key: Key, syn: Tcp) -> Result:
         if not 0 < packet.source[0] < (224 if packet.version == 4 else 0xFF):
             return "malformed", frame
-        cookie = self.cookies(*key).make(syn)
+        dispatcher = key[2]
+        assert isinstance(dispatcher, Dispatcher)
+        servers = dispatcher.servers
+        cookie = self.cookies(*key).make(syn, servers)
+        self._spent.discard((key, (syn.seq + 1) % NUMBERS, (cookie + 1) % NUMBERS))
         splice = self._splice_of(flow := self._flow_at(key))
         if flow and splice and flow.ended_s is not None and splice.expected == (cookie + 1) % NUMBERS:
             self._forget(key)  # Otherwise the new connection's segments would look like late copies.
-        scale = None if syn.scale is None else OWN_SCALE
+        scale = None if syn.scale is None or not servers.scaling else OWN_SCALE
         # The node is not known yet, so the segment size must suit the narrowest path, unless that is very narrow.
         hops = (hop for node in self.world.nodes.values() for hop in (node.hop4, node.hop6) if hop.macs)
         mtu = max(IPV6_MINIMUM_MTU, min([ETHERNET_MTU, *(hop.mtu for hop in hops)]))
-        options = syn_options(mtu - headers_size(packet.source), syn.permits_sack, scale)
-        synack = Tcp(SYN | ACK, cookie, syn.seq + 1, LIMIT, options + timestamps(cookie + 1, syn.stamp))
+        stamps = timestamps(cookie + 1, syn.stamp if servers.timestamps else None)
+        mss = min(mtu - headers_size(packet.source), servers.mss)
+        if servers.window < SMALL_WINDOW:
+            mss = min(mss, (1 << OWN_SCALE) + len(stamps))
+        options = syn_options(mss, syn.permits_sack and servers.sack, scale) + stamps
+        synack = Tcp(SYN | ACK, cookie, syn.seq + 1, _window_at(dispatcher, scale), options)
         return "cookie_sent", _to_client(frame, packet, synack)
 
     def _reset(self, frame: bytes, packet: Packet, key: Key, segment: Tcp, verdict: str) -> Result:
@@ -189,6 +200,7 @@ class SplicingModel(Model):
         has_flow = self._has_flow(key, segment)
         if opening.is_answered:
             if has_flow:
+                opening.count_later(1)
                 return self._forward(frame, packet, self._flow_at(key), got, ran)
             return self._reset(frame, packet, key, segment, "splice_failed")
         if opening.listener is None and (undecided := self._select(frame, packet, key, segment)):
@@ -289,6 +301,7 @@ class SplicingModel(Model):
             return self._refused(frame, packet, flow, opening, got, ran) if is_acceptable else None
         if segment.flags & SYN and is_acceptable:
             self.splices[flow.node_tuple].answer(opening, segment)
+            self._spent.add((self._opening_key(flow), opening.first, opening.expected))
             flow.answered = flow.established = True
             flow.isn, flow.client_fin = (segment.seq + 1) % NUMBERS, opening.stream.closed
             flow.numbers = segment.ack, flow.isn
@@ -307,9 +320,10 @@ class SplicingModel(Model):
             if not -NEAR <= signed(segment.seq - flow.isn) < NEAR:
                 return None
             waited_ms = self.world.now_ns // 10**6 - (opening.first_syn_ms or 0)
-            if segment.flags & ACK or waited_ms > CONNECT_TIMEOUT_MS:
+            if segment.flags & ACK or not opening.later_segments or waited_ms > CONNECT_TIMEOUT_MS:
                 return self._give_up(frame, packet, flow, got, ran)
             # A node that uses SYN cookies has missed the first segment.
+            opening.later_segments -= 1
             return self._replay(frame, packet, flow, opening, 0) if opening.take_turn() else None
         if not segment.flags & ACK:
             return None
@@ -329,6 +343,7 @@ class SplicingModel(Model):
 
     def _replay(self, frame: bytes, packet: Packet, flow: Flow, opening: Opening, start: int) -> Result:
         segments = list(opening.replay(self.splices[flow.node_tuple], start))
+        opening.count_later(len(segments) - (start == 0))
         for segment in segments:
             self._count(flow.listener, flow.node, _parsed(_to_node(frame, packet, [segment])), True)
         if not (opening.stream.length or opening.stream.closed or opening.stream.islands()):
@@ -379,6 +394,19 @@ class SplicingModel(Model):
         if (opening := self._opening_of(flow)) is None:
             return self._give_up(frame, packet, flow, got, ran)
         return self._refused(frame, packet, flow, opening, got, ran)
+
+
+def _has_just_ended(flow: Flow | None, got: Result, ran: Span) -> bool:
+    """Return whether a flow still waits for its last ACK. Later, that depends on its packets since then."""
+    if flow is None or flow.ended_s is None:
+        return False
+    return ran.ended_s - flow.ended_s < ENDED_S - CLOCK_S or got[0] != "cookie_unproved"
+
+
+def _window_at(dispatcher: Dispatcher, scale: int | None) -> int:
+    """Return gale's own window, which is that of the servers as far as its window scale can express it."""
+    step = 1 if scale is None else 1 << OWN_SCALE
+    return min(LIMIT, max(dispatcher.servers.window // step, 1) * step)
 
 
 def _parsed(frame: bytes) -> Packet:

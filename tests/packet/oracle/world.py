@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from tests.packet.oracle.access import Access
 from tests.packet.oracle.floating import Floating
@@ -28,6 +29,19 @@ class Listener:
     """If this is true, all connections of a client reach one node."""
 
 
+class ServerOptions(NamedTuple):
+    """ServerOptions are the TCP options that all servers behind a dispatcher have."""
+
+    mss: int
+    window: int
+    sack: bool
+    timestamps: bool
+    scaling: bool
+
+
+USUAL_OPTIONS = ServerOptions(1460, 65535, sack=True, timestamps=True, scaling=True)
+
+
 @dataclass(frozen=True, eq=False)
 class Dispatcher(Listener):
     """A Dispatcher is a destination at which gale answers handshakes itself. It has no service and no flows of its own.
@@ -38,6 +52,7 @@ class Dispatcher(Listener):
 
     names: Mapping[str, Listener] = field(default_factory=dict)
     rest: Listener | None = None
+    servers: ServerOptions = USUAL_OPTIONS
 
     @cached_property
     def listeners(self) -> tuple[Listener, ...]:

@@ -25,9 +25,9 @@ def test_the_sizing_table_names_the_aims_that_many_nodes_miss() -> None:
     results = page.load()
     many = results["control"]["results"][MANY_CASE]
     many.update(not_routing=0, cores=0.5, resident_mb=400, check_us=90)
-    assert "reaches its aims" in page.section("sizing", results)
+    assert "reaches its aims" in page.section("sizing_aims", results)
     many.update(not_routing=5_000)
-    assert "misses its aims for nodes without traffic (5,000," in page.section("sizing", results)
+    assert "misses its aims for nodes without traffic (5,000," in page.section("sizing_aims", results)
 
 
 @pytest.mark.parametrize(

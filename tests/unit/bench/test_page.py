@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from bench import page
+from bench import failover, page
 from bench.__main__ import PARTS
+from bench.load_generators import CPU
 from bench.tables import TRIAL, by_row, machines, short, traffic
-from bench.traffic import LIMIT_CASE
 from e2e.faults.page import markdown, read
 from e2e.faults.results import Results
 
@@ -37,15 +37,19 @@ def test_a_typed_number_would_be_found() -> None:
 
 def test_a_changed_result_makes_a_page_stale() -> None:
     results = page.load()
-    for figure in results["traffic"]["results"]:
+    for figure in (*results["traffic"]["results"], *results["scale"]["results"]):
         figure["median"] *= 2
-    assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md"}
+    results["failover"]["results"][failover.DIES]["gale: connections lost, %"] += 1
+    assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md", "bench/results/README.md"}
 
 
-@pytest.mark.parametrize("name", ["traffic", "headline"])
+@pytest.mark.parametrize("name", ["cpu", "headline"])
 def test_a_trial_is_called_one(name: str) -> None:
     results = page.load()
-    results["traffic"]["about"]["trial"] = True
+    for result in results.values():
+        result["about"]["trial"] = False
+    assert TRIAL not in page.section(name, results)
+    results["cpu"]["about"]["trial"] = True
     assert TRIAL in page.section(name, results)
 
 
@@ -54,17 +58,17 @@ def test_rows_may_lack_cells_and_have_text() -> None:
     assert text == "|  | gale | HAProxy |\n| --- | --- | --- |\n| a | 1.5 |  |\n| b |  | no |\n"
 
 
-def test_the_readme_sets_both_peers_beside_gale_with_the_condition() -> None:
+def test_the_readme_shows_the_worse_death_whether_or_not_the_leader_died() -> None:
     results = page.load()
-    for figure in results["traffic"]["results"]:
-        if figure["case"] == LIMIT_CASE:
-            figure["median"] = {"gale l4": 90, "HAProxy": 20}.get(figure["contestant"], 60)
-    text = page.filled("<!-- begin: headline -->\n<!-- end -->\n", results)
-    assert "minimal clients and servers, on open connections | 90 | 20 | 60 |" in text
+    events = results["failover"]["results"]
+    events[failover.DIES] |= {"gale: connections lost, %": 0.3, "gale: pause, s": 0.9}
+    events[failover.DIES] |= {"HAProxy: connections lost, %": 100.0, "HAProxy: pause, s": 0.8}
+    events[failover.LEADER_DIES] |= {"gale: connections lost, %": 0, "gale: pause, s": 1.7}
+    assert "the active machine dies | 0.3 % lost, 1.7 s | 100 % lost, 0.8 s |" in page.section("headline", results)
 
 
 def test_a_cell_that_was_not_measured_is_empty() -> None:
-    figure = {"case": LIMIT_CASE, "contestant": "none", "metric": "requests", "median": 0.94}
+    figure = {"case": "requests, kept", "contestant": "none", "metric": CPU, "median": 0.94}
     assert "| none | 0.94 |  |" in traffic([figure])
 
 
@@ -106,9 +110,9 @@ def test_numbers_have_as_many_digits_as_their_noise_allows(value: float, label: 
 
 
 def test_every_benchmark_has_one_table() -> None:
-    """`scale` is shown in the table `sizing`. `frames` has no table, because recent kernels cannot run it."""
+    """`scale` is shown in the table `sizing`."""
     shown = [marked[2] for text in page.rendered(page.load()).values() for marked in page.MARKED.finditer(text)]
-    assert sorted(shown) == sorted((PARTS.keys() | page.SUMMARIES.keys()) - {"scale", "frames"})
+    assert sorted(shown) == sorted((PARTS.keys() | page.SUMMARIES.keys()) - {"scale"})
 
 
 def test_the_page_of_faults_follows_from_its_results() -> None:

@@ -4,14 +4,15 @@ import json
 
 import pytest
 
-from bench import change, frames, load_generators, minimal_endpoints, traffic
+from bench import change, load_generators, minimal_endpoints, offloads, tables, traffic
 from bench.contestants import Target
 from bench.load_generators import CpuSample
 from bench.records import Records, rounded, spread
-from bench.scenarios import HOLDER_DIES, scenarios
+from bench.scenarios import scenarios
 from e2e.tools.flows import Broken
+from gale.dataplane.packets import checksum
 from gale.errors import HostError
-from gale.lab.clients.request_stats import Failure, RequestCounts
+from gale_lab.clients.request_stats import Failure, RequestCounts
 
 STAT = """\
 cpu  200 20 300 4000 50 6 70 8 0 0
@@ -83,12 +84,11 @@ def test_an_error_of_iperf3_is_raised() -> None:
 
 
 def test_every_case_has_a_name_of_its_own() -> None:
-    assert list(traffic.cases()) == [
+    assert list(load_generators.client_cases()) == [
         "requests, kept",
         "requests, one per request",
         "bulk to the node, 1 stream",
         "bulk from the node, 1 stream",
-        "requests, as many as the forwarder can",
     ]
 
 
@@ -114,22 +114,17 @@ def test_records_keep_their_order_and_their_rounds() -> None:
     ]
 
 
-@pytest.mark.parametrize(("gale", "held"), [([9.5, 19.0], True), ([8.0, 19.0], True), ([8.0, 16.0], False)])
+@pytest.mark.parametrize(("gale", "held"), [([9.0, 22.0, 27.0], True), ([11.0, 19.0, 33.0], False)])
 def test_ratios_are_taken_round_by_round(gale: list[float], held: bool) -> None:
-    verdict = traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.87).evaluate(
-        records(none=[10, 20], gale_l4=gale)
+    """The ratio of the two medians would give the opposite verdict, in the result and in its table."""
+    verdict = traffic.Aim("requests, kept", "requests", "gale l4", "none", 1.0).evaluate(
+        records(none=[10, 20, 30], gale_l4=gale)
     )
     assert verdict is not None
     assert verdict["held"] is held
-    assert verdict["low"] == min(gale[0] / 10, gale[1] / 20)
-
-
-def test_some_aims_are_bounds_from_above() -> None:
-    aim = traffic.Aim("requests, kept", "requests", "gale l4", "HAProxy", 0.25, least=False)
-    for gale, held in ((2.0, True), (3.0, False)):
-        verdict = aim.evaluate(records(HAProxy=[10.0], gale_l4=[gale]))
-        assert verdict is not None
-        assert (verdict["held"], verdict["at most"]) == (held, 0.25)
+    assert tables.aims([verdict]).endswith(
+        "| 0.90 | 0.90 to 1.10 | 1 | met |\n" if held else "| 1.10 | 0.95 to 1.10 | 1 | MISSED |\n"
+    )
 
 
 def test_an_aim_that_was_not_measured_has_no_verdict() -> None:
@@ -137,8 +132,8 @@ def test_an_aim_that_was_not_measured_has_no_verdict() -> None:
 
 
 def test_aims_refer_to_existing_cases() -> None:
-    assert {aim.case for aim in traffic.aims()} == set(traffic.cases())
-    assert {aim.case for aim in change.aims()} == {scenario.name for scenario in (*scenarios(), HOLDER_DIES)}
+    assert {aim.case for aim in traffic.aims()} <= {*load_generators.client_cases(), *offloads.CASES}
+    assert {aim.case for aim in change.aims()} == {scenario.name for scenario in scenarios()}
 
 
 def test_connections_of_a_dead_node_are_counted_apart() -> None:
@@ -160,14 +155,8 @@ def test_connections_of_a_dead_node_are_counted_apart() -> None:
     assert alive["broken connections of living nodes"] == ("", 2.0)
 
 
-def test_the_checksum_of_a_header_with_it_is_zero() -> None:
-    header = bytes.fromhex("450000320001000040110000644000010a000001")
-    whole = header[:10] + frames.checksum(header).to_bytes(2, "big") + header[12:]
-    assert frames.checksum(whole) == 0
-
-
 def test_a_syn_has_the_checksum_that_a_receiver_expects() -> None:
     header = minimal_endpoints.syn("10.77.1.200", 20_000, "10.77.1.10", 8080)
     pseudo = bytes([10, 77, 1, 200, 10, 77, 1, 10, 0, 6, 0, len(header)])
-    assert frames.checksum(pseudo + header) == 0
+    assert checksum(pseudo + header) == 0xFFFF  # This is how gale writes a checksum of zero.
     assert header[13] == minimal_endpoints.SYN

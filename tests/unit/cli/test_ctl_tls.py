@@ -8,7 +8,8 @@ from click.testing import CliRunner, Result
 
 from gale.cli.ctl import main
 from gale.net.certificates import CA_DAYS
-from gale.net.tls import Credentials, Identity, Role
+from gale.net.identities import Identity, Role
+from gale.net.tls import Credentials
 
 
 def gale_ctl(*words: object) -> Result:

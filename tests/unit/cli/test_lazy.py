@@ -1,5 +1,6 @@
 """Tests that gale-ctl starts quickly, because each command imports only what it uses."""
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -10,13 +11,20 @@ import pytest
 from gale.cli import ctl
 from gale.cli.lazy import LazyCommand
 from gale.cli.subcommands import config, show
+from tests.rpc.box import load_balancer
 
 GROUPS = (ctl.COMMANDS, ctl.CLUSTER, ctl.NODE, config.HISTORY_COMMANDS, show.CHANGES)
 SLOW = {"asyncio", "cryptography", "google", "grpc", "msgspec", "rich", "structlog", "uvloop", "yaml"}
+STATUS_NEEDS = {
+    *("core", "core.host_port", "core.listing", "core.names", "core.phase", "core.problems"),
+    *("core.status", "core.status.terms", "core.status.verdict"),
+    *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts"),
+}
+"""Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""
 
 
 def imported(*arguments: str, **environment: str) -> set[str]:
-    """Run gale-ctl, and return the packages that it has imported by the time it ends."""
+    """Run gale-ctl, and return the modules that it has imported by the time it ends."""
     program = f"""
 import json, sys
 sys.argv = ["gale-ctl", *{arguments!r}]
@@ -24,11 +32,12 @@ from gale.cli.ctl import COMPLETED_BY, main
 try:
     main(prog_name="gale-ctl", complete_var=COMPLETED_BY)
 finally:
-    print(json.dumps([name.partition(".")[0] for name in sys.modules]), file=sys.stderr)
+    print(json.dumps(list(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60, check=False
     )
+    assert done.returncode == 0, done.stderr
     return set(json.loads(done.stderr.splitlines()[-1]))
 
 
@@ -43,10 +52,15 @@ def test_commands_are_completed_without_a_library_that_is_slow() -> None:
     assert not SLOW & imported(**environment)
 
 
-def test_a_json_status_imports_no_tables_and_no_certificates() -> None:
-    packages = imported("cluster", "status", "-o", "json", "--server", "127.0.0.1:9", "--timeout", "0.1")
-    assert "grpc" in packages
-    assert not packages & {"cryptography", "msgspec", "rich", "structlog", "uvloop", "yaml"}
+@pytest.mark.parametrize(("output", "libraries"), [("json", set()), ("table", {"rich"})])
+async def test_the_status_imports_only_what_it_needs(output: str, libraries: set[str]) -> None:
+    """The replicated state and the daemons' types would take as long to import as gRPC does."""
+    async with load_balancer() as box:
+        modules = await asyncio.to_thread(imported, "status", "--details", "-o", output, "--server", str(box.api))
+    assert SLOW & modules == {"asyncio", "google", "grpc", *libraries}
+    assert "google.protobuf.descriptor_pb2" not in modules
+    own = {name.removeprefix("gale.") for name in modules if name.startswith("gale.")}
+    assert {name for name in own if not name.startswith(("cli", "rpc"))} == STATUS_NEEDS
 
 
 @pytest.mark.parametrize(("name", "lazy"), [entry for group in GROUPS for entry in group.items()])

@@ -3,7 +3,7 @@
 import os
 import socket
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from gale.dataplane.programs import builds
 from gale.errors import ConfigError
 from gale.linux.bpf import compiler
 from gale.net.certificates import issue, make_ca, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
 from gale.net.wireguard_keys import new_private_key, public_key
 
 LB = """
@@ -68,6 +68,20 @@ def test_only_keys_that_the_file_has_are_blamed_and_the_file_has_a_default_path(
     result = CliRunner().invoke(gale_lb, ["--check"])
     assert (result.exit_code, result.output.count("no interface eth77")) == (0, 1)
     assert "net_interface_private" not in result.output
+
+
+@pytest.mark.parametrize("can_renew", [True, False])
+def test_an_expired_certificate_is_refused_only_if_a_start_would_not_renew_it(tmp_path: Path, can_renew: bool) -> None:
+    issued = datetime.now(UTC) - timedelta(days=400)
+    authority = make_ca(issued)
+    ca, ca_key = write(tmp_path, "ca", authority)
+    cert, key = write(tmp_path, "lb", issue(authority, Identity(Role.LOAD_BALANCER, "127.0.0.1"), issued))
+    file, before = config(tmp_path), cert.read_bytes()
+    tls = f'[tls]\nca = "{ca}"\ncert = "{cert}"\nkey = "{key}"\n' + can_renew * f'ca_key = "{ca_key}"\n'
+    file.write_text(file.read_text() + tls)
+    result = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"])
+    assert (result.exit_code, cert.read_bytes()) == (0 if can_renew else 1, before)
+    assert ("will renew it by itself" if can_renew else "expired on") in result.output
 
 
 def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,17 +1,26 @@
 """Tests the files and units that `gale-ctl cluster init`, `cluster join` and `node join` write."""
 
+import shutil
 import sys
 from ipaddress import IPv4Interface
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
 from gale.cli.setup import files, network, unit
 from gale.cli.setup.files import LB, lb_toml, node_toml
-from gale.config import load_node
+from gale.cli.subcommands import cluster_init
+from gale.codec.backup import pack_backup
+from gale.config import load_lb, load_node
 from gale.config.lb import parse_lb
+from gale.core.backup import Origin
+from gale.core.state import ClusterState, Reference
+from gale.core.steps import at_once
 from gale.dataplane.services import require_unassigned
 from gale.errors import ConfigError, HostError
+from gale.lb.founding import allow_founding
 from gale.net.joining import Token
 
 ADDRESS = "192.168.1.50"
@@ -79,6 +88,68 @@ def test_the_interface_follows_from_the_address(monkeypatch: pytest.MonkeyPatch)
     ):
         with pytest.raises(ConfigError, match=reason):
             network.place_of(address, interface, "--interface")
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the root of an empty machine without systemd, which has a public network, a private one and Docker."""
+    present = [
+        ("eth0", IPv4Interface("203.0.113.2/24")),
+        ("eth1", IPv4Interface("192.168.1.2/24")),
+        ("docker0", IPv4Interface("172.17.0.1/16")),
+    ]
+    monkeypatch.setattr(network, "own_addresses", lambda: present)
+    monkeypatch.setattr(network, "PROBES", 0)
+    monkeypatch.setattr(network, "socket", mock.MagicMock())
+    monkeypatch.setattr(unit, "has_systemd", lambda: False)
+    monkeypatch.setattr(files, "ETC", tmp_path / "etc")
+    monkeypatch.setattr(cluster_init, "STATE_DIRECTORY", tmp_path / "state")
+    monkeypatch.setattr(cluster_init, "allow_founding", lambda _, backup: allow_founding(tmp_path / "state", backup))
+    for check in ("require_root", "require_capabilities"):
+        monkeypatch.setattr(cluster_init, check, lambda: None)
+    return tmp_path
+
+
+def init(line: str, code: int) -> str:
+    result = CliRunner().invoke(cluster_init.init, line.split())
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_init_opens_no_control_port_on_a_public_address_unasked(machine: Path) -> None:
+    assert "is also in 192.168.1.0/24 on eth1, but without --source" in init("--address 203.0.113.10", 2)
+    assert not list(machine.iterdir())
+    assert "warning" not in init("--address 203.0.113.10 --source 203.0.113.10", 0)
+
+
+def test_init_warns_of_a_second_network_and_later_names_all_obstacles(machine: Path) -> None:
+    assert "warning: this machine is also in 203.0.113.0/24 on eth0," in init(f"--address {ADDRESS}", 0)
+    (refusal,) = init("--address 203.0.113.2", 1).splitlines()
+    for obstacle in ("lb.toml", "ca.key", f"{machine}/state", "cluster reset", "--source", "machine's own address"):
+        assert obstacle in refusal
+
+
+@pytest.mark.parametrize("has_saved_files", [True, False])
+def test_init_from_a_backup_keeps_the_saved_authority_and_settings(machine: Path, has_saved_files: bool) -> None:
+    init("--address 203.0.113.10 --source 192.168.1.110", 0)
+    text = LB.config.read_text().replace("[private_interface]", "[private_interface]\nnode_port = 7071")
+    LB.config.write_text(
+        text + f'[state]\ndirectory = "{machine}/state"\n[web]\nport = 8000\n[[service]]\nname = "web"\nport = 80\n'
+    )
+    authority, key, shared = LB.ca.read_bytes(), LB.key.read_bytes(), load_lb(LB.config).shared
+    state = ClusterState(reference=Reference(shared, False))
+    (machine / "backup").write_bytes(at_once(pack_backup(state, Origin(1, "192.168.1.2:9090", "0.5.0"))))
+    assert "exists already" in init(f"--from-backup {machine}/backup", 1)
+    shutil.rmtree(machine / "state")
+    if not has_saved_files:
+        shutil.rmtree(machine / "etc")
+    printed = init(f"--from-backup {machine}/backup", 0)
+    config = load_lb(LB.config)
+    assert ("stay valid" if has_saved_files else "has a new one") in printed
+    assert (LB.ca.read_bytes() == authority, LB.key.read_bytes() == key) == (has_saved_files, False)
+    assert (config.node_port, config.file.web.port) == ((7071, 8000) if has_saved_files else (7070, 5556))
+    assert (config.shared.digest, config.private_interface) == (shared.digest, "eth1")
+    assert (machine / "state/start.backup").exists()
 
 
 def test_a_cut_token_is_refused_without_being_shown() -> None:

@@ -1,67 +1,59 @@
 """Tests that tables are not cut off on narrow terminals, and that no value is mistaken for markup."""
 
 import re
-from typing import Any
 
 import pytest
-from rich.console import Console
+from rich.table import Table
 
 from gale.cli.output import CommandResult, print_result
-from gale.cli.tables import explanation_table, load_balancer_table, node_table
-from gale.cli.terminal import least_width, render_text
+from gale.cli.tables import explanation_table
+from gale.cli.terminal import render_text
+from tests.terminal import on_terminal
 
 ADDRESSES = [f"192.168.1.{last}:9090" for last in (2, 3, 4)]
 MAC = "ca:d6:9a:cd:cf:78"
+REASON = "its configuration differs: node_health.checks_timeout is 3000 here, 5000 there"
 
 
-def status(reason: str = "") -> dict[str, Any]:
-    known = {"role": "follower", "applied_index": 17, "generation": 2, "config_hash": "3c70e1013165d616"}
-    more = {"version": "0.2.0", "attachments": {"private": "tc", "public": "native"}, "reason": reason}
-    node = {"id": "web-1", "address": "192.168.1.11", "phase": "routing", "weight": 1, "fails": 0, "banned_until": None}
-    checks = {"checks": dict.fromkeys(ADDRESSES, 3), "reason": "", "drained": False}
-    return {
-        "load_balancers": [{"address": address, **known, **more} for address in ADDRESSES],
-        "nodes": [{**node, **checks}],
-        "degraded": [],
-    }
-
-
-def printed(cluster: dict[str, Any], width: int) -> str:
-    console = Console(width=width, height=25, force_terminal=True, color_system=None)
-    tables = [load_balancer_table(cluster), node_table(cluster)]
-    console.width = least_width(console, tables)
-    with console.capture() as written:
-        for table in tables:
-            console.print(table)
-    return written.get()
+def wide_table(reason: str = REASON) -> Table:
+    table = Table("load balancer", "role", "applied", "config", "programs", "reason", box=None)
+    for address in ADDRESSES:
+        table.add_row(address, "[green]follower[/]", "17", "3c70e101", "private tc, public native", reason)
+    return table
 
 
 @pytest.mark.parametrize("width", [40, 77, 80, 90, 100, 110, 120, 200])
-@pytest.mark.parametrize(
-    "reason", ["", "its configuration differs: node_health.checks_timeout is 3000 here, 5000 there"]
-)
-def test_no_word_is_cut_off_however_narrow_the_terminal(width: int, reason: str) -> None:
-    text = printed(status(reason), width)
-    assert "…" not in text
-    assert all(text.count(f"{address}=3") == 1 for address in ADDRESSES)
-    assert text.count("native") == 3
+def test_a_table_fits_any_terminal_and_keeps_its_words_whole(width: int) -> None:
+    text = on_terminal([wide_table()], width)
+    assert max(map(len, text.splitlines())) <= width
+    words = re.findall(r"[^\s;]+", text)
+    assert all(words.count(word) == 3 for word in ("follower", "17", "3c70e101", "native", *REASON.split()))
+
+
+def test_columns_that_do_not_fit_move_below_their_row_with_their_heading() -> None:
+    lines = on_terminal([wide_table("it is slow, and has not answered")], 80).splitlines()
+    assert lines[1].split() == [ADDRESSES[0], "follower", "17", "3c70e101", "private", "tc,", "public", "native"]
+    assert lines[2] == "     reason: it is slow, and has not answered"
+
+
+def test_a_word_that_is_wider_than_the_terminal_is_folded() -> None:
+    table = Table("a", "b", box=None)
+    table.add_row("x" * 100, "y" * 100)
+    text = on_terminal([table], 80)
+    assert (text.count("x"), text.count("y")) == (100, 100)
+    assert max(map(len, text.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("term", ["xterm", "dumb", "unknown"])
 def test_no_kind_of_terminal_cuts_a_word(term: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", term)
     monkeypatch.setenv("FORCE_COLOR", "1")
-    assert "x" * 70 in render_text([load_balancer_table(status("x" * 70))], again=False)
+    assert "x" * 70 in render_text([wide_table("x" * 70)], again=False)
 
 
-def test_the_usual_terminal_is_wide_enough() -> None:
-    assert max(map(len, printed(status(), 80).splitlines())) <= 80
-
-
-def test_a_wide_terminal_is_used_in_full() -> None:
-    text = printed(status(), 200)
-    assert "private tc, public native" in text
-    assert re.search(r"  web-1|^ web-1  ", text, re.MULTILINE)
+def test_a_wide_terminal_and_a_pipe_get_one_line_for_each_row() -> None:
+    assert len(on_terminal([wide_table()], 200).splitlines()) == 4
+    assert len(render_text([wide_table()], again=False).splitlines()) == 4
 
 
 def test_a_mac_address_is_not_turned_into_an_emoji(capsys: pytest.CaptureFixture[str]) -> None:

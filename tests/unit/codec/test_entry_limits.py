@@ -15,6 +15,7 @@ from gale.codec.commands import encode
 from gale.config import load_lb
 from gale.core.admin_commands import truncate_texts
 from gale.core.commands import AdminCommand, Announce, AuditInfo, Configure, Noted, Passed, Proposal, ProposalId, Report
+from gale.core.config_change import FILE, Change, joined
 from gale.core.log_limits import (
     ENTRY_MAX,
     EPOCH_MAX,
@@ -25,7 +26,6 @@ from gale.core.log_limits import (
     check_entry,
     too_long,
 )
-from gale.core.services.change import FILE, Change, joined
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, NodeInfo
 from tests.unit.strategies import orders, put

@@ -16,7 +16,7 @@ from gale.core.shared_config import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
 from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address
 from gale.net.certificates import issue, make_ca, write
-from gale.net.tls import Identity, Role
+from gale.net.identities import Identity, Role
 
 SAMPLES = Path(__file__).parents[1] / "samples"
 SHIPPED = Path(__file__).parents[3] / "cmd"
@@ -99,8 +99,11 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize("address", ["off", "loopback", "private", "10.9.0.2"])
 def test_the_web_address_is_read(tmp_path: Path, address: str) -> None:
     lb = load_lb(written(tmp_path, f'{LB}[web]\naddress = "{address}"\nport = 9100\n'))
-    assert (lb.web_address, lb.web_port) == (address, 9_100)
-    assert (load_lb(written(tmp_path, LB)).web_address, load_lb(written(tmp_path, LB)).web_port) == ("loopback", 5_556)
+    assert (lb.file.web.address, lb.file.web.port) == (address, 9_100)
+    assert (load_lb(written(tmp_path, LB)).file.web.address, load_lb(written(tmp_path, LB)).file.web.port) == (
+        "loopback",
+        5_556,
+    )
     assert load_lb(written(tmp_path, LB.replace("[public", '[web]\naddress = "off"\nport = 9090\n[public')))
 
 
@@ -128,7 +131,7 @@ port = 8080
 protocols = ["udp"]
 """
     lb = load_lb(written(tmp_path, LB + text))
-    assert lb.flows == 1 << 20
+    assert lb.file.forwarding.flows == 1 << 20
     assert lb.shared.services == (
         Service("default", 8080, 8080, (), ("tcp",), "l3", "ipv6"),
         Service("dns", 53, 53, ("2001:db8::53", "203.0.113.53"), ("tcp", "udp"), "l2"),

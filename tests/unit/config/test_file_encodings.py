@@ -10,7 +10,8 @@ import pytest
 from gale.config import load_lb, load_node
 from gale.errors import ConfigError, HostError
 from gale.net.certificates import issue, make_ca, write
-from gale.net.tls import Credentials, Identity, Role
+from gale.net.identities import Identity, Role
+from gale.net.tls import Credentials
 
 LB = """\
 # café

@@ -14,9 +14,9 @@ from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
 from gale.core.apply import apply
 from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use
+from gale.core.changes.owners import undo
+from gale.core.config_change import FILE, Change, change_of
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.change import FILE, Change, change_of
-from gale.core.services.owners import undo
 from gale.core.state import Answer, ClusterState, Node, NodeInfo, Phase
 from gale.core.steps import at_once
 from tests.unit.strategies import LOAD_BALANCERS, proposed

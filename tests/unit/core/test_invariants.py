@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.apply import screen_report
-from gale.core.commands import Announce, Command, Report
+from gale.core.commands import Announce, Command, Report, SetClock
 from gale.core.health import HealthChange, health_change
 from gale.core.outcome import Applied
 from gale.core.plan import plan
@@ -141,8 +141,8 @@ def test_phases_agree_with_the_votes_of_the_load_balancers(log: list[Command]) -
 @given(logs)
 def test_time_and_generation_never_run_backwards_and_views_are_numbered(log: list[Command]) -> None:
     states = run(log)
-    for before, state in pairwise(states):
-        assert state.clock_ms >= before.clock_ms
+    for command, (before, state) in zip(log, pairwise(states), strict=True):
+        assert state.clock_ms >= before.clock_ms or isinstance(command, SetClock)
         old, new = before.view(), state.view()
         changed = (old.nodes, old.slots) != (new.nodes, new.slots)
         assert state.generation == before.generation + (changed or state.bans is not before.bans)

@@ -9,10 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from gale.codec.backup import unpack_backup
 from gale.codec.commands import encode
 from gale.codec.snapshot import encode_snapshot
 from gale.core import commands as c
+from gale.core.connection_log import RECORD, decoded_batch, stored_batches
 from gale.core.state import NodeInfo
+from gale.core.steps import at_once
+from gale.lb.access import is_upgraded
+from gale.lb.loaded_files import LoadedFiles
 from tests.released import COMMITS, unpack
 from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed
@@ -57,6 +62,18 @@ def test_the_log_of_a_release_replays_to_the_states_that_the_release_reached(sam
     """A failure names the fields of the state that an old command now changes differently. Replicas of two versions
     would then diverge. Let the new rule apply only when every load balancer is new enough (gale/core/versions.py)."""
     assert replay.fingerprints(SAMPLES / f"{sample}.tar.xz", tmp_path) == FINGERPRINTS[sample]
+
+
+def test_the_other_files_of_version_0_5_open_whole(tmp_path: Path) -> None:
+    *_, state = replay.replayed(SAMPLES / "state-10c1a33e.tar.xz", tmp_path)
+    backup = at_once(unpack_backup((tmp_path / "sample.backup").read_bytes()))
+    assert (backup.origin.version, len(backup.state.bans)) == ("0.5.0", 2)
+    assert list(backup.state.shared.by_name) == ["default", "shop", "cache", "db"]
+    assert backup.state.shared.digest == state.shared.digest
+    assert [list(version.shared.by_name) for version in LoadedFiles(tmp_path / "lb-0").versions] == [["default"]]
+    assert not is_upgraded(tmp_path / "lb-0")
+    batches = stored_batches((tmp_path / "lb-0/connections/0000000001.log").read_bytes())
+    assert sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in batches) == 3
 
 
 @pytest.mark.thorough("it runs the source of each release")

@@ -111,6 +111,14 @@ def test_errors_are_one_line(tmp_path: Path) -> None:
     thread.join()
 
 
+@pytest.mark.parametrize("reply", [b"", b"listen_port=9\n", b"errno=0"])
+def test_a_reply_that_is_cut_off_is_an_error(tmp_path: Path, reply: bytes) -> None:
+    thread = answering(tmp_path / "wg0.sock", reply, [])
+    with pytest.raises(HostError, match="before the end of its reply"):
+        GoDevice(tmp_path / "wg0.sock").read()
+    thread.join()
+
+
 def test_a_peer_is_silent_while_packets_go_there_and_none_come() -> None:
     known: dict[str, Silence] = {}
     polls = []

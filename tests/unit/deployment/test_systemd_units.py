@@ -32,7 +32,7 @@ def analysed(folder: Path, unit: str, *command: str) -> subprocess.CompletedProc
 
 
 @needs_systemd
-@pytest.mark.parametrize("unit", UNITS)
+@pytest.mark.parametrize("unit", [*UNITS, "gale-node-shutdown"])
 def test_systemd_knows_every_key(tmp_path: Path, unit: str) -> None:
     result = analysed(tmp_path, unit, "verify", "--man=no")
     complaints = [line for line in result.stderr.splitlines() if f"{unit}.service" in line]

@@ -1,4 +1,4 @@
-"""Checks that the manual agrees with the code: its links, configuration keys, verdicts, limits and quoted messages."""
+"""Checks that the manual agrees with the code: its links, examples, limits and quoted messages."""
 
 import ast
 import re
@@ -6,35 +6,32 @@ import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import UnionType
-from typing import get_args
 
 import pytest
 
+from docgen.markdown import slug
 from gale.codec import backup, changes, snapshot
 from gale.codec.changes import PART_BYTES
-from gale.config.lb import LbFile, load_lb
-from gale.config.node import NodeFile, load_node
-from gale.config.reading import SERVICES_MAX, Table
+from gale.config.lb import load_lb
+from gale.config.node import load_node
+from gale.config.reading import SERVICES_MAX
+from gale.core import config_change as change
 from gale.core import connection_log
 from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.changes.validation import FLOATING_MAX
 from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
 from gale.core.membership import MEMBERS_MAX
-from gale.core.services import change
 from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.core.services.hostnames import HOSTNAMES_MAX
-from gale.core.services.keys import keys_of
-from gale.core.services.listed_node import ListedNode
 from gale.core.services.server_names import NAME_ENTRIES_MAX, SERVER_NAMES_MAX
-from gale.core.services.service import NODES_MAX, FloatingAddress, Service
-from gale.core.services.validation import FLOATING_MAX
+from gale.core.services.service import NODES_MAX
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
-from gale.lb import access
+from gale.lb import access, removal
 from gale.linux.bpf.compiler import PARTS
-from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node import load_balancers
 from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
@@ -44,14 +41,16 @@ DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "bpf" / "README.md", ROOT / "bench/results/README.md"])
 FENCED = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-VERDICT = re.compile(r'VERDICT\(([A-Z0-9_]+), ([A-Z]+), "')
-TROUBLESHOOTING_PAGE = DOCS / "TROUBLESHOOTING.md"
+POINTER = re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")
+SOURCE_FOLDERS = "ansible bench bpf cmd debian e2e fail2ban gale gale_lab monitoring proto scripts systemd"
+SOURCE_SUFFIXES = {".c", ".conf", ".h", ".html", ".j2", ".js", ".proto", ".py", ".service", ".toml", ".yml"}
+GUIDE_WORDS_MAX, ALL_GUIDES_WORDS_MAX, README_LINES_MAX = 3_500, 25_000, 120
+TROUBLESHOOTING_PAGES = [DOCS / "TROUBLESHOOTING.md", DOCS / "reference" / "symptoms.md"]
 RELEASED_PAGES = """
 API ARCHITECTURE CLIENTS CONCEPTS CONFIGURATION DESIGN FAILOVER GALE-CTL GETTING-STARTED GLOSSARY INSTALLING KUBERNETES
 LAB MIGRATING MONITORING NETWORK-CARDS NODES OPERATING PERFORMANCE REQUIREMENTS SECURITY SIZING TESTING TROUBLESHOOTING
-UPGRADING VERDICTS WIREGUARD
+HIGH-AVAILABILITY NETWORKS REFERENCE SERVICES UPGRADING VERDICTS WIREGUARD
 """
-VERDICT_NAMES = [name for name, _ in VERDICT.findall((BPF_DIRECTORY / "verdict.h").read_text())]
 
 
 @dataclass(frozen=True)
@@ -60,12 +59,6 @@ class Page:
 
     links: tuple[str, ...]
     anchors: frozenset[str]
-
-
-def slug(heading: str) -> str:
-    """Return the anchor that GitHub and the site (mkdocs.yml) generate for a heading."""
-    text = re.sub(r"\]\([^)]*\)", "", heading).lower()
-    return re.sub(r"[^\w\- ]", "", text).strip().replace(" ", "-")
 
 
 def page(file: Path) -> Page:
@@ -102,13 +95,34 @@ def test_a_broken_link_would_be_found(pages: dict[Path, Page], link: str) -> Non
     assert list(broken((link,), ROOT / "README.md", pages))
 
 
-def test_every_alert_leads_to_a_section(pages: dict[Path, Page]) -> None:
-    runbooks = re.findall(r"^ +runbook: (\S+)$", (ROOT / "monitoring" / "gale-alerts.yml").read_text(), re.MULTILINE)
-    assert len(runbooks) > 10
-    assert not list(broken(tuple(runbooks), ROOT / "README.md", pages))
+def test_every_pointer_to_the_manual_outside_of_it_leads_to_a_section(pages: dict[Path, Page]) -> None:
+    """Such pointers are in messages, help texts, comments, sample configurations and the runbooks of alerts."""
+    files = (
+        file
+        for folder in SOURCE_FOLDERS.split()
+        for file in (ROOT / folder).glob("**/*")
+        if file.suffix in SOURCE_SUFFIXES
+    )
+    pointers = {pointer for file in files for pointer in POINTER.findall(file.read_text())}
+    assert len(pointers) > 50
+    assert not list(broken(tuple(pointers), ROOT / "README.md", pages))
 
 
-def test_the_package_keeps_every_page_that_release_0_4_installed() -> None:
+def test_the_guides_stay_short() -> None:
+    """Details belong in docs/reference/. CONTRIBUTING.md says where each kind of fact goes."""
+    words = {file.name: len(file.read_text().split()) for file in DOCS.glob("*.md")}
+    assert len(words) > 10
+    assert not {name: count for name, count in words.items() if count > GUIDE_WORDS_MAX}
+    assert sum(words.values()) <= ALL_GUIDES_WORDS_MAX
+    assert len((ROOT / "README.md").read_text().splitlines()) <= README_LINES_MAX
+
+
+def test_the_index_of_the_reference_lists_every_page(pages: dict[Path, Page]) -> None:
+    index = DOCS / "reference" / "README.md"
+    assert {file.name for file in index.parent.glob("*.md") if file != index} <= set(pages[index].links)
+
+
+def test_the_package_keeps_every_page_that_a_release_installed() -> None:
     lines = [line.split() for line in (ROOT / "debian" / "gale.links").read_text().splitlines() if line[0] != "#"]
     links = {Path(link).name: DOCS / Path(target).relative_to("usr/share/doc/gale") for target, link in lines}
     assert not [name for name in RELEASED_PAGES.split() if not links.get(f"{name}.md", DOCS / f"{name}.md").exists()]
@@ -121,54 +135,9 @@ def test_every_page_is_in_the_navigation_of_the_site() -> None:
     assert listed == there | {"bench/results/faults.md"}
 
 
-def keys(table: type[Table]) -> Iterator[str]:
-    """Yield "table.key" for every key of a file. Repeatable tables, such as [[service]], are left out."""
-    for name, kind in table.__annotations__.items():
-        for part in get_args(kind) if isinstance(kind, UnionType) else (kind,):
-            if isinstance(part, type) and issubclass(part, Table):
-                yield from (f"{name}.{key}" for key in part.__struct_fields__)
-
-
-@pytest.mark.parametrize(("file", "heading"), [(LbFile, "## lb.toml"), (NodeFile, "## node.toml")])
-def test_the_reference_lists_exactly_the_keys_that_exist(file: type[Table], heading: str) -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split(heading)[1].split("\n## ")[0].split("\n### ")[0]
-    cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
-    documented = [key for cell in cells for key in re.findall(r"`(\w+\.\w+)`", cell)]
-    assert sorted(documented) == sorted(keys(file))
-
-
-def test_every_key_of_a_service_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Service keys")[1].split("\n#")[0]
-    cells = [row.split(" | ")[0] for row in re.findall(r"^\| .*$", part, re.MULTILINE)]
-    assert set(keys_of(Service)) <= {key for cell in cells for key in re.findall(r"`(\w+)`", cell)}
-
-
-def test_every_key_of_a_floating_address_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Floating address keys")[1].split("\n#")[0]
-    assert re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE) == list(keys_of(FloatingAddress))
-
-
-def test_every_key_of_a_listed_node_is_documented() -> None:
-    part = (DOCS / "REFERENCE.md").read_text().split("### Listed node keys")[1].split("\n#")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", part, re.MULTILINE)) == set(keys_of(ListedNode))
-
-
-@pytest.mark.parametrize(
-    ("source", "part"),
-    [("verdict.h", (0, "### Verdicts on nodes")), ("decap.c", (1, "### Verdicts on nodes"))],
-    ids=["public", "node"],
-)
-def test_every_verdict_is_explained_with_what_to_do(source: str, part: tuple[int, str]) -> None:
-    text = TROUBLESHOOTING_PAGE.read_text().split("\n## Verdicts\n")[1].split(part[1])[part[0]]
-    rows = re.findall(r"^\| `(\w+)` \| (\w+) \| [^|]+ \| [^|]+ \|$", text, re.MULTILINE)
-    named = [(name.lower(), action.lower()) for name, action in VERDICT.findall((BPF_DIRECTORY / source).read_text())]
-    assert len(named) > 5
-    assert sorted(rows) == sorted(named)
-
-
 def source_strings() -> Iterator[str]:
     """Yield every string in gale's source code. A newline replaces each value that an f-string fills in."""
-    for file in (ROOT / "gale").rglob("*.py"):
+    for file in ROOT.glob("gale*/**/*.py"):
         for part in ast.walk(ast.parse(file.read_text())):
             if isinstance(part, ast.Constant) and isinstance(part.value, str):
                 yield part.value
@@ -178,14 +147,15 @@ def source_strings() -> Iterator[str]:
 
 def quoted() -> Iterator[str]:
     """Yield the quoted messages in the first column of the troubleshooting tables headed "it says" or "reason"."""
-    for table in re.findall(r"^\| (?:it says|reason)\b.*\n(?:\|.*\n)+", TROUBLESHOOTING_PAGE.read_text(), re.MULTILINE):
+    text = "".join(file.read_text() for file in TROUBLESHOOTING_PAGES)
+    for table in re.findall(r"^\| (?:it says|reason)\b.*\n(?:\|.*\n)+", text, re.MULTILINE):
         for row in table.splitlines()[2:]:
             yield from re.findall(r"`([^`]+)`", row.split(" | ")[0])
 
 
 def test_every_quoted_message_is_in_the_source_code() -> None:
     """Ellipses and example interfaces stand for variable parts. Commands and alert names are not messages."""
-    texts = [*source_strings(), *map(str.lower, VERDICT_NAMES)]
+    texts = [*source_strings(), *(verdict.name for verdict in verdicts())]
     quotes = [quote for quote in quoted() if not quote.startswith(("gale-ctl ", "Gale"))]
     assert len(quotes) > 30
     for quote in quotes:
@@ -209,7 +179,7 @@ def causes() -> Iterator[str]:
 
 
 def test_every_cause_of_an_event_is_explained() -> None:
-    explained = (DOCS / "MONITORING.md").read_text().split("### Causes of events")[1].split("\n## ")[0]
+    explained = (DOCS / "reference/events.md").read_text().split("## Causes of events")[1]
     phrases = {" ".join(re.sub(r"\W+", " ", cause).split()) for cause in causes()} - {""}
     assert len(phrases) > 20
     assert not [cause for cause in phrases if cause not in re.sub(r"\W+", " ", explained)]
@@ -271,13 +241,13 @@ def test_packages_are_documented_in_the_order_of_their_import_contracts() -> Non
         assert set(re.findall(r"`(\w+)`", libraries)) == set().union(*wanted)
 
 
-def test_parts_of_the_packet_path_are_documented_in_the_order_of_compilation() -> None:
+def test_parts_of_the_packet_path_are_documented() -> None:
     documented = rows(ROOT / "bpf" / "README.md", "| part | content |")
-    assert tuple(file for part, _ in documented for file in re.findall(r"`([\w.]+)`", part)) == PARTS
+    assert sorted(file for part, _ in documented for file in re.findall(r"`([\w./]+)`", part)) == sorted(PARTS)
 
 
 def _first_port() -> int:
-    return int(re.findall(r"#define PORT_LOW (\d+)", (BPF_DIRECTORY / "snat_port.h").read_text())[0])
+    return int(re.findall(r"#define PORT_LOW (\d+)", (BPF_DIRECTORY / "nat/snat_port.h").read_text())[0])
 
 
 LIMITS = {
@@ -293,7 +263,7 @@ LIMITS = {
     "services that one node can name": (SERVICES_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
-    "[pinned connections](CONCEPTS.md#slot-moves) on one load balancer": (program.PINNED_CONNECTIONS,),
+    "[pinned connections](../CONCEPTS.md#slot-moves) on one load balancer": (program.PINNED_CONNECTIONS,),
     "weight of a node": (1, WEIGHT_MAX),
     "connections from nodes to one load balancer": (NODE_LIMITS.connections,),
     "simultaneous calls from one node's address": (NODE_LIMITS.open_per_source,),
@@ -301,7 +271,7 @@ LIMITS = {
 
 
 def test_limits_are_those_of_the_code() -> None:
-    documented = dict(rows(DOCS / "REFERENCE.md", "| limit | value |"))
+    documented = dict(rows(DOCS / "reference/limits.md", "| limit | value |"))
     assert documented.keys() == LIMITS.keys()
     for limit, value in documented.items():
         numbers = tuple(int(number.replace(",", "")) for number in re.findall(r"\d[\d,]*", value))
@@ -309,11 +279,13 @@ def test_limits_are_those_of_the_code() -> None:
 
 
 def test_data_formats_are_those_of_the_code() -> None:
-    documented = {name: version for name, version, _ in rows(DOCS / "UPGRADING.md", "| file | version | since |")}
+    table = rows(DOCS / "reference" / "files.md", "| file | version | since |")
+    documented = {name: version for name, version, _ in table}
     magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
     magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
+    magic[removal.RECORD] = bytes([removal.FORMAT])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
 

@@ -25,7 +25,7 @@ COMMANDS = ("", "text")
 """Blocks with these languages contain commands to paste, or usage lines."""
 BEFORE = r"^|(?:sudo|do|then|--|[;|(]|&&) |\$\(|=-/usr/local/bin/"
 CALL = re.compile(rf"(?:{BEFORE})(gale-(?:ctl|lab|lb|node)) (.*)")
-BEYOND = re.compile(r" {2,}| #|;| &&| \|\|?(?= )| >|\)|(?<=\w)['\"]$")
+BEYOND = re.compile(r" {2,}| #|;| &&| \|\|?(?= )| >|\)")
 """A command ends at a comment, at another command, or at a shell operator."""
 
 
@@ -35,7 +35,8 @@ def calls(line: str) -> Iterator[tuple[str, str]]:
     call = CALL.search(line.strip())
     while call:
         words = BEYOND.split(call[2], maxsplit=1)[0]
-        yield call[1], words
+        closes_outer_quote = words[-1:] in ("'", '"') and words.count(words[-1]) % 2
+        yield call[1], words[:-1] if closes_outer_quote else words
         call = CALL.search(call[2])
 
 

@@ -105,12 +105,12 @@ listen b
     timing = {"interval": "2s", "rise": 2, "fall": 3}
     asked = {"http": "/well", "status": "200", **timing}
     tables = tomllib.loads(outcome.stdout)
-    assert tables["forwarding"]["nodes"] == [
+    assert tables["service"][0]["nodes"] == [
         {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
         {"node": "two", "backup": True, "check": asked},
         {"node": "four", "check": asked},
     ]
-    assert tables["service"][0]["check"] == {"tcp": True, "protocol": "redis", **timing}
+    assert tables["service"][1]["check"] == {"tcp": True, "protocol": "redis", **timing}
     require_accepted(outcome.stdout, tmp_path)
 
 
@@ -128,7 +128,9 @@ def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
         SAMPLES["haproxy"]["sample"]
         + "defaults\n timeout connect 1s\n timeout queue 2s\nlisten local\n bind 127.0.0.1:1\n server a 10.0.0.1\n"
     )
-    outcome = run(str(file)).stderr
+    *_, unneeded, _ = run(str(file)).stderr.splitlines()
+    assert unneeded == f"not needed: {file}:22-23 (--verbose says why)"
+    outcome = run(str(file), "--verbose").stderr
     assert f"  {file}:22-23: timeout connect 1s, timeout queue 2s: gale has no queue" in outcome
     assert outcome.index("not taken over:") < outcome.index("different with gale:") < outcome.index("not needed:")
 
@@ -141,6 +143,7 @@ def test_several_files_become_one(tmp_path: Path) -> None:
     assert '[[floating_address]]\npublic = ["203.0.113.10"]\nsource = ["10.0.0.100"]' in outcome.stdout
     assert 'net_interface_public = "eth9"' in outcome.stdout
     require_accepted(outcome.stdout, tmp_path)
+    require_accepted(run(str(haproxy), str(keepalived), "--source", "203.0.113.10").stdout, tmp_path)
     alone = run(str(keepalived))
     assert alone.exit_code == 1
     assert "import them with the haproxy.cfg whose addresses they move" in alone.stderr
@@ -187,7 +190,7 @@ def test_refusals(content: bytes, cause: str, tmp_path: Path) -> None:
 def test_a_source_is_an_address() -> None:
     outcome = run("-", "--source", "eth0", stdin=b"listen a\n")
     assert outcome.exit_code == 2
-    assert "write an unused IPv4 address" in outcome.stderr
+    assert "write an IPv4 address" in outcome.stderr
 
 
 def test_names_of_services_stay_text(tmp_path: Path) -> None:

@@ -24,7 +24,6 @@ MONITORING = Path(__file__).parents[3] / "monitoring"
 ALERTS = MONITORING / "gale-alerts.yml"
 ALERTS_TEST = MONITORING / "gale-alerts-test.yml"
 DASHBOARD = MONITORING / "gale-dashboard.json"
-PAGE = MONITORING.parent / "docs" / "MONITORING.md"
 
 KNOWN = {**vars(metrics), **vars(node_metrics), **vars(kubernetes_site)}.values()
 EXPORTED = {family.name: family for family in KNOWN if isinstance(family, Family)}
@@ -86,12 +85,6 @@ def test_every_alert_has_annotations_and_a_test() -> None:
         assert rule["labels"]["severity"] in ("critical", "warning", "info")
         assert set(rule["annotations"]) == {"summary", "description", "runbook"}
         assert re.search(rf"\b{rule['alert']}\b", tried), rule["alert"]
-
-
-def test_every_alert_is_on_the_page_with_its_severity_and_runbook() -> None:
-    rows = re.findall(r"^\| `(Gale\w+)` \| (\w+) \| \[[^]]+\]\(([^)]+)\) \|$", PAGE.read_text(), re.MULTILINE)
-    listed = {(name, severity, f"docs/{PAGE.name if link[0] == '#' else ''}{link}") for name, severity, link in rows}
-    assert listed == {(rule["alert"], rule["labels"]["severity"], rule["annotations"]["runbook"]) for rule in rules()}
 
 
 @pytest.mark.thorough("ten seconds")

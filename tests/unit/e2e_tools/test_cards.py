@@ -37,7 +37,7 @@ def test_the_configuration_names_interfaces_that_the_guest_has(case, tmp_path) -
         assert len(interface) <= 15
         assert f"dev {interface}\n" in lines
     assert (config.public_interface == config.private_interface) == (case.private is None)
-    assert config.hook == (case.hook or "auto")
+    assert config.file.public_interface.hook == (case.hook or "auto")
     assert {service.mode for service in config.shared.services} == {"l4", *SERVED}
     assert (f"{PUBLIC}." in lines) == (case.private is not None)
     assert f"{PRIVATE}." in lines

@@ -141,6 +141,36 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
     ] == by_haproxy
 
 
+@pytest.mark.parametrize("seed", range(12))
+async def test_balance_first_chooses_the_same_server(seed: int, tmp_path: Path) -> None:
+    def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(writer.get_extra_info("sockname")[0].encode())
+        writer.close()
+
+    rng = Random(seed)
+    options = [
+        rng.choice(("", f"id {number}")) + rng.choice(("", "", " disabled")) + " backup" * (seed % 3 == 0)
+        for number in rng.sample(range(1, 7), 5)
+    ]
+    text = f"listen a\n balance first\n {'option allbackups' * (seed % 2)}\n"
+    text += "".join(f" server s{n} {{network}}.{n}:{{port}} {words}\n" for n, words in enumerate(options, 1))
+    with socket.create_server(("127.0.0.1", 0)) as front:
+        port = front.getsockname()[1]
+        async with await asyncio.start_server(greet, [f"127.0.1.{n}" for n in range(1, 6)], port):
+            file = tmp_path / "haproxy.cfg"
+            file.write_text(text.format(network="127.0.1", port=port) + " bind fd@0\n")
+            haproxy = await asyncio.create_subprocess_exec("haproxy", "-n", "50", "-f", file, stdin=front)
+            try:
+                reader, writer = await asyncio.open_connection(*front.getsockname())
+                with closing(writer):
+                    chosen = (await asyncio.wait_for(reader.read(), WAIT_S)).decode().rpartition(".")[2]
+            finally:
+                haproxy.kill()
+                await haproxy.wait()
+    (service,) = planned("haproxy", text.format(network="10.0.0", port=80) + " bind :80").services
+    assert [member.node for member in service.nodes if not member.priority and not member.backup] == [f"s{chosen}"]
+
+
 CHUNKED = b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nma\r\n5\r\nster\n\r\n0\r\n\r\n"
 GET = "option httpchk GET /\n http-check expect"
 ASK = "option tcp-check\n tcp-check send-binary 00ff\n tcp-check expect"

@@ -135,7 +135,7 @@ listen "my \\"own\\" service"#comment
 """
     result = planned("haproxy", text, {"ADDRESS": "203.0.113.1", "PORT": "80"})
     (service,) = result.services
-    assert (result.origins["default"], service.addresses, service.port, service.target_port) == (
+    assert (result.origins[service.name], service.addresses, service.port, service.target_port) == (
         'f:5: my "own" service',
         ("203.0.113.1",),
         80,
@@ -205,7 +205,7 @@ def test_a_frontend_that_decides_by_content_stays_with_haproxy(line: str) -> Non
 
 def test_the_same_backend_may_have_two_frontends() -> None:
     result = planned("haproxy", HTTP + "frontend other\n bind :81\n default_backend apps\n")
-    assert [(service.name, service.port) for service in result.services] == [("default", 80), ("other", 81)]
+    assert [(service.name, service.port) for service in result.services] == [("web", 80), ("other", 81)]
     assert members(result) == [["app-1", "app-2"]] * 2
 
 
@@ -261,7 +261,7 @@ def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -
         *("option tcpka", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
         *("http-check expect hdr name A", "http-check send body x", "http-check connect addr 10.0.0.9"),
         *("http-check send hdr A %[srv_name]", "option ldap-check", "option external-check"),
-        *("server b 10.0.0.2", "server b 10.0.0.2 check addr 10.0.0.9", "server b 10.0.0.2 check check-ssl"),
+        *("server b 10.0.0.2", "server b 10.0.0.2 check check-ssl"),
     ],
 )
 def test_what_clients_would_notice_is_reported_as_different(line: str) -> None:

@@ -72,10 +72,14 @@ def test_the_nearest_of_haproxys_values_counts() -> None:
     lines = """server a 10.0.0.1:1 check
         default-server rise 7
         server b 10.0.0.2:1 check inter 500
-        server c 10.0.0.3:1 check addr 10.0.0.9 fall 1"""
+        server c 10.0.0.3:1 check fall 1"""
     assert timings(haproxy(lines)) == [(2_000, 2, 3, 0), (500, 7, 3, 0), (2_000, 7, 1, 0)]
     inherited = [(60_000, 2, 9, 0), (500, 7, 9, 0), (60_000, 7, 1, 0)]
     assert timings(haproxy(lines, "default-server inter 1m fall 9")) == inherited
+
+
+def test_a_check_at_another_address_keeps_its_timing() -> None:
+    assert timings(haproxy("server a 10.0.0.1:1 check addr 10.0.0.9 fall 1")) == [(2_000, 2, 1, 0)]
 
 
 def test_timeout_check_does_not_shorten_the_time_to_connect() -> None:
@@ -134,7 +138,7 @@ def test_keepalived_fails_a_server_after_its_retries(result: ImportPlan, timing:
 
 def dialogue(result: ImportPlan) -> dict[str, object]:
     """Return the keys of the only check without its timing, as they are read back from the written file."""
-    written = tomllib.loads(lb_toml(result))["forwarding"].get("check", {"tcp": True})
+    written = tomllib.loads(lb_toml(result))["service"][0].get("check", {"tcp": True})
     assert from_table(Check, written) == (checks(result)[0] or TCP)
     return {key: value for key, value in written.items() if key not in ("interval", "rise", "fall", "timeout")}
 

@@ -152,7 +152,7 @@ def test_included_files_are_read_and_lines_are_named_by_their_file() -> None:
     inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n lb_kind DR\n lb_algo sh\n"
     inside += " real_server 10.0.0.1 80 { TCP_CHECK }\n}\n"
     result = planned("keepalived", "include conf.d/*.conf\ninclude missing\n", conf_d_all_conf=inside)
-    assert result.origins == {"default": "conf.d/*.conf:1: 203.0.113.1-80"}
+    assert result.origins == {"203.0.113.1-80": "conf.d/*.conf:1: 203.0.113.1-80"}
     assert [(note.file, note.lines) for note in result.notes] == [("f", (2,)), ("conf.d/*.conf", (2,))]
 
 

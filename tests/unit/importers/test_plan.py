@@ -52,7 +52,7 @@ def test_only_the_first_of_two_services_on_one_endpoint_is_imported() -> None:
 def test_names_are_distinct_and_short() -> None:
     services = [replace(service(port, port, server(port, "10.0.0.1", port)), name="ü" * 90) for port in range(1, 5)]
     names = [entry.name for entry in of(*services).services]
-    assert names == ["default", "service", "service-3", "service-4"]
+    assert names == ["service", "service-2", "service-3", "service-4"]
 
 
 def test_services_past_the_limit_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:

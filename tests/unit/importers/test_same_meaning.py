@@ -14,7 +14,6 @@ from gale.core.services.service import Service
 from gale.importers import ImportContext, InputFile, read
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan
-from gale.importers.remarks import remarks
 from gale.lb.addresses import api_listen_addresses, node_listen_addresses
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
 
@@ -49,7 +48,7 @@ def test_defaults_variables_and_backends_reach_other_files() -> None:
         third="\nbackend db\n server a $DB:5432 check\n server b 10.0.0.2:5432 check weight 0",
     )
     assert [(check.http, check.port) for check in checks(result)] == [("/primary", 8008)]
-    assert (result.origins, result.nodes) == ({"default": "second:1: pg"}, {"a": "10.0.0.1"})
+    assert (result.origins, result.nodes) == ({"pg": "second:1: pg"}, {"a": "10.0.0.1"})
     assert {(note.file, *note.lines) for note in result.notes if note.effect} == {("second", 3), ("third", 4)}
 
 
@@ -68,7 +67,7 @@ def test_a_directory_is_read_in_order_and_local_clients_are_mentioned(
     (tmp_path / "30.cfg.old").write_text(f"listen b\n bind :81\n {SERVER}")
     outcome = CliRunner().invoke(gale_ctl, ["import", str(tmp_path), "--interface", "eth0"])
     tables = tomllib.loads(outcome.stdout)
-    assert (tables["forwarding"]["balance"], tables.get("service")) == ("least_connections", None)
+    assert [service["balance"] for service in tables["service"]] == ["least_connections"]
     assert "20.cfg:2: *:80: programs on the load balancer itself must connect to 192.0.2.2 instead" in outcome.stderr
 
 
@@ -307,6 +306,9 @@ def test_the_file_has_no_service_beyond_the_imported_ones(first: str) -> None:
         ("option external-check", ""),
         ("", "agent-check agent-port 9"),
         ("", "track other/a"),
+        ("option httpchk /primary", "addr 10.0.0.9 port 8008"),
+        ("option httpchk /primary\nhttp-check connect addr 10.0.0.9", ""),
+        ("option httpchk\nhttp-check send uri-lf /primary/%[srv_name]", ""),
     ],
 )
 def test_no_pool_is_imported_without_the_test_that_may_find_its_primary(lines: str, options: str) -> None:
@@ -339,12 +341,79 @@ def test_limits_and_times_that_gale_lacks_are_reported_as_different() -> None:
     assert any("set idle_timeout" in note.advice for note in virtual("").notes)
 
 
-def test_remarks_depend_on_the_services() -> None:
-    plain, other = (" ".join(remarks(result)) for result in (virtual(""), listen(f"{SERVER} send-proxy")))
-    assert [word in plain for word in ("HTTP/1.1", "PROXY", "keepalives")] == [False] * 3
-    assert [word in other for word in ("HTTP/1.1", "PROXY", "keepalives")] == [False, True, True]
-    assert "HTTP/1.1" in " ".join(remarks(listen(f"option httpchk\n{SERVER}")))
-
-
 def test_the_password_of_a_statistics_page_is_in_no_note() -> None:
     assert "secret" not in str(listen(f"stats auth admin:secret\n{SERVER}").notes)
+
+
+def test_no_virtual_server_is_imported_without_its_checks_at_other_addresses() -> None:
+    result = virtual("", "HTTP_GET {{\nconnect_ip 10.1.0.{}\n}}")
+    assert (result.services, any("takes writes" in note.advice for note in result.notes)) == ((), True)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "kept"),
+    [
+        ("127.0.0.2:443", "127.0.0.3:443", ["a"]),
+        ("127.0.0.2:81", "127.0.0.3", ["a"]),
+        ("127.0.0.2:82", "[::1]:+1", ["a"]),
+        ("127.0.0.2:1 check port 9", "127.0.0.3:2 check port 9", ["a"]),
+        ("127.0.0.1:443", "10.8.0.2:443", ["b"]),
+        ("127.0.0.2:443", "127.0.0.3:444", ["a", "b"]),
+        ("127.0.0.1:443", "localhost:443", ["a", "b"]),
+    ],
+)
+def test_different_servers_on_this_machine_do_not_become_one(first: str, second: str, kept: list[str]) -> None:
+    text = f"listen a\nbind :80\nserver a {first}\nlisten b\nbind :81\nserver b {second}"
+    result = plan([imported("haproxy", text)], TWO_CARDS)
+    assert [origin.split()[-1] for origin in result.origins.values()] == kept
+    assert any("needs the same port" in note.advice for note in result.notes) == (len(kept) == 1)
+
+
+def two_sections(first: str, second: str) -> ImportPlan:
+    servers = "server a 10.0.0.1 check\nserver b 10.0.0.2 check"
+    return planned("haproxy", f"listen a\nbind :1\n{first}\n{servers}\nlisten b\nbind :2\n{second}\n{servers}")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "ports"),
+    [
+        ("stick on src", "stick on src table a", [1]),
+        ("stick on src table peers/t", "stick match src table peers/t if TRUE", [1]),
+        ("stick match src table b", "stick store-request src", [2]),
+        ("stick on src", "stick on src table other", [1, 2]),
+        ("stick on src\ndisabled", "stick on src table a", [2]),
+    ],
+)
+def test_only_one_user_of_a_stick_table_is_imported(first: str, second: str, ports: list[int]) -> None:
+    result = two_sections(first, second)
+    assert [service.port for service in result.services] == ports
+    is_shared = len(ports) == 1 and "disabled" not in first
+    assert any("shares a stick table" in note.advice for note in result.notes) == is_shared
+
+
+def test_services_that_would_agree_on_a_server_only_in_haproxy_are_reported() -> None:
+    assert different(two_sections("balance source", "balance source")) == {7}
+    assert different(two_sections("balance source", "balance random")) == set()
+    assert different(listen(f"bind :81\nstick on src\nbalance random\n{SERVER}\nserver b 10.0.0.2:80 check")) == {3}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'listen a\nbind :1\noption tcp-check\ntcp-check send "AUTH $MISSING"',
+        'listen a\nbind :1\nacl bad src "$MISSING"\ntcp-request connection reject if bad',
+        'defaults\ntimeout client "$MISSING"\nlisten a\nbind :1',
+        'frontend f\nbind :1\ndefault_backend a\nbackend a\nbalance "$MISSING"',
+        'global\nsetenv MISSING "$OTHER"\nlisten a\nbind :1\noption httpchk "/$MISSING"',
+        "listen a $MISSING:80",
+    ],
+)
+def test_a_service_that_depends_on_a_missing_variable_is_left_out(text: str) -> None:
+    result = planned("haproxy", f"{text}\n{SERVER}")
+    assert (result.services, "$MISSING" in [note.text for note in result.notes]) == ((), True)
+    assert not any("HAProxy" in advice for advice in lost(result).values())
+
+
+def test_a_missing_variable_is_no_loss_in_a_line_that_is_not_converted() -> None:
+    result = listen(f'stats auth "admin:$MISSING"\n{SERVER}', before='global\nchroot "$MISSING"\n')
+    assert (len(result.services), lost(result)) == (1, {})

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 
 from gale.cli.kubernetes import main
 from gale.core.apply import apply_in_steps
+from gale.core.changes.validation import Reserved, validate_config
 from gale.core.commands import Configure, NotServing, Passed
+from gale.core.config_change import FILE, Change, change_of
 from gale.core.listed_nodes import info_of
-from gale.core.services.change import FILE, Change, change_of
+from gale.core.member_health import checks_to_run, next_report
 from gale.core.services.keys import first_version, from_table, keys_of
-from gale.core.services.member_health import checks_to_run, next_report
-from gale.core.services.validation import Reserved, validate_config
 from gale.core.state import UP, ClusterState
 from gale.core.steps import at_once
 from gale.errors import ConfigError

@@ -11,11 +11,11 @@ import pytest
 from e2e.tools import disks, losses
 from e2e.tools.wrk import WrkResult, parse
 from gale.errors import LabError
-from gale.lab import mounts, netns, network, switch_ports
-from gale.lab.options import LabOptions
-from gale.lab.processes import Process
-from gale.lab.store import LabRecord
-from gale.lab.topology import Instance, Topology, is_lab_namespace
+from gale_lab import mounts, netns, network, switch_ports
+from gale_lab.options import LabOptions
+from gale_lab.processes import Process
+from gale_lab.store import LabRecord
+from gale_lab.topology import Instance, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
 
 PREFIX = f"gale-f{os.getpid()}"  # Several test runs may share a machine.

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from gale.errors import LabError
-from gale.lab import netns, network, pins, processes
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.store import LabRecord
-from gale.lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare.undo_log import UndoFile
+from gale_lab import netns, network, pins, processes
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.store import LabRecord
+from gale_lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
 from tests.timeouts import WAIT_S
 

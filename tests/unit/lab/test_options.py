@@ -9,10 +9,10 @@ import tomli
 from gale.config import load_lb, load_node
 from gale.config.node import NodeTls
 from gale.errors import ConfigError
-from gale.lab import certificates
-from gale.lab.options import LabOptions, lb_toml, node_toml
-from gale.lab.store import LabRecord
 from gale.net.tls import Credentials
+from gale_lab import certificates
+from gale_lab.options import LabOptions, lb_toml, node_toml
+from gale_lab.store import LabRecord
 
 
 def test_a_load_balancer_gets_a_configuration_it_accepts(tmp_path: Path) -> None:

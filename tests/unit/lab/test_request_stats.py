@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gale.lab.clients.request_stats import (
+from gale_lab.clients.request_stats import (
     FAILURES_LISTED_MAX,
     Failure,
     RequestCounts,
@@ -13,7 +13,7 @@ from gale.lab.clients.request_stats import (
     sum_of,
     upper_bound_s,
 )
-from gale.lab.demo.incidents import Window, kinds, shares, unexpected_failures
+from gale_lab.demo.incidents import Window, kinds, shares, unexpected_failures
 
 
 def counts(*latencies_ms: float, failures: int = 0) -> RequestCounts:

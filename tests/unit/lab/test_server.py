@@ -13,8 +13,8 @@ import pytest
 
 from e2e.tools import flows
 from e2e.tools.flows import Round
-from gale.lab.clients.request_stats import Sample
-from gale.lab.clients.traffic import parse
+from gale_lab.clients.request_stats import Sample
+from gale_lab.clients.traffic import parse
 from tests.timeouts import WAIT_S
 
 
@@ -27,7 +27,7 @@ def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
     command = [
         sys.executable,
         "-m",
-        "gale.lab.clients.server",
+        "gale_lab.clients.server",
         "--name",
         "node-7",
         "--address",
@@ -171,7 +171,7 @@ def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
 
 def generate(*arguments: str, stdin: int | None = None) -> list[Sample]:
     """Run the generator, and return the samples that it prints."""
-    command = [sys.executable, "-m", "gale.lab.clients.traffic", "--interval", "0.1", *arguments]
+    command = [sys.executable, "-m", "gale_lab.clients.traffic", "--interval", "0.1", *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         lines = [process.stdout.readline()]
@@ -199,7 +199,7 @@ def test_kept_connections_lose_no_request_to_a_server_that_ends() -> None:
     """The server announces in its last responses that it closes the connections."""
     with running_server() as (port, process):
         words = ["--endpoints", f"127.0.0.1:{port}", "--rate", "100", "--concurrency", "4", "--keep"]
-        command = [sys.executable, "-m", "gale.lab.clients.traffic", "--interval", "0.1", *words]
+        command = [sys.executable, "-m", "gale_lab.clients.traffic", "--interval", "0.1", *words]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as generator:
             assert generator.stdin is not None
             assert generator.stdout is not None

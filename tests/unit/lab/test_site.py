@@ -12,12 +12,12 @@ import pytest
 
 from e2e.waiting import until
 from gale.errors import LabError
-from gale.lab import netns, network
-from gale.lab.cluster import Lab
-from gale.lab.options import LabOptions
-from gale.lab.site import prober, switch
-from gale.lab.site.build import build_site
-from gale.lab.store import LabRecord
+from gale_lab import netns, network
+from gale_lab.cluster import Lab
+from gale_lab.options import LabOptions
+from gale_lab.site import prober, switch
+from gale_lab.site.build import build_site
+from gale_lab.store import LabRecord
 from tests.packet.needs import NAMESPACES
 from tests.timeouts import WAIT_S
 

@@ -3,8 +3,8 @@
 import pytest
 
 from gale.errors import ConfigError
-from gale.lab.cluster import Lab
-from gale.lab.topology import InstanceRole, Topology, UnknownInstanceError, is_lab_namespace
+from gale_lab.cluster import Lab
+from gale_lab.topology import InstanceRole, Topology, UnknownInstanceError, is_lab_namespace
 
 
 def test_every_instance_has_its_own_name_namespace_and_addresses() -> None:

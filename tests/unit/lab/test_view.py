@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from gale.lab.clients.request_stats import RequestCounts, Sample
-from gale.lab.demo.board import line
-from gale.lab.demo.scene import observe
-from gale.lab.topology import Topology
-from gale.lab.view import (
+from gale_lab.clients.request_stats import RequestCounts, Sample
+from gale_lab.demo.board import line
+from gale_lab.demo.scene import observe
+from gale_lab.topology import Topology
+from gale_lab.view import (
     StatusReport,
     leader,
     missing_for_agreement,

@@ -78,7 +78,7 @@ class Machine:
         expected = counts["written"] + counts["dropped"] + sum(map(len, batches)) + dropped
         self.finished += batches
         self.dropped = dropped
-        await eventually(lambda: self.log.step(ClusterState()) or counts["written"] + counts["dropped"] == expected)
+        await eventually(lambda: self.log.advance(ClusterState()) or counts["written"] + counts["dropped"] == expected)
 
     def conditions(self) -> set[str]:
         return {condition.code for condition in self.log.conditions()}
@@ -86,8 +86,8 @@ class Machine:
 
 @pytest.fixture
 async def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machine]:
-    for name, seconds in (("INTERVAL_S", 0.01), ("SEARCH_S", 3_600), ("SHOWN_S", 3_600)):
-        monkeypatch.setattr(recorder, name, seconds)
+    for name, value in (("INTERVAL_MS", 10), ("SEARCH_S", 3_600), ("SHOWN_S", 3_600)):
+        monkeypatch.setattr(recorder, name, value)
     monkeypatch.setattr(segments, "KEPT_FREE", 0)
     machine = Machine(tmp_path)
     yield machine
@@ -145,7 +145,7 @@ async def test_the_maps_of_replaced_programs_are_not_read(tmp_path: Path, machin
     log = ConnectionLog(lambda: current[0] if current else None, tmp_path, ConnectionLogKeys)
     assert "new programs are being loaded" in (await log.search(Query(), 10)).problems[0]
     current.append(kernel)
-    await eventually(lambda: log.step(ClusterState()) or log.counts["written"])
+    await eventually(lambda: log.advance(ClusterState()) or log.counts["written"])
     log.close()
     assert not reads_after_replacement
 

@@ -4,6 +4,8 @@ import asyncio
 from array import array
 from collections import Counter
 from dataclasses import replace
+from importlib import import_module
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,9 +19,11 @@ from gale.core.view import View
 from gale.errors import ConsensusError, DataplaneError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
+from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.operations import Operations
 from gale.lb.reconciler import WRITES_MAX
+from gale.lb.unhandled_errors import QUIET_MS, UnhandledErrors
 from gale.types import Counters, Flow, Traffic
 from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
@@ -435,3 +439,66 @@ async def test_flows_of_a_failed_member_end_and_its_traffic_counts_for_its_node(
     await box.steps(1)
     assert box.dataplane.flows.all == others
     assert (await box.operator.counters()).nodes == {1: Traffic(flows=3)}
+
+
+async def test_a_fault_of_periodic_work_is_solved_only_when_that_work_succeeds(capsys) -> None:
+    class Polling(Feature):
+        name, is_broken = "polling", True
+
+        def poll(self) -> None:
+            if self.is_broken:
+                raise OSError("too many open files")
+
+    box = Box()
+    feature = Polling(box.clock)
+    feature.add_job(feature.poll, 7_000)
+    feature.add_job(lambda: None, 100)  # The success of other work proves nothing.
+    box.controller.features.append(feature)
+    await box.steps(200)
+    assert box.controller.local_status().problems["polling"] == "too many open files"
+    assert capsys.readouterr().out.count("part=polling") == 1
+    feature.is_broken = False
+    await box.steps(7_000 // 50)
+    assert "polling" not in box.controller.local_status().problems
+
+
+async def test_next_hops_that_cannot_be_refreshed_are_one_problem_until_they_can(capsys) -> None:
+    box = await Box().routing(WEB)
+    box.dataplane.refresh_neighbours = Mock(side_effect=OSError("too many open files"))
+    await box.steps(70, (WEB,))
+    assert "too many open files" in box.controller.local_status().problems["dataplane"]
+    assert capsys.readouterr().out.count("part=dataplane") == 1
+    del box.dataplane.refresh_neighbours
+    await box.steps(1)
+    assert "dataplane" not in box.controller.local_status().problems
+
+
+async def test_proposals_that_keep_raising_are_a_problem_until_that_has_stopped_for_a_while() -> None:
+    box = Box()
+    box.controller.features.append(UnhandledErrors(box.clock))
+    box.consensus.propose = Mock(side_effect=KeyError("web"))
+    await box.steps(4)
+    problem = box.controller.local_status().problems["internal error"]
+    assert problem == "background work keeps failing: unexpected error KeyError('web')"
+    del box.consensus.propose
+    await box.steps(40)
+    assert "internal error" in box.controller.local_status().problems
+    box.clock.now_ms += QUIET_MS
+    await box.steps(1)
+    assert "internal error" not in box.controller.local_status().problems
+
+
+@pytest.mark.parametrize("errors", [[KeyError("web")], [ConnectionResetError()] * 3])
+async def test_a_single_error_and_errors_of_connections_are_only_logged(errors, caplog) -> None:
+    feature = UnhandledErrors(ManualClock())
+    for error in errors:
+        asyncio.get_running_loop().call_exception_handler({"message": "it failed", "exception": error})
+    assert (list(feature.conditions()), len(caplog.records)) == ([], len(errors))
+
+
+def test_every_feature_has_a_name_for_its_problem() -> None:
+    for module in ("load_balancer", "joining", "wireguard"):
+        import_module(f"gale.lb.{module}")
+    features = [feature for feature in Feature.__subclasses__() if feature.__module__.startswith("gale.")]
+    assert len(features) > 15
+    assert [feature for feature in features if not getattr(feature, "name", "")] == []

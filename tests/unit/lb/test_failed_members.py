@@ -7,10 +7,12 @@ from rich.console import Console
 
 from gale.cli.subcommands.show import service_table, share_table
 from gale.cli.tables import node_table
-from gale.core.commands import Ban, Drain
+from gale.core.checks.failed_members import Reasons
+from gale.core.commands import AuditInfo, Ban, Drain
 from gale.core.listed_nodes import nodes_to_show
-from gale.core.services.failed_members import Reasons
 from gale.core.state import NodeInfo
+from gale.core.status.nodes import NodeRows
+from gale.core.status.services import ServiceRows
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.rpc.management.slot_shares import service_statuses
@@ -43,9 +45,9 @@ def service_show(rig: Rig) -> tuple[dict[str, Any], str]:
 
 def node_list(rig: Rig, name: str) -> str:
     status = node_status(
-        nodes_to_show(rig.lb.state)[name], rig.lb.state, rig.lb.local_status().not_serving.get(name, "")
+        nodes_to_show(rig.lb.state)[name], rig.lb.state, NodeRows(rig.lb.state, rig.lb.local_status().reasons)
     )
-    return printed(node_table({"nodes": [to_dict(status)], "degraded": []}))
+    return printed(node_table({"nodes": [to_dict(status)], "load_balancers": []}))
 
 
 def metrics(rig: Rig, name: str) -> dict[tuple[str, ...], float]:
@@ -81,15 +83,19 @@ def test_every_output_has_the_service_and_the_reason(
     assert [(s["member"], s["phase"], s["reason"]) for s in service["shares"] if s["reason"]] == [
         (member, "failed", reason)
     ]
-    assert f"{service['nodes'] - 1} of {service['nodes']} route, 1 failed" in shown
+    assert f"{service['nodes'] - 1} healthy, 1 failed" in shown
     assert reason in shown
     assert reason in node_list(rig, B)
-    assert ("routing, failed in web" if rig.phases()[B] == "routing" else "it is out of web") in node_list(rig, B)
+    state = "routing, failed in web" if rig.phases()[B] == "routing" else "failed"
+    assert f"  {state}  " in node_list(rig, B)
     assert metrics(rig, "gale_member_failed") == {("web", member, "connection refused"): 1}
     assert metrics(rig, "gale_service_members_failed") == {("web",): 1}
     drawn = page(rig)
     assert drawn["services"][0]["failures"] == [{"member": member, "reason": reason}]
     assert (drawn["nodes"][0]["name"], drawn["nodes"][0]["failed_in"]) == (B, ["web"])
+    assert drawn["nodes"][0]["state"] == state
+    assert drawn["nodes"][0]["why"] in node_list(rig, B)
+    assert f"Member {member} has failed in web: {reason}." in [problem["text"] for problem in drawn["problems"]]
 
     rig.answer = lambda *_: PASSING
     rig.wait(6)
@@ -117,14 +123,20 @@ def test_nodes_with_an_agent_and_unknown_node_names_are_shown(rig: Rig) -> None:
                     NodeInfo(name, f"10.1.0.{number}"), serving, "the service is not well: no TLS: why"
                 )
         rig.wait(1)
-    for command in (Drain(0, "drained", on=True), Ban(0, "banned")):
+    for command in (Drain(0, "drained", on=True, audit=AuditInfo("anna", "new disk")), Ban(0, "banned")):
         rig.loop.run_until_complete(rig.consensus.propose(command))
     assert {labels[1:] for labels in metrics(rig, "gale_member_failed")} == {
         ("ill", "tls"),
         ("silent", "no heartbeat from gale-node"),
         ("typo", "no such node"),
     }
-    assert "its gale-node is silent; it is out of web" in node_list(rig, "silent")
+    assert "its gale-node is silent" in node_list(rig, "silent")
+    drawn = page(rig)
+    assert [node["state"] for node in drawn["nodes"]] == ["failed", "failed", "banned", "draining"]
+    assert drawn["nodes"][-1]["why"] == "drained by an operator: new disk"
+    assert "drained: drained by an operator: new disk" in drawn["services"][0]["remarks"]
+    assert "0 healthy, 3 failed, 1 banned, 1 draining" in service_show(rig)[1]
+    assert drawn["verdict"].startswith("NOT SERVING 1 of 1 service (web)")
 
 
 def test_replaced_members_are_shown_while_they_serve(rig: Rig) -> None:
@@ -137,5 +149,17 @@ def test_replaced_members_are_shown_while_they_serve(rig: Rig) -> None:
         (A, "routing"),
         (f"{A}:81", "routing"),
     ]
-    assert "2 of 3 route" in shown
+    assert "2 healthy, 1 joining" in shown
     assert "it was replaced" in shown
+
+
+def test_an_ejected_port_counts_only_in_the_services_that_use_it(rig: Rig) -> None:
+    more = '{ name = "mail", port = 25 }, { name = "quic", port = 80, protocols = ["udp"] }]'
+    rig.load(WEB.rstrip().removesuffix("]") + f", {more}\n" + BOTH, 6)
+    state = rig.lb.state
+    rows = ServiceRows(state, Reasons({}, {}, ejected={(state.nodes[B].number, 80): "Connection refused"}))
+    assert {service.name: rows.summary(service)[0].states for service in state.shared.services} == {
+        "web": {"healthy": 1, "ejected": 1},
+        "mail": {"healthy": 2},
+        "quic": {"healthy": 2},
+    }

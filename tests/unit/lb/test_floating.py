@@ -1,7 +1,6 @@
 """Tests, step by step, how a load balancer serves and hands over its floating addresses."""
 
 import asyncio
-from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
@@ -19,9 +18,9 @@ from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress, SharedConfig
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
-from gale.lb.floating import floating
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.reconciler import INTERFACE_FAULT
+from gale.types import MirrorToken
 from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
 from tests.timeouts import WAIT_S
 
@@ -112,7 +111,7 @@ async def test_the_last_flows_are_sent_before_an_address_is_released() -> None:
     box.dataplane.sharing = sharing = MemorySharing()
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
     await box.turn()
-    messages = box.floating.exchange.stream(OTHER)
+    messages = box.floating.exchange.stream(OTHER, MirrorToken())
     while not (await anext(messages)).complete:
         pass
     sharing.open(7)
@@ -131,37 +130,6 @@ async def test_the_last_flows_are_sent_before_an_address_is_released() -> None:
     assert answers(box) == set()
     more.cancel()
     box.floating.exchange.close()
-
-
-async def test_flows_that_the_kernel_opens_after_the_release_are_sent_too() -> None:
-    box = await Box().begin()
-    box.dataplane.sharing = sharing = MemorySharing()
-    box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
-    await box.turn()
-    await box.consensus.propose(MoveAddress(0, TWO.name, OTHER))
-    for _ in range(3):
-        await box.turn()
-    assert answers(box) == set()
-    async with asyncio.timeout(WAIT_S), aclosing(box.floating.exchange.stream(OTHER)) as messages:
-        while not (await anext(messages)).complete:
-            pass
-        sharing.open(7)
-        while not (message := await anext(messages)).flows.entries:
-            pass
-    assert message.flows.entries[0] == 7
-    box.floating.exchange.close()
-
-
-async def test_a_stop_waits_until_the_kernel_opens_no_more_flows(monkeypatch: pytest.MonkeyPatch) -> None:
-    box = Box()
-    box.dataplane.opens_without_lease = True
-    monkeypatch.setattr(floating, "HAND_OVER_S", WAIT_S)
-    monkeypatch.setattr(box.controller, "stepped", lambda: asyncio.sleep(0))
-    leaving = asyncio.create_task(box.floating.leave())
-    await asyncio.wait([leaving], timeout=0.02)
-    assert not leaving.done()
-    box.dataplane.opens_without_lease = False
-    await asyncio.wait_for(leaving, WAIT_S / 2)
 
 
 async def test_the_reason_for_being_ineligible_is_declared_to_the_leader() -> None:
@@ -209,7 +177,7 @@ async def test_without_a_quorum_an_unanswered_address_is_taken_over_until_anothe
     assert answers(box) == set()
     await alone_for(box, 2 * ASK_MS)
     assert answers(box) == {1}
-    assert not box.leases.lends
+    assert not box.leases.supports_leader
     box.dataplane.others = {1}
     await alone_for(box, ASK_MS + 50)
     assert answers(box) == set()
@@ -222,7 +190,7 @@ async def test_with_a_quorum_only_leases_count() -> None:
     box.consensus.quorum = True
     await box.turn()
     assert answers(box) == set()
-    assert box.leases.lends
+    assert box.leases.supports_leader
 
 
 async def test_taking_over_without_a_quorum_can_be_disabled() -> None:
@@ -230,6 +198,18 @@ async def test_taking_over_without_a_quorum_can_be_disabled() -> None:
     box.start(takes_over_without_quorum=False)
     await alone_for(box, 10 * SILENT_MS)
     assert answers(box) == set()
+
+
+async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_silent() -> None:
+    box = await Box().begin()
+    box.start(SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, routed=True))))
+    detector = box.controller.health.detector
+    detector.note_contact(box.clock.now_ms - 1)
+    await alone_for(box, 3 * SILENT_MS)
+    assert answers(box) == set()
+    detector.note_contact(box.clock.now_ms)
+    await alone_for(box, 2 * ASK_MS)
+    assert answers(box) == {0, 1}
 
 
 def test_the_first_one_on_the_list_takes_addresses_first() -> None:

@@ -1,7 +1,7 @@
 """Tests how a load balancer follows DNS, from the replies to its slot tables, with simulated time."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from itertools import cycle
 
@@ -42,14 +42,16 @@ class Dns:
 
         rig.consensus.propose = counting
         rig.load(file, wait_s=0)
-        rig.lb.features.append(HostnameLookups(rig.lb, self._look_up))
+        self.feature = HostnameLookups(rig.lb, self._look_up)
+        rig.lb.features.append(self.feature)
         rig.wait(5)
 
     def set(self, *addresses: str) -> None:
         self.reply: Callable[[], Reply] = lambda: Reply(addresses, self.ttl_s) if addresses else NO_SUCH_NAME
 
-    async def _look_up(self, name: str) -> Reply:
+    async def _look_up(self, name: str, versions: Collection[int]) -> Reply:
         assert name == HOST
+        self.versions = versions
         self.lookups += 1
         return self.reply()
 
@@ -180,7 +182,7 @@ def test_rotating_replies_write_nothing_even_after_an_election(size: int, shown:
     assert leader.writes == writes
     pool = pool[1:]
     turns, shown = cycle(pool), min(shown, len(pool))
-    assert hear(60) == pool
+    assert hear(150) == pool
 
 
 def test_a_failover_and_its_reversal_are_not_taken_for_rotation() -> None:
@@ -189,7 +191,64 @@ def test_a_failover_and_its_reversal_are_not_taken_for_rotation() -> None:
         assert [leader.hear(Reply((primary,), 60)) for _ in range(3)][-1] == [primary]
 
 
-@pytest.mark.parametrize(("failure", "left"), [(NO_SUCH_NAME, []), (NO_REPLY, [A])])
+@pytest.mark.parametrize("ttl_s", [1, 5, 60])
+@pytest.mark.parametrize("seed", range(12))
+def test_the_old_address_is_gone_three_ttls_after_dns_has_settled(seed: int, ttl_s: int) -> None:
+    """For a while, the replies come from caches that disagree. Some count the TTL down, and the leader may change."""
+    leader, chance, ttl_ms = Leader(), random.Random(seed), 1_000 * ttl_s
+    settles_ms = chance.randint(2 * ttl_ms, 12 * ttl_ms)
+    while (now_ms := leader.tracker.due_ms) < settles_ms + 2.7 * ttl_ms:  # The rest is for the log and the checks.
+        choices = [(A,)] if now_ms < ttl_ms else [(A,), (B,), (A, B)] if now_ms < settles_ms else [(B,)]
+        if seed % 3 == 0 and settles_ms - ttl_ms < now_ms < settles_ms:
+            leader.elect()
+            leader.tracker.due_ms = now_ms
+        addresses = leader.hear(Reply(chance.choice(choices), chance.randint(0, ttl_s) if seed % 2 else ttl_s))
+    assert addresses == [B]
+    assert not leader.finding.answer.rotates
+
+
+def test_a_rotation_behind_a_cache_keeps_all_addresses() -> None:
+    leader, pool = Leader(), [A, B, C]
+    while (now_s := leader.tracker.due_ms // 1_000) < 1_200:
+        addresses = leader.hear(Reply((pool[now_s // 30 % 3],), 30 - now_s % 30))
+        assert addresses == pool or now_s < 240
+
+
+@both_forms
+def test_a_failing_server_causes_lookups_at_a_limited_rate(rig: Rig, file: str) -> None:
+    dns = Dns(rig, file, A, ttl_s=600)
+    rig.answer = lambda address, _: FAILING if address == A else PASSING
+    rig.wait(15)
+    assert 4 <= dns.lookups <= 7
+    dns.set(B)
+    rig.wait(10)
+    assert rig.serving() == {B}
+    lookups = dns.lookups
+    rig.wait(10)
+    assert dns.lookups == lookups
+
+
+def test_reloads_cause_lookups_at_a_limited_rate(rig: Rig) -> None:
+    dns = Dns(rig, BY_MEMBER, A, ttl_s=600)
+    for _ in range(20):
+        dns.feature.reload()
+        rig.wait(0.25)
+    assert 5 <= dns.lookups <= 7
+    rig.wait(2)
+    dns.set(B)
+    rig.loop.run_until_complete(rig.consensus.propose(Resolve(0, {})))  # This is what a reloaded follower does.
+    rig.wait(8)
+    assert rig.serving() == {B}
+
+
+def test_a_name_is_looked_up_again_when_its_service_needs_another_ip_version(rig: Rig) -> None:
+    dns = Dns(rig, BY_MEMBER, A, ttl_s=600)
+    assert dns.versions == [4]
+    rig.load(BY_MEMBER.replace("port = 80", DUAL_STACK), wait_s=2)
+    assert dns.versions == [4, 6]
+
+
+@pytest.mark.parametrize(("failure", "left"), [(NO_SUCH_NAME, []), (NO_REPLY, [A]), (Reply(("127.0.1.1",), 5), [A])])
 def test_only_a_name_that_dns_denies_for_long_loses_its_addresses(failure: Reply, left: list[str]) -> None:
     leader = Leader()
     leader.hear(Reply((A,), 1))
@@ -242,7 +301,7 @@ def test_the_records_that_a_service_sends_packets_to_become_servers(
         ("203.0.113.1", Reply((A6,), 1), "no A record, and its services reach servers only over IPv4"),
         ("2001:db8::1", Reply((A,), 1), "no AAAA record, and its services reach servers only over IPv6"),
         ("2001:db8::1", Reply((A, "fe80::1"), 1), "fe80::1 (a link-local address)"),
-        ("2001:db8::1", Reply((A,), 1, lacks_ipv6=True), "the query for AAAA records fails"),
+        ("2001:db8::1", Reply((A,), 1, failed_version=6), "the query for AAAA records fails"),
     ],
 )
 def test_a_name_without_a_record_of_the_needed_version_is_a_problem(address: str, reply: Reply, words: str) -> None:
@@ -263,12 +322,19 @@ def test_a_failing_aaaa_query_keeps_the_ipv6_servers_and_troubles_only_those_who
     leader.elect()
     for _ in range(5):
         asked_ms = leader.tracker.due_ms
-        assert leader.hear(Reply((A,), 3_600, lacks_ipv6=True)) == [A, A6]
+        assert leader.hear(Reply((A,), 3_600, failed_version=6)) == [A, A6]
         assert leader.finding.problem.startswith(f"{HOST} keeps its last IPv6 addresses ({A6}): ")
         assert leader.tracker.due_ms == asked_ms + RETRY_MAX_MS
-    assert [leader.hear(Reply((B,), 1, lacks_ipv6=True)) for _ in range(3)][-1] == [B, A6]
+    assert [leader.hear(Reply((B,), 1, failed_version=6)) for _ in range(3)][-1] == [B, A6]
     leader = Leader()
-    assert (leader.hear(Reply((A,), 1, lacks_ipv6=True)), leader.finding.problem) == ([A], "")
+    assert (leader.hear(Reply((A,), 1, failed_version=6)), leader.finding.problem) == ([A], "")
+
+
+def test_a_failing_a_query_keeps_the_ipv4_servers() -> None:
+    leader = Leader(addresses=["203.0.113.1", "2001:db8::1"])
+    leader.hear(Reply((A, A6), 1))
+    assert [leader.hear(Reply((B6,), 1, failed_version=4)) for _ in range(3)][-1] == [A, B6]
+    assert leader.finding.problem == f"{HOST} keeps its last IPv4 addresses ({A}): the query for A records fails"
 
 
 @both_forms

@@ -2,8 +2,7 @@
 
 from collections.abc import Mapping
 
-import pytest
-
+from gale.core.conditions import problems_by_code
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
@@ -43,7 +42,7 @@ class Rig:
 
     def step(self, after_ms: int = 50) -> None:
         self.clock.now_ms += after_ms
-        self.feature.step(ClusterState())
+        self.feature.advance(ClusterState())
 
 
 def test_nothing_is_counted_without_such_a_service() -> None:
@@ -55,7 +54,7 @@ def test_nothing_is_counted_without_such_a_service() -> None:
 def test_flows_are_counted_once_a_second_and_at_once_after_a_change() -> None:
     rig = Rig()
     rig.tables = WEB
-    rig.step()
+    rig.step(after_ms=1_000)
     rig.step(after_ms=990)
     assert rig.counter.started == [WEB]
     rig.step(after_ms=20)
@@ -100,13 +99,15 @@ def test_new_programs_are_counted_at_once_and_the_old_ones_no_longer() -> None:
 def test_a_failed_recount_is_repeated_a_second_later() -> None:
     rig = Rig()
     rig.tables, rig.counter.error = WEB, DataplaneError("the map is gone")
-    with pytest.raises(DataplaneError):
-        rig.step()
+    rig.step()
     rig.counter.error = None
     rig.step()
-    assert rig.counter.finished == 0
+    assert (rig.counter.finished, problems_by_code(rig.feature.failures)) == (
+        0,
+        {"least_connections": "the map is gone"},
+    )
     rig.step(after_ms=1_000)
-    assert rig.counter.finished == 1
+    assert (rig.counter.finished, problems_by_code(rig.feature.failures)) == (1, {})
 
 
 def test_members_without_capacity_in_the_map_are_reported_while_there_are_any() -> None:
@@ -116,5 +117,5 @@ def test_members_without_capacity_in_the_map_are_reported_while_there_are_any() 
     (condition,) = rig.feature.conditions()
     assert "no room for 3 members" in condition.text
     rig.counter.left_out = 0
-    rig.step()
+    rig.step(after_ms=1_000)
     assert not list(rig.feature.conditions())

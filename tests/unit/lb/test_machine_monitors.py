@@ -30,7 +30,7 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     def run_for(seconds: int) -> dict[str, str]:
         for _ in range(seconds):
             clock.now_ms += 1_000
-            feature.step(state)
+            feature.advance(state)
         return problems_by_code(feature.conditions())
 
     assert run_for(2) == {}
@@ -67,11 +67,11 @@ def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
     controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
     with capture_logs() as lines:
         feature = monitor.MachineMonitor(controller, dataplane)
-        feature.step(controller.state)
-        feature.step(controller.state)
+        feature.advance(controller.state)
+        feature.advance(controller.state)
     assert [line["event"] for line in lines] == ["a port is in use", "problem"]
     assert problems_by_code(feature.conditions()) == {"machine": NO_HAIRPIN}
     assert not_ready_reasons(feature.conditions()) == ((NO_HAIRPIN,) if more_public else ())
     hairpin.error = ""
-    feature.step(controller.state)
+    feature.advance(controller.state)
     assert not problems_by_code(feature.conditions())

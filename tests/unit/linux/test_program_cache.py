@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.linux.bpf import program_cache
+from gale.linux.bpf import functions, program_cache
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
@@ -184,12 +184,17 @@ def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.
     assert program_cache.key(TEXT, CFLAGS, PROGRAMS) == keys[0], "where the sources are does not matter"
     (bpf / "include" / "linux" / "version.h").write_text("")
     keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))
-    (bpf / "flow.h").rename(bpf / "flows.h")
+    (bpf / "flows/flow.h").rename(bpf / "flows.h")
     keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))
     binding = tmp_path / "bcc.py"
     monkeypatch.setattr(program_cache, "find_spec", lambda name: SimpleNamespace(origin=str(binding)))
     for contents in ("", "version 1"):
         binding.write_text(contents)
+        keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))
+    assert Path(functions.__file__) in program_cache._TOOLS
+    monkeypatch.setattr(program_cache, "_TOOLS", [linker := tmp_path / "functions.py"])
+    for contents in ("one linker", "another"):
+        linker.write_text(contents)
         keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     keys.append(program_cache.key(TEXT, CFLAGS, PROGRAMS))

@@ -20,8 +20,10 @@ from cryptography.hazmat.primitives.serialization import (
 from structlog.testing import capture_logs
 
 from gale.errors import HostError
-from gale.net.certificates import Pair, issue, make_ca, write
-from gale.net.tls import Credentials, Identity, Role, identity
+from gale.net import certificate_files
+from gale.net.certificates import Pair, certify, issue, make_ca, make_key, public_key_of, write
+from gale.net.identities import Identity, Role
+from gale.net.tls import Credentials, identity
 
 NOW = datetime.now(UTC)
 LB = Identity(Role.LOAD_BALANCER, "192.168.1.2")
@@ -171,10 +173,7 @@ def test_a_server_refuses_clients_without_a_valid_certificate(ca: Pair, tmp_path
         (lambda d, ca: (d / "own.crt").write_bytes(ca.certificate), r"own\.crt: not a certificate of gale"),
         (lambda d, ca: (d / "ca.crt").write_bytes(make_ca(NOW).certificate), r"own\.crt: was not issued by .*ca\.crt"),
         (lambda d, ca: write(d, "own", issue(ca, LB, NOW - timedelta(days=366))), r"own\.crt: expired on 2"),
-        (
-            lambda d, ca: write(d, "own", issue(ca, LB, NOW + timedelta(days=2))),
-            r"own\.crt: valid from 2.* clock right",
-        ),
+        (lambda d, ca: write(d, "own", beginning_at(ca, NOW + timedelta(2))), r"own\.crt: valid from 2.* clock right"),
     ],
 )
 def test_unusable_files_are_refused_in_one_line(
@@ -194,6 +193,11 @@ def signed_again(ca: Pair, first_day: int, last_day: int, may_issue: bool = True
     builder = builder.not_valid_before(NOW + timedelta(first_day)).not_valid_after(NOW + timedelta(last_day))
     builder = builder.serial_number(1).add_extension(x509.BasicConstraints(may_issue, None), critical=True)
     return builder.sign(load_pem_private_key(ca.key, None), hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def beginning_at(ca: Pair, begin: datetime) -> Pair:
+    key = make_key()
+    return Pair(certify(ca, LB, public_key_of(key), begin, begin=begin), key)
 
 
 def with_foreign_chain() -> Pair:
@@ -239,6 +243,22 @@ def test_new_files_are_loaded_without_a_restart(ca: Pair, tmp_path: Path) -> Non
     assert own.valid_until > before
     assert own.pem()[1] == (tmp_path / "own.crt").read_bytes()
     assert [line["event"] for line in lines] == ["certificate renewed"]
+
+
+def test_a_file_that_was_rejected_by_a_wrong_clock_is_loaded_later(
+    ca: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Behind(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return NOW - timedelta(minutes=20)
+
+    own, renewed = credentials(tmp_path, ca, LB), beginning_at(ca, NOW - timedelta(minutes=10))
+    write(tmp_path, "own", renewed)
+    with monkeypatch.context() as patch:
+        patch.setattr(certificate_files, "datetime", Behind)
+        assert own.pem()[1] != renewed.certificate
+    assert own.pem()[1] == renewed.certificate
 
 
 @pytest.mark.parametrize("who", [LB, Identity(Role.LOAD_BALANCER, "192.168.1.3")])

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import uvloop
 
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, from_table, to_table
-from gale.net.probe import Result, probe
+from gale.net.probe import Result, _verifying_context, probe
 from gale.node.prober import Prober
 from tests.timeouts import WAIT_S
 
@@ -127,6 +128,28 @@ async def test_command() -> None:
 
 def test_a_missing_command_is_named_on_the_programs_own_loop() -> None:
     assert uvloop.run(problem(Check(command=("/no/such",)), WAIT_S)) == "/no/such: no such command"
+
+
+async def test_verify_accepts_a_private_authority_that_strict_rules_refuse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A plain `openssl req -x509` gives an authority no key usage. From Python 3.13 on, the default refuses that."""
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    script = (
+        f"openssl req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.crt && openssl req -x509 {key}"
+        " -subj /CN=web -addext subjectAltName=DNS:web.test -CA ca.crt -CAkey ca.key -keyout key -out crt"
+    )
+    assert await (await asyncio.create_subprocess_shell(script, cwd=tmp_path)).wait() == 0
+    default = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    default.verify_flags |= ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(ssl, "create_default_context", lambda: default)
+    monkeypatch.setattr("gale.net.probe._verifying_context", _verifying_context.__wrapped__)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context) as server:
+        port = server.sockets[0].getsockname()[1]
+        assert await problem(Check(tls=port, verify=True, host="web.test"), WAIT_S) is None
+        assert "its certificate is refused" in await problem(Check(tls=port, verify=True, host="other.test"), WAIT_S)
 
 
 async def test_a_program_never_sees_a_tcp_check() -> None:

@@ -5,10 +5,11 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
-from gale.cli.tables import summary
+from gale.cli.status_tables import summary
 from gale.core.commands import Announce
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState, Node, NodeInfo, Reference
+from gale.errors import RemoteError
 from gale.rpc.management.status import REASON_MAX, REASONS_MAX, cluster_status, local_status
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import ConsensusStatus, LocalStatus
@@ -27,10 +28,10 @@ def status_of(address: str, leader: str | None = A, degraded: tuple[str, ...] = 
 def rows(
     asked: pb.LocalStatus, *others: pb.LocalStatus | tuple[str, str], state: ClusterState | None = None
 ) -> dict[str, tuple[str, str]]:
-    answers: dict[str, pb.LocalStatus | str] = {}
+    answers: dict[str, pb.LocalStatus | RemoteError] = {}
     for other in others:
         address, answer = other if isinstance(other, tuple) else (other.address, other)
-        answers[address] = answer
+        answers[address] = RemoteError(answer) if isinstance(answer, str) else answer
     status = asyncio.run(cluster_status(state or ClusterState(), asked, answers))
     assert [lb.address for lb in status.load_balancers] == sorted([asked.address, *answers])
     return {lb.address: (lb.role, lb.reason) for lb in status.load_balancers}

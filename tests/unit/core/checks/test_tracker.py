@@ -112,7 +112,7 @@ def test_fail_open_does_not_override_silence() -> None:
 def test_a_port_is_ejected_only_for_errors_that_are_its_own(error_number: int, ejected: bool) -> None:
     outliers, port = Outliers(), MemberPort(7, 80, 1, 4)
     assert outliers.record(port, CheckTarget(WEB.address, tcp_check(80)), "failed", error_number, 0.0) is ejected
-    assert outliers.reasons() == (((7, f"{WEB.address} port 80: failed"),) if ejected else ())
+    assert outliers.reasons() == ((((7, 80), f"{WEB.address} port 80: failed"),) if ejected else ())
 
 
 def test_a_late_response_ejects_early_unless_clients_are_bound_to_the_member() -> None:

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from gale.config.services import shared_config
+from gale.core.changes.edits import Edit, edited, find_members, node_removal
+from gale.core.changes.validation import Reserved
+from gale.core.checks.failed_members import UNRESOLVED, absent_members
 from gale.core.commands import Announce, Resolve
+from gale.core.config_change import FILE, Change
+from gale.core.ip_versions import why_clients_are_unserved
 from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.change import FILE, Change
-from gale.core.services.edits import Edit, edited, find_members, node_removal
-from gale.core.services.failed_members import UNRESOLVED, absent_members
-from gale.core.services.ip_versions import why_clients_are_unserved
 from gale.core.services.keys import InvalidKeyError
-from gale.core.services.validation import Reserved
 from gale.core.shared_config import SharedConfig
 from gale.core.state import Answer
 from gale.core.view import ipv6_table

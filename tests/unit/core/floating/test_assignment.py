@@ -317,3 +317,37 @@ def test_the_secret_is_not_shown() -> None:
     for text in (repr(ShareSecret(5, SECRET)), repr(log.state), repr(log.state.transitions), repr((outcome, again))):
         assert repr(SECRET)[2:-1] not in text
         assert SECRET.hex() not in text
+
+
+def one_address() -> Log:
+    log = Log(SharedConfig(floating=(ONE,)))
+    log.give(ONE, A)
+    return log
+
+
+@pytest.mark.parametrize(
+    ("lags_ms", "holder"),
+    [({}, B), ({B: 5_000}, C), ({B: 2_100, C: 1_900}, B), ({B: 9_000, C: 1_900}, C)],
+    ids=["both are current", "one was cut off", "the holder is silent for both", "both lag, one much more"],
+)
+def test_a_failover_prefers_the_load_balancer_that_has_the_flows(lags_ms: dict[str, int], holder: str) -> None:
+    readiness = LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 700}, flows_lag_ms=lags_ms)
+    assert one_address().decide(readiness)[1] == holder
+
+
+def test_a_planned_move_waits_until_a_load_balancer_has_the_flows() -> None:
+    log = one_address()
+    lagging = LoadBalancerReadiness(eligible(*ALL), flows_lag_ms={B: 5_000, C: 1_500})
+    log.put(DrainLoadBalancer(0, A, True))
+    assert log.decide(lagging) is None
+    assert log.decide(replace(lagging, flows_lag_ms={B: 5_000}))[1] == C
+    broken = replace(lagging, eligible_ms=eligible(B, C), ineligible={A: "eth1 has no carrier"})
+    assert log.decide(broken)[1] == C, "a holder that cannot serve does not wait"
+
+
+def test_an_address_returns_only_when_its_preferred_load_balancer_has_the_flows() -> None:
+    log = Log(SharedConfig(floating=(replace(ONE, prefer="10.0.0.2"),)))
+    log.give(ONE, A)
+    settled = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS))
+    assert log.decide(replace(settled, flows_lag_ms={B: 5_000})) is None
+    assert log.decide(settled)[1] == B

@@ -125,6 +125,7 @@ def test_the_leader_knows_when_a_majority_last_confirmed_it() -> None:
     [
         LeaseRequest(TERM, 77, 88),
         LeaseRequest(TERM, 77, 88, "eth1 has no carrier"),
+        LeaseRequest(TERM, 77, 88, "eth1 has no carrier", flows_lag_ms=5_000),
         LeaseGrant(TERM, 88, 77, 40),
         LeaseGrant(TERM, 88, 77, 40, tuple(range(64))),
     ],

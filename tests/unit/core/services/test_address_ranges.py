@@ -8,6 +8,7 @@ import pytest
 
 from gale.core.checks.data_paths import OwnSources, nat_sources
 from gale.core.checks.tally import CheckTally
+from gale.core.config_change import OPERATOR
 from gale.core.floating.announcements import (
     ARP_PER_SECOND,
     CONFLICT_MS,
@@ -17,7 +18,6 @@ from gale.core.floating.announcements import (
 )
 from gale.core.log_limits import announced
 from gale.core.services.address_ranges import RANGED_MAX, address_range
-from gale.core.services.change import OPERATOR
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
 from tests.unit.core.floating.test_announcements import OTHER, Port

@@ -7,17 +7,17 @@ import pytest
 
 from gale.codec.changes import parts
 from gale.codec.commands import encode
+from gale.core.changes.owners import preview_change, undo
+from gale.core.changes.shared_ports import sharing_warnings, waiting_warnings
+from gale.core.changes.validation import Reserved
+from gale.core.changes.warnings import losses
 from gale.core.commands import Configure
+from gale.core.config_change import OPERATOR, change_of
 from gale.core.log_limits import ENTRY_MAX
 from gale.core.outcome import Rejected
-from gale.core.services.change import OPERATOR, change_of
 from gale.core.services.keys import InvalidKeyError
-from gale.core.services.owners import preview_change, undo
 from gale.core.services.server_names import SERVER_NAMES_MAX, patterns_for
 from gale.core.services.service import Member, read_service
-from gale.core.services.shared_ports import sharing_warnings, waiting_warnings
-from gale.core.services.validation import Reserved
-from gale.core.services.warnings import losses
 from gale.core.steps import at_once
 from tests.unit.core.services.test_services import NODES, Log, file_of
 from tests.unit.strategies import proposed

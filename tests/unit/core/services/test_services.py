@@ -13,15 +13,15 @@ from gale.config import load_lb
 from gale.config.writing import to_toml
 from gale.core import state_builder
 from gale.core.apply import apply, apply_in_steps
+from gale.core.changes.file_edits import is_due
+from gale.core.changes.owners import HISTORY_MAX, owner_of, undo
 from gale.core.commands import Announce, AuditInfo, Command, Configure, NotServing, Passed, Report, SetAlive, SlowStart
+from gale.core.config_change import FILE, OPERATOR, Change, change_of
 from gale.core.listed_nodes import info_of
+from gale.core.member_health import checks_to_run, next_report
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Outcome, Rejected
-from gale.core.services.change import FILE, OPERATOR, Change, change_of
-from gale.core.services.file_edits import is_due
 from gale.core.services.keys import first_version
-from gale.core.services.member_health import checks_to_run, next_report
-from gale.core.services.owners import HISTORY_MAX, owner_of, undo
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState
 from gale.errors import ConfigError

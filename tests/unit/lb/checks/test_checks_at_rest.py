@@ -15,7 +15,7 @@ from tests.unit.check_rig import rig_fixture as rig_fixture
 class StepCounter(Feature):
     """A StepCounter counts the controller's steps."""
 
-    steps = 0
+    name, steps = "steps", 0
 
     def step(self, state: ClusterState) -> None:
         self.steps += 1
@@ -51,6 +51,6 @@ def test_there_is_no_rest_until_all_services_are_examined_for_missing_members(ri
     slow_clock = SimpleNamespace(monotonic_ms=count(step=10).__next__)  # Each service takes a whole slice.
     feature, may_rest = MissingMembers(slow_clock), []
     for _ in range(3):
-        feature.step(rig.lb.state)
+        feature.advance(rig.lb.state)
         may_rest.append(feature.idle_ms(0) > 0)
     assert may_rest == [False, False, True]

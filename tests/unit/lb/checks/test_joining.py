@@ -9,8 +9,8 @@ import pytest
 from gale.core.checks.check_plan import CheckPlan, CheckPlanner
 from gale.core.checks.data_paths import OwnSources
 from gale.core.commands import Ban, Report
+from gale.core.member_health import node_check_plan
 from gale.core.services.check import Check
-from gale.core.services.member_health import node_check_plan
 from gale.core.state import NodeInfo
 from gale.core.steps import at_once
 from gale.lb.checks.heartbeats import HeartbeatReceiver

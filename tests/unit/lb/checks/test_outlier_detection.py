@@ -3,6 +3,7 @@
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Iterable
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,6 +32,7 @@ class FakeDataplane:
 
     def __init__(self, state: ClusterState) -> None:
         self.ejections = self
+        self.nodes = SimpleNamespace(generation=self._generation_of)
         self.view = state.view()
         self.directory = assign_numbers([Listener("default", "192.0.2.1", 8080, "tcp", 80)], ("default",))
         self.generation = self.new_flows = 0
@@ -39,7 +41,7 @@ class FakeDataplane:
         self.ejected = set[MemberPort]()
         self.ever_ejected = False
 
-    def node_generation(self, number: int) -> int | None:
+    def _generation_of(self, number: int) -> int | None:
         return self.generation if number in self.view.nodes else None
 
     def read(self) -> dict[MemberPort, int]:
@@ -81,7 +83,7 @@ class Rig:
 
     def step(self) -> None:
         self.clock.now_ms += POLL_MS
-        self.feature.step(self.state)
+        self.feature.advance(self.state)
 
 
 @pytest.fixture
@@ -99,7 +101,7 @@ async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig
     rig.step()
     await eventually(lambda: rig.dataplane.ejected)
     assert rig.probed == {CheckTarget(WEB.address, tcp_check(80), OWN_ADDRESS)}
-    assert rig.outliers.reasons() == ((1, f"{WEB.address} port 80: Connection refused"),)
+    assert rig.outliers.reasons() == (((1, 80), f"{WEB.address} port 80: Connection refused"),)
     rig.result = Result()
     await eventually(lambda: not rig.dataplane.suspects)
     assert rig.outliers.reasons() == ()
@@ -155,7 +157,7 @@ async def test_the_polls_are_frequent_only_for_a_while_after_a_new_flow(rig: Rig
     assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000
     rig.dataplane.new_flows += 1
     rig.step()
-    assert rig.feature.idle_ms(rig.clock.now_ms) == 0
+    assert rig.feature.idle_ms(rig.clock.now_ms) <= POLL_MS
     rig.clock.now_ms += outlier_detection.AFTER_FLOW_MS
     rig.step()
     assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000

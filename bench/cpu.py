@@ -1,0 +1,78 @@
+"""Measures the CPU time of a whole cluster for real clients and servers, with gale and with HAProxy and keepalived.
+
+All three load balancer machines share the forwarder's core (forwarder_lab.py). The figures are that core's busy time,
+so they include the kernel, the daemons, and what the standbys spend on replication.
+"""
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+
+import click
+
+from bench import packages
+from bench.clusters import CLUSTERS, GALE, HAPROXY, RECOMMENDED, Cluster
+from bench.contestants import Target
+from bench.figures import report
+from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab, forwarder_lab, pin
+from bench.idle import activity, daemons
+from bench.load_generators import CPU, client_cases, cpu_sample
+from bench.records import Records
+from bench.tables import TRAFFIC
+
+ROUNDS, SECONDS = 5, 2
+SETTLE_S = 2.0  # The daemons still have work to do after their start.
+CASES = {case: label for (case, _), label in TRAFFIC.items()}
+RATIO, DAEMONS = "gale ÷ HAProxy", "gale-lb's part of gale's time, %"
+OPTIONS = replace(RECOMMENDED, iperf=True, agentless=False)
+"""The nodes run the agent, because iperf3 would take an active health check for a client."""
+
+
+def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Records) -> None:
+    """Start one product on all three machines, measure every case, and remove it again."""
+    cluster.start_all()
+    pids = [pid for name in cluster.names for pid in daemons(cluster, name)]
+    for pid in pids:
+        pin(pid, FORWARDER_CORE)
+    testbed.tune_links()
+    time.sleep(SETTLE_S)
+    target = Target(product, (f"{cluster.address}:{testbed.port('l4')}",), (cluster.address, testbed.bulk_port("l4")))
+    measurements = client_cases()
+    for case in sorted(CASES):  # New connections come last, so that no other case pays for expiring them.
+        core, own_s = cpu_sample(), sum(activity(pid).cpu_s for pid in pids)
+        figures = measurements[case](testbed, target, SECONDS)
+        own_s = sum(activity(pid).cpu_s for pid in pids) - own_s
+        figures[DAEMONS] = "% in the daemons", 100 * own_s / cpu_sample().busy_s(core)
+        click.echo(f"{product}: {case}: " + ", ".join(f"{value:.3g} {unit}" for unit, value in figures.values()))
+        records.add(case, product, figures)
+    for name in cluster.names:
+        cluster.remove(name)
+
+
+def measure(rounds: int) -> Iterator[dict[str, dict[str, float]]]:
+    """Yield each product's median, and the median of their ratios within a round."""
+    records = Records()
+    with forwarder_lab("gale-cpu", OPTIONS) as testbed:
+        for _ in range(rounds):
+            for product, kind in CLUSTERS.items():
+                take_turn(testbed, product, kind(testbed.lab), records)
+    medians = {(record["case"], record["contestant"], record["metric"]): record["median"] for record in records.all()}
+    for case, label in CASES.items():
+        row = {product: medians[case, product, CPU] for product in CLUSTERS}
+        row[RATIO] = median(records.ratios(case, CPU, GALE, HAPROXY))
+        yield {label: {**row, DAEMONS: round(medians[case, GALE, DAEMONS])}}
+
+
+@click.command(help=__doc__)
+@click.option("--quick", is_flag=True, help="Run one round, as a trial.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
+def main(quick: bool, file: Path | None) -> None:
+    packages.install()
+    rounds = 1 if quick else ROUNDS
+    report(measure(rounds), file, rounds)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,66 @@
+"""Runs keepalived on a lab's load balancer, to move the lab's floating addresses between machines that run HAProxy."""
+
+from pathlib import Path
+
+from gale_lab import processes
+from gale_lab.cluster import Lab
+
+ADVERTISEMENT_S = 0.2
+"""With this interval, keepalived fails over about as fast as gale does. Its default is five times as long."""
+
+
+def start_keepalived(lab: Lab, name: str, probe: str) -> processes.Process:
+    """Start keepalived. It runs the command `probe` once a second, and gives up the addresses while that fails."""
+    set_priority(lab, name, 0)
+    _file(lab, name, "conf").write_text(_configuration(lab, name, probe))
+    command = ["keepalived", "--dont-fork", "--log-console", "--no-syslog", f"--use-file={_file(lab, name, 'conf')}"]
+    command += [f"--{option}={_file(lab, name, option)}" for option in ("pid", "vrrp_pid")]
+    return processes.spawn(lab.topology.instance(name).namespace, command, lab.store.log(f"{name}-keepalived"))
+
+
+def set_priority(lab: Lab, name: str, extra: int) -> None:
+    """Add to the priority that all machines have by default. The machine with the highest one takes the addresses."""
+    _file(lab, name, "priority").write_text(f"{extra}\n")
+
+
+def _file(lab: Lab, name: str, suffix: str) -> Path:
+    return lab.store.config(name).with_suffix(f".{suffix}")
+
+
+def _configuration(lab: Lab, name: str, probe: str) -> str:
+    addresses = dict(lab.topology.lbs[0].serves)
+    ipv6 = f"virtual_ipaddress_excluded {{\n        {addresses[6]}/64\n    }}" if 6 in addresses else ""
+    return f"""\
+global_defs {{
+    vrrp_version 3
+    script_user root
+}}
+vrrp_script haproxy {{
+    script "{probe}"
+    interval 1
+    timeout 2
+    fall 1
+    rise 1
+}}
+track_file operator {{
+    file {_file(lab, name, "priority")}
+    weight 1
+}}
+vrrp_instance clients {{
+    state BACKUP
+    interface public
+    virtual_router_id 77
+    priority 100
+    advert_int {ADVERTISEMENT_S}
+    virtual_ipaddress {{
+        {addresses[4]}/24
+    }}
+    {ipv6}
+    track_script {{
+        haproxy
+    }}
+    track_file {{
+        operator
+    }}
+}}
+"""

@@ -1,0 +1,67 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file defines the maps and the MAC addresses of the hairpin, which hairpin.c explains. gale/dataplane/hairpin/
+ * uses the same numbers. A new gale-lb compares the layouts of maps with those of the running one by name, so the
+ * struct and field names must not change (abi.h).
+ */
+#pragma once
+#include "lib/address.h"
+
+/* This describes the hairpin's veth pair. */
+struct hairpin {
+    __u32 near, far;   /* These are the ifindexes of the pair's two ends, or 0 if there is no pair. */
+    __u32 private;     /* This is the ifindex of the private interface. */
+    __u16 mtu;         /* This is the MTU that fits the pair, the public interface and the private interface. */
+    __u16 pair_mtu;    /* This is the MTU of the pair itself. */
+    __u32 shares_port; /* This is 1 if a local server has the same address and port as a listener. */
+};
+
+/* This describes a second veth pair, through which public_tc.c passes frames to the XDP program. */
+struct detour {
+    __u32 near; /* This is the ifindex of the end that frames are sent into. */
+    __u32 mtu;
+};
+
+/*
+ * An entrance is an interface on which clients' packets enter the hairpin. `entrances` has it under two keys: its
+ * ifindex, and its number combined with BY_NUMBER.
+ */
+struct entrance {
+    __u32 ifindex;
+    __u16 number;
+    __u16 bare; /* This is 1 if its packets have no Ethernet header. */
+};
+#define BY_NUMBER (1U << 31)
+
+/* An endpoint is a server on this machine. If the port and the protocol are 0, it is another load balancer. */
+struct endpoint {
+    union address address;
+    __be16 port;
+    __u16 protocol;
+    __u32 zero;
+};
+
+/*
+ * A MAC address on the hairpin consists of these four bytes and a 16-bit number. The number identifies an entrance or
+ * the frame's receiver. FOR_NODE is a flag that is combined with a node's number.
+ */
+#define HAIRPIN_PREFIX bpf_htonl(0x0667616c)
+enum { THIS_MACHINE, PRIVATE_ENTRANCE, FOR_NODE = 0x8000, FOR_PUBLIC_SIDE = 0xfffe, FOR_PRIVATE_SIDE };
+
+#define LOOPBACK_IFINDEX 1
+
+/* Return true if this is one of the hairpin's MAC addresses. */
+static __always_inline bool is_hairpin_mac(const void *mac) {
+    return *(const __u32 *)mac == HAIRPIN_PREFIX;
+}
+
+/* Return the number in one of the hairpin's MAC addresses. */
+static __always_inline __u16 hairpin_number(const void *mac) {
+    return bpf_ntohs(*(const __be16 *)(mac + 4));
+}
+
+/* Store the hairpin's MAC address for a number. */
+static __always_inline void write_hairpin_mac(void *mac, __u16 number) {
+    *(__u32 *)mac = HAIRPIN_PREFIX;
+    *(__be16 *)(mac + 4) = bpf_htons(number);
+}

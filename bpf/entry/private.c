@@ -1,0 +1,236 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file is the TC program of the private side, which handles the replies of nodes in mode l4. It parses a frame,
+ * looks up its return path, and sends it to the client. Like public.c, it has a fast path for plain packets and a full
+ * path for all others.
+ */
+
+/* This is parse_packet() as a global function for TC. */
+enum verdict parse_private(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+
+    return parse_packet(call.values, FRAME(skb), FRAME_END(skb), skb->len);
+}
+
+/* This is parse_icmp_error() as a global function for TC. */
+enum verdict parse_private_error(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+
+    return parse_icmp_error(call.values, FRAME(skb), FRAME_END(skb));
+}
+
+/* Find the addresses and ports of a packet's flow. Return UNDECIDED if they are in the metadata. */
+static __always_inline enum verdict parse_flow_tc(struct __sk_buff *skb, struct packet_meta *meta) {
+    enum verdict verdict = parse_link_layer(meta, FRAME(skb), FRAME_END(skb));
+
+    if (verdict == UNDECIDED)
+        verdict = CALL_ON(parse_private, skb, meta);
+    if (verdict == OTHER_PROTOCOL)
+        return CALL_ON(parse_private_error, skb, meta);
+    return verdict == LATER_FRAGMENT ? CALL(recall_ports, meta) : verdict;
+}
+
+/* Run the steps of the full path, and return the packet's verdict. */
+static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
+    pull_headers(skb);
+
+    const void *frame = FRAME(skb);
+
+    if (frame + ETH_ALEN <= FRAME_END(skb) && !for_this_machine_tc(skb, frame))
+        return OTHER_HOST;
+
+    struct packet_meta *meta = new_meta();
+
+    if (!meta)
+        return NOT_A_REPLY;
+
+    enum verdict verdict = parse_flow_tc(skb, meta);
+
+    if (verdict != UNDECIDED)
+        return NOT_A_REPLY;
+    if (!is_error_packet(meta) && CALL_ON(is_host_reply, skb, meta))
+        return NOT_A_REPLY;
+    if (is_superseded(meta))
+        return WRONG_CONNECTION;
+    verdict = splice_from_node(skb, meta);
+    if (verdict != UNDECIDED)
+        return verdict;
+    if (is_retried(skb, meta))
+        return retry_refused(skb, meta);
+    if (is_error_packet(meta)) {
+        CALL_ON(proxy_raise_quoted, skb, meta);
+        return CALL_ON(nat_error_to_client, skb, meta);
+    }
+    if (meta->fragment == FIRST_FRAGMENT)
+        CALL_ON(remember_reply_fragment, skb, meta);
+    verdict = proxy_to_client(skb, meta);
+    if (verdict == UNDECIDED) {
+        if (meta->tcp_flags & TCP_SYN)
+            mirror_flow(skb, meta);
+        log_from_node(skb, meta);
+        verdict = CALL_ON(nat_send_reply, skb, meta);
+    }
+    return verdict == TOO_BIG ? CALL_ON(send_too_big_tc, skb, meta) : verdict;
+}
+
+#ifdef WITH_EXPLAIN
+/* This program explains what the private side would do with a packet (explain.h). It sends nothing. */
+int gale_explain_private(struct __sk_buff *skb) {
+    clear_explanation();
+    explain_verdict(private_verdict(skb));
+    return TC_ACT_SHOT;
+}
+#else
+#if WITH_FLOATING
+/* This is handle_neighbour_tc() as a global function. */
+enum verdict private_neighbour(struct call call) {
+    return call.values ? handle_neighbour_tc(call.ctx, PRIVATE_SIDE, *(enum verdict *)call.values) : NOT_HELD;
+}
+#endif
+
+/* Return true if a frame has TCP right after a plain IP header, and its TCP header is readable with all options. */
+static __always_inline bool has_readable_tcp_header(const void *frame, const void *end) {
+    const struct iphdr *ip4 = frame + ETH_HLEN;
+    const struct ipv6hdr *ip6 = frame + ETH_HLEN;
+    const struct tcphdr *tcp;
+
+    if ((void *)(ip6 + 1) > end) /* An IPv4 header and a TCP header are together as long as this. */
+        return false;
+    if (frame_protocol(frame) == bpf_htons(ETH_P_IP) && *(const __u8 *)ip4 == PLAIN_IP4 && ip4->protocol == IPPROTO_TCP)
+        tcp = (void *)(ip4 + 1);
+    else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_TCP)
+        tcp = (void *)(ip6 + 1);
+    else
+        return false;
+    return (void *)(tcp + 1) <= end && (void *)tcp + 4 * tcp->doff <= end;
+}
+
+/* Call pull_headers(), except for a large TCP segment whose headers are readable already. */
+long pull_missing_headers(struct __sk_buff *skb) {
+    if (skb->len <= HEADERS || !has_readable_tcp_header(FRAME(skb), FRAME_END(skb)))
+        pull_headers(skb);
+    return 0;
+}
+
+/*
+ * Make the packet's headers directly readable, but leave a large TCP segment's payload where it is. To pull any of it,
+ * the kernel would have to reallocate the linear part, and a receiving socket on this machine could then no longer join
+ * the segment with its neighbours.
+ */
+static __always_inline void pull_only_headers(struct __sk_buff *skb) {
+    if (unlikely(is_partly_unreadable(skb)))
+        CALL_CTX(pull_missing_headers, skb);
+}
+
+/* Count the verdict, and return its TC action. A packet that is passed also goes to any filters after this one. */
+static __always_inline int finish_tc(enum verdict verdict) {
+    count(verdict);
+    if (likely((REDIRECTED | REPLIED) >> verdict & 1))
+        return TC_ACT_REDIRECT;
+    return PASSED >> verdict & 1 ? TC_ACT_UNSPEC : TC_ACT_SHOT;
+}
+
+/* Count a packet that the public side has left to this side to count (COUNTED_IN_TC in public.c). */
+long count_for_public_side(struct __sk_buff *skb) {
+    const void *frame = FRAME(skb);
+    struct packet_meta meta = {};
+
+    if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame))
+        return 0;
+
+    enum verdict verdict = parse_flow_tc(skb, &meta);
+
+    if (verdict == UNDECIDED) {
+        meta.listener = CALL(find_listener, &meta);
+        if (meta.listener == NO_LISTENER || is_for_local_server(&meta))
+            verdict = is_error_packet(&meta) ? UNRELATED_ERROR : NO_SERVICE;
+    }
+    if (COUNTED_IN_TC >> verdict & 1)
+        count(verdict);
+    return 0;
+}
+
+/* Return true if the packet arrived on an interface that serves both sides. */
+static __always_inline bool is_shared_interface(const struct __sk_buff *skb) {
+    return UPLINK->shared && skb->ifindex == PUBLIC_IFINDEX;
+}
+
+/*
+ * Finish a packet on the private side. On a shared interface, a packet that this side passes keeps the verdict that the
+ * public side gave it, so it is not counted again.
+ */
+static __always_inline int finish_private(const struct __sk_buff *skb, enum verdict verdict) {
+    return unlikely(PASSED >> verdict & 1) && is_shared_interface(skb) ? TC_ACT_UNSPEC : finish_tc(verdict);
+}
+
+/* Forward a plain reply. A RST/ACK may be refusing a connection, so it is left to the full path (retry.c). */
+static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
+    if (!parse_plain(packet, skb->len - ETH_HLEN, version) || unlikely(packet->tcp_flags == (TCP_RST | TCP_ACK)))
+        return UNDECIDED;
+    return nat_return(skb, packet, version, false);
+}
+
+#define MIRROR_MESSAGE (NO_ACTION + 1) /* The fast path returns this for a message of flow_mirror.c. */
+
+/*
+ * Run the fast path, and return a TC action, NO_ACTION or MIRROR_MESSAGE. The kernel has already removed the outer VLAN
+ * tag from the frame, and frames with a second tag take the full path.
+ */
+long private_fast(struct __sk_buff *skb) {
+    pull_only_headers(skb);
+
+    void *frame = FRAME(skb);
+    struct packet packet = {.data = frame, .end = FRAME_END(skb), .eth = frame, .ip = frame + ETH_HLEN};
+    enum verdict verdict = UNDECIDED;
+
+    if (unlikely(frame + ETH_HLEN > packet.end || !for_this_machine_tc(skb, frame)))
+        return NO_ACTION;
+    if (likely(frame_protocol(frame) == bpf_htons(ETH_P_IP)))
+        verdict = private_plain(skb, &packet, 4);
+    else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
+        verdict = private_plain(skb, &packet, 6);
+    if (likely(verdict == RETURNED))
+        return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
+    if (verdict == UNDECIDED || verdict == TOO_BIG)
+        return NO_ACTION;
+    if (verdict == NOT_A_REPLY && packet.protocol == IPPROTO_UDP && is_mirror_message(skb))
+        return MIRROR_MESSAGE;
+    return finish_private(skb, verdict);
+}
+
+/* Run the full path, and return a TC action. */
+static __always_inline long private_full(struct __sk_buff *skb) {
+    enum verdict verdict = private_verdict(skb);
+
+#if WITH_FLOATING
+    if (NEIGHBOUR_VERDICTS >> verdict & 1)
+        verdict = CALL_ON(private_neighbour, skb, &(enum verdict){verdict});
+#endif
+    return finish_private(skb, verdict);
+}
+
+/* Process a packet on the private side. On the hairpin's far end, a packet that no flow claims goes to this machine. */
+static __always_inline int private_side(struct __sk_buff *skb) {
+    if (!PRIVATE_ETHERNET && skb->ifindex != HAIRPIN->far && !add_ethernet(skb))
+        return TC_ACT_UNSPEC;
+
+    long action = CALL_CTX(private_fast, skb);
+
+    if (likely(action == TC_ACT_REDIRECT))
+        return action;
+    if (WITH_FLOATING && action == MIRROR_MESSAGE)
+        return finish_tc(receive_mirrored_flow(skb));
+    if (action == NO_ACTION)
+        action = private_full(skb);
+    if ((int)action == TC_ACT_UNSPEC && is_shared_interface(skb))
+        CALL_CTX(count_for_public_side, skb);
+    if ((int)action == TC_ACT_UNSPEC && skb->ifindex == HAIRPIN->far && skb->pkt_type == PACKET_HOST)
+        return to_this_machine(skb);
+    return action;
+}
+
+/* This is the TC program of the private interface. */
+int gale_private(struct __sk_buff *skb) {
+    return private_side(skb);
+}
+#endif

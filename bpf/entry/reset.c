@@ -1,0 +1,117 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file sends resets for l4 segments that XDP has passed as NO_FLOW or NODE_GONE (RFC 9293, 3.10.7.1), so that
+ * their clients do not hang. The kernel would send them too, but not if its firewall drops the segment or it has no
+ * route to the client. These resets go back the way that the segment came.
+ *
+ * The program runs late among gale's TC filters on the public interface, so forwarded packets never reach it. It runs
+ * in TC because TC can send out of every kind of interface, which XDP cannot. The segment has already been counted.
+ */
+
+#ifndef WITH_EXPLAIN
+#define FAMILY_4 2  /* AF_INET has this value. */
+#define FAMILY_6 10 /* AF_INET6 has this value. */
+
+/*
+ * Return true if IP forwarding is enabled. The machine may then have connections without a socket, such as those of its
+ * own NAT, of IPVS, or of containers.
+ */
+static __always_inline bool machine_forwards(struct __sk_buff *skb, int version) {
+    struct bpf_fib_lookup route = {.family = version == 4 ? FAMILY_4 : FAMILY_6, .ifindex = skb->ifindex};
+
+    return bpf_fib_lookup(skb, &route, sizeof(route), 0) != BPF_FIB_LKUP_RET_FWD_DISABLED;
+}
+
+/* Return true if neither a node nor this machine has the segment's connection. */
+long is_orphan(struct call call) {
+    struct packet_meta *meta = call.values;
+    const struct listener *listener = meta ? listener_at(meta->listener) : NULL;
+    struct flow_match match;
+
+    if (!listener || listener->mode != L4)
+        return false;
+    if (find_flow(&meta->source, meta->source_port, meta->listener, &match) && !node_of(&match))
+        return true;
+    if (is_range_address(&meta->destination) || CALL(is_killed_client_segment, meta))
+        return true;
+    return socket_state(call.ctx, meta) == NO_SOCKET && !machine_forwards(call.ctx, meta->version);
+}
+
+/*
+ * Turn a segment into its reset, and send it back. The kernel's helper writes the checksum, for the reason given in
+ * nat_return.c.
+ */
+static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
+    const __u32 header = ip_header_size(version), length = header + sizeof(struct tcphdr);
+    struct packet packet;
+
+    if (meta->transport_offset != header || !is_unicast(&meta->source, version) ||
+        !load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version))
+        return TC_ACT_UNSPEC;
+
+    const __u8 *sender = previous_hop_mac(&packet);
+    __u64 to = sender && !(*sender & 1) ? mac_number(sender) : 0;
+
+    if (!to || bpf_skb_change_tail(skb, ip_offset(meta) + length, 0))
+        return TC_ACT_UNSPEC;
+    if (!load_packet(&packet, meta, FRAME(skb), FRAME_END(skb), version) || (void *)packet.ip + length > packet.end)
+        return TC_ACT_SHOT;
+
+    __u16 *macs = (__u16 *)packet.eth;
+    struct tcphdr *tcp = (void *)packet.ip + header;
+    __u64 addresses = version == 4 ? (__u64)meta->source.words[3] + meta->destination.words[3]
+                                   : address_sum(&meta->source) + address_sum(&meta->destination);
+
+    for (int half = 0; half < 3; half++)
+        macs[half + 3] = macs[half];
+    write_mac(macs, to);
+    if (version == 4) {
+        *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = REPLY_TTL};
+        packet.ip->protocol = IPPROTO_TCP;
+        packet.ip->saddr = meta->destination.words[3];
+        packet.ip->daddr = meta->source.words[3];
+        packet.ip->check = ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)packet.ip, header, 0));
+    } else {
+        *(__be32 *)packet.ip6 = bpf_htonl(0x60000000);
+        packet.ip6->payload_len = bpf_htons(sizeof(*tcp));
+        packet.ip6->hop_limit = REPLY_TTL;
+        *(union address *)&packet.ip6->saddr = meta->destination;
+        *(union address *)&packet.ip6->daddr = meta->source;
+    }
+    *tcp = (struct tcphdr){.source = tcp->dest, .dest = tcp->source, .seq = tcp->ack_seq, .doff = 5, .rst = 1};
+
+    __u32 check_at = ip_offset(meta) + header + TCP_CHECK, sum = bpf_csum_diff(NULL, 0, (void *)tcp, sizeof(*tcp), 0);
+
+    bpf_l4_csum_replace(skb, check_at, 0, csum_fold(addresses + bpf_htons(IPPROTO_TCP + sizeof(*tcp))),
+                        BPF_F_PSEUDO_HDR);
+    bpf_l4_csum_replace(skb, check_at, 0, sum, 0);
+    if (to >> 16 == HAIRPIN_PREFIX)
+        /* The load is volatile, because LLVM would otherwise merge it with the one from the context below. */
+        return bpf_redirect(*(volatile __u32 *)&HAIRPIN->near, BPF_F_INGRESS);
+    return bpf_redirect(skb->ifindex, 0);
+}
+
+/* This is turn_into_reset() as a global function. */
+enum verdict send_reset(struct call call) {
+    return BY_VERSION(turn_into_reset, call);
+}
+
+/* This is the TC program that resets orphaned connections. It looks only at ACK segments without SYN or RST. */
+int gale_reset(struct __sk_buff *skb) {
+    pull_only_headers(skb);
+
+    const void *frame = FRAME(skb);
+    struct packet_meta meta = {};
+
+    if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame) ||
+        parse_link_layer(&meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED ||
+        CALL_ON(parse_private, skb, &meta) != UNDECIDED)
+        return TC_ACT_UNSPEC;
+    if (meta.fragment != UNFRAGMENTED || (meta.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
+        return TC_ACT_UNSPEC;
+    meta.listener = CALL(find_listener, &meta);
+    if (meta.listener == NO_LISTENER ? !is_range_address(&meta.destination) : !CALL_ON(is_orphan, skb, &meta))
+        return TC_ACT_UNSPEC;
+    return CALL_ON(send_reset, skb, &meta);
+}
+#endif

@@ -1,0 +1,39 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file helps to keep the verifier's work small, and to show it the bounds of numbers.
+ *
+ * Where two branches join, the verifier follows the code after them only once, unless they have left different
+ * constants in a variable that later selects a branch or a memory address. It then checks all that code once for each
+ * constant, and several such variables multiply.
+ */
+#pragma once
+#include <linux/types.h>
+
+/*
+ * Return a number unchanged, but make the verifier forget its value and its bounds. The verifier takes the difference
+ * of two pointers to be unknown, while the CPU knows that a register minus itself is zero, and does not wait for it.
+ */
+static __always_inline __u64 unknown_to_verifier(__u64 number) {
+    __u64 zero;
+
+    asm volatile("%0 = r10; %0 -= %0" : "=r"(zero));
+    return number ^ zero;
+}
+
+/* Return 1 if `left` is less than `right`, and otherwise 0. LLVM would compile a comparison to a branch. */
+static __always_inline __u64 is_less(__u64 left, __u64 right) {
+    __u64 difference = left - right;
+
+    asm volatile("" : "+r"(difference));
+    return difference >> 63;
+}
+
+/* Return a size that is at least 1, cut to `most`, in a way that lets the verifier of Linux 6.1 see both bounds. */
+static __always_inline __u64 bounded_size(__u64 size, const __u64 most) {
+    size--;
+    asm volatile("" : "+r"(size));
+    if (size >= most)
+        size = most - 1;
+    asm volatile("" : "+r"(size));
+    return size + 1;
+}

@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file has the parameters of SNAT port allocation, which find_port() in nat_open.c carries out. A flow keeps the
+ * client's own port if that is free, and otherwise gets a pseudo-random one.
+ *
+ * Unless its SNAT address floats, a flow shares that address with this machine's own connections. It then skips ports
+ * that have a socket, and avoids the range from which the kernel picks ports (gale/dataplane/own_ports.py). It borrows
+ * from that range only if it finds no other free port, and host_traffic.c then sorts out the replies.
+ *
+ * If a fraction u of the ports towards a node is in use, all probes fail with a probability of u^PORT_PROBES. That is
+ * one new flow in 160 at 90 %, and one in a million at 75 %. Each probe costs a cache miss, so searches are cut short
+ * while most of them fail.
+ */
+#pragma once
+#include "abi.h"
+
+#define PORT_PROBES 48 /* A search tries at most this many ports. */
+/* After the first, this many probes are equal on all load balancers and releases. */
+#define PORT_PROBES_SHARED 8
+#define CROWDED_AFTER 4        /* After this many recent failed searches, one of the next two limits applies. */
+#define PORT_PROBES_FLOOD 4    /* This is the limit if a half-open flow can be evicted. */
+#define PORT_PROBES_CROWDED 16 /* This is the limit otherwise. */
+#define PORT_LOW 1024          /* Random ports range from this one to 65535. */
+
+/* Return the nth port from PORT_LOW that is not avoided. This has no branch, because it is used in an unrolled loop. */
+static __always_inline __be16 nth_port(__u32 n, struct port_range avoided) {
+    __s64 is_above = (__s64)avoided.first - 1 - PORT_LOW - n;
+
+    asm("" : "+r"(is_above));
+    is_above >>= 63;
+    asm("" : "+r"(is_above));
+    return bpf_htons(PORT_LOW + n + (avoided.count & is_above));
+}
+
+/* Return the port that a flow tries first. At most half of the ports are avoided, so each has a substitute. */
+static __always_inline __be16 first_port(__be16 client_port, struct port_range avoided) {
+    __u16 n = bpf_ntohs(client_port) - avoided.first;
+
+    return n < avoided.count ? nth_port(n, avoided) : client_port;
+}
+
+/* Scale a random number to a port. */
+static __always_inline __be16 random_port(__u32 random, struct port_range avoided) {
+    return nth_port((__u64)random * (65536 - PORT_LOW - avoided.count) >> 32, avoided);
+}
+
+/* Return the next number of a linear congruential generator with Knuth's constants for 32 bits. Any seed will do. */
+static __always_inline __u32 next_random(__u32 random) {
+    return random * 1664525 + 1013904223;
+}

@@ -1,0 +1,1 @@
+"""Generates the lists in docs/reference/ from gale's declarations. `make reference` runs it."""

@@ -1,0 +1,255 @@
+"""Builds the cluster of a chaos run, and operates it without blocking the clients and servers in the event loop."""
+
+import asyncio
+import json
+import os
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+from google.protobuf.message import Message
+
+from e2e.chaos.bgp import start_bgp
+from e2e.chaos.delay import delay_client
+from e2e.chaos.observers import follow_holders
+from e2e.chaos.records import Timeline
+from e2e.chaos.services import Service, services_toml
+from gale.core.floating.flow_sharing import NEVER_MS
+from gale.errors import GaleError, LabError
+from gale.rpc.client import Server, ask
+from gale.rpc.to_dict import to_dict
+from gale.rpc.v1 import api_pb2 as pb
+from gale_lab import processes
+from gale_lab.clients.feed import python
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+from gale_lab.topology import PREFIX_LENGTHS, Segment, address
+from gale_lab.view import host
+from tests import released
+
+WAIT_S = 180.0
+ASK_S = 20.0
+ROUND_TRIP_S = 0.05
+LEARNING_S = 60
+PREVIOUS_RELEASE = "0.5.0"
+CLIENT_HOSTS = range(201, 209)
+CLIENT_SETTINGS = ["net.ipv4.ip_local_port_range=20000 22999"]
+"""The client's addresses share few ports, so that they compete for the same source ports as on a busy service."""
+TCP_SETTINGS = [
+    f"net.ipv4.tcp_{key}" for key in ("rto_max_ms=4000", "retries2=100", "orphan_retries=100", "syn_retries=30")
+]
+"""TCP retransmits at least every 4 seconds where the kernel allows that, but does not give up any sooner."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A Setup says how a cluster differs from three load balancers with a floating address, XDP and no TLS."""
+
+    tc: bool = False
+    tls: bool = False  # The cluster's own connections use TLS.
+    distant: bool = False  # The client's round trip takes 50 ms.
+    bgp: bool = False
+    upgrade: bool = False  # The cluster starts with the previous release.
+
+    @classmethod
+    def named(cls, name: str) -> "Setup":
+        """Parse a name such as "floating" or "tc+tls"."""
+        return cls(**{part: True for part in name.split("+") if part != "floating"})
+
+
+async def until(missing: Callable[[], Awaitable[object]], within_s: float = WAIT_S, pause_s: float = 0.2) -> None:
+    """Wait until `missing` returns nothing. Raises LabError with its last result if that takes too long."""
+    deadline = time.monotonic() + within_s
+    while what := await missing():
+        if time.monotonic() > deadline:
+            raise LabError(f"after {within_s:g} s: {what}")
+        await asyncio.sleep(pause_s)
+
+
+class Cluster:
+    """A Cluster is a lab with three load balancers and three nodes.
+
+    `holders` has the load balancer of each floating address, which with BGP are the source addresses. `away` has the
+    machines that suffer a fault at present, and `outdated` those that still run the previous release.
+    """
+
+    def __init__(self, prefix: str, setup: Setup, services: Sequence[Service], timeline: Timeline) -> None:
+        self.lab = Lab(prefix)
+        self.faults = Faults(self.lab)
+        self.setup = setup
+        self.services = services
+        self.timeline = timeline
+        self.options = self.lab_options()
+        self.topology = self.options.topology(prefix)
+        self.lbs = [lb.name for lb in self.topology.lbs]
+        self.nodes = [node.name for node in self.topology.node_instances]
+        self.targets = dict(self.topology.lbs[0].serves)
+        self.sources = {
+            version: [address(Segment.PUBLIC.number, number, version) for number in CLIENT_HOSTS]
+            for version in self.targets
+        }
+        self.addresses = [self.topology.source(number)[0] for number in range(3)] if setup.bgp else [self.targets[4]]
+        self.holders: dict[str, str] = {}
+        self.away: set[str] = set()
+        self.outdated = set(self.lbs if setup.upgrade else ())
+        self._release = TemporaryDirectory(prefix="gale-release-")
+
+    # Building and removing
+
+    def lab_options(self) -> LabOptions:
+        return LabOptions(
+            modes=("l4", "l2") if any(service.mode != "l4" for service in self.services) else ("l4",),
+            ipv6=True,
+            floating=not self.setup.bgp,
+            routed=self.setup.bgp,
+            tls=self.setup.tls,
+            hook="tc" if self.setup.tc else "xdp",
+            checks_timeout="5s",
+            checks_before_routing=1,
+            learning_time=f"{LEARNING_S}s",
+        )
+
+    def build(self) -> None:
+        """Build the lab, and wait until its nodes get traffic. This blocks."""
+        self.lab.down()
+        environment = self._unpack_release() if self.setup.upgrade else {}
+        with patch.dict(os.environ, environment):
+            self.lab.up(self.options)
+        with self.lab.edit_record() as record:
+            record.environments = dict.fromkeys(self.outdated, environment)
+        self.prepare_network()
+        self.lab.wait_routing(WAIT_S)
+
+    def _unpack_release(self) -> dict[str, str]:
+        """Return the environment in which the lab runs the previous release."""
+        folder = Path(self._release.name)
+        released.unpack(folder, PREVIOUS_RELEASE)
+        return {"PYTHONPATH": str(folder)}
+
+    def prepare_network(self) -> None:
+        if self.setup.bgp:  # The switch learns the holders of the source addresses from their announcements.
+            self.run("switch", ["sysctl", "net.ipv4.conf.private.arp_accept=1"])
+            start_bgp(self.lab)
+        if self.setup.distant:
+            delay_client(self.lab, ROUND_TRIP_S)
+        additions = [
+            f"address add {source}/{PREFIX_LENGTHS[version]} dev public\n"
+            for version, sources in self.sources.items()
+            for source in sources
+        ]
+        self.run("client", ["ip", "-batch", "-"], "".join(additions))
+        self.run("client", ["sysctl", *CLIENT_SETTINGS])
+        for machine in ("client", *self.nodes):
+            self.run(machine, ["sysctl", "--ignore", *TCP_SETTINGS])
+
+    async def add_services(self) -> None:
+        file = self.lab.store.directory / "services.toml"
+        file.write_text(services_toml(self.services))
+        await self.ctl("apply", str(file))
+        await until(self.complaints)
+
+    async def follow_holders(self) -> None:
+        """Keep `holders` up to date, until this is cancelled."""
+        observer, side = ("switch", "private") if self.setup.bgp else ("client", "public")
+        machines = {}
+        for name in self.lbs:
+            (link,) = json.loads(await asyncio.to_thread(self.run, name, ["ip", "-json", "link", "show", side]))
+            machines[link["address"]] = name
+        await follow_holders(f"{self.lab.prefix}-{observer}", self.addresses, machines, self.holders, self.timeline)
+
+    def remove(self, logs: Path) -> None:
+        """Copy the programs' logs into a folder, and remove the lab. This blocks."""
+        logs.mkdir(parents=True, exist_ok=True)
+        for log in self.lab.store.directory.glob("*/*.log"):
+            shutil.copy(log, logs)
+        self.lab.down()
+        self._release.cleanup()
+
+    # Operating
+
+    def run(self, machine: str, command: Sequence[str], text: str = "") -> str:
+        """Run a command on a machine or on the switch, and return its output. This blocks."""
+        return processes.run_command(processes.namespace_command(f"{self.lab.prefix}-{machine}", command), text)
+
+    def start(self, name: str) -> None:
+        self.lab.start(name)
+
+    def power_off(self, name: str) -> None:
+        self.faults.power_off(name)
+
+    def power_on(self, name: str) -> None:
+        self.faults.power_on(name)
+
+    def private_address(self, name: str) -> str:
+        return str(self.topology.instance(name).private)
+
+    def _server(self, name: str = "") -> Server:
+        """Return the API socket of this load balancer, or of one that has no fault."""
+        name = name or next(lb for lb in self.lbs if lb not in self.away)
+        return Server(f"unix:{self.lab.store.state(name)}.sock")
+
+    async def ask(self, method: str, request: Message, name: str = "") -> dict[str, Any]:
+        """Call the management API. gale-ctl would take too long to start for faults that must follow each other."""
+        return to_dict(await ask(self._server(name), method, request, ASK_S))
+
+    async def ctl(self, *words: str) -> None:
+        """Run gale-ctl until it succeeds, which it cannot during an election."""
+        command = python("gale.cli.ctl", "--server", self._server().address, *words)
+
+        async def failure() -> str | None:
+            result = await asyncio.to_thread(self.lab.run, "client", command, WAIT_S)
+            return f"gale-ctl {' '.join(words)}: {result.stderr.strip()}" if result.returncode else None
+
+        await until(failure, 60)
+
+    async def move(self, floating: str, to: str) -> None:
+        """Move an address. Raises GaleError if the cluster refuses."""
+        await self.ask("MoveAddress", pb.MoveAddressRequest(address=floating, to=self.private_address(to)))
+
+    async def complaints(self) -> list[str]:
+        """Return everything that the cluster's status says is wrong."""
+        try:
+            status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+        except GaleError as error:
+            return [str(error)]
+        said = [*status["degraded"], *status["unheld"].values(), *([] if status["quorum"] else ["there is no quorum"])]
+        for lb in status["load_balancers"]:
+            if lb["role"] not in ("leader", "follower"):
+                said.append(f"{lb['address']} is {lb['role']}")
+            said += [f"{lb['address']}: {lb[key]}" for key in ("reason", "degraded", "problems") if lb[key]]
+        return said + [f"{node['id']} is {node['phase']}" for node in status["nodes"] if node["phase"] != "routing"]
+
+    async def missing_members(self) -> str | None:
+        """Return None once every load balancer answers and has a quorum. It may still lack flows."""
+        self.lab.check_running(*self.lbs)
+        for name in self.lbs:
+            with suppress(GaleError):
+                if (await self.ask("GetLocalStatus", pb.GetLocalStatusRequest(), name))["quorum"]:
+                    continue
+            return f"{name} does not answer, or has no quorum"
+        return None
+
+    async def missing_standbys(self) -> str | None:
+        """Return None once every load balancer that was away has joined the replication again, as its status says.
+
+        A holder that dies before then takes the only copy of its flows with it. This does not wait for any new flow.
+        """
+        if missing := await self.missing_members():
+            return missing
+        for name in self.lbs:
+            status = await self.ask("GetLocalStatus", pb.GetLocalStatusRequest(), name)
+            copies = {host(peer): entry for peer, entry in status["replication"].items()}
+            if not status["attachments"]:
+                return f"{name} does not forward"
+            for holder in set(self.holders.values()) - {name} if name not in self.outdated else ():
+                entry = copies.get(self.private_address(holder))
+                if not entry or entry["lag_ms"] >= NEVER_MS or not (entry["mirrored"] or holder in self.outdated):
+                    return f"{name} does not follow {holder}: {entry}"
+        return None

@@ -1,0 +1,269 @@
+"""Defines the faults of the chaos test. Each one causes a failure or a change, and then undoes it.
+
+No fault waits for replication: connections keep opening before, during and after it.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from random import Random
+
+from e2e.chaos.cluster import Cluster, until
+from e2e.chaos.workload import Workload
+from gale.errors import GaleError
+from gale.rpc.v1 import api_pb2 as pb
+
+FAILOVER_WITHIN_S = 20.0
+ANNOUNCED_WITHIN_S = 3.0
+POLL_S = 0.01
+POWER_OFF, KILL, UPGRADED = "power off", "kill", "upgraded"
+NODE_OFF, NODE_BACK, SLOTS_MOVED = "node off", "node back", "slots moved"
+LOSS_BEGINS, LOSS_ENDS = "packet loss begins", "packet loss ends"
+LOSS = "table bridge chaos { chain loss { type filter hook forward priority 0; numgen random mod 100 < 3 drop; }; }"
+
+
+@dataclass
+class Injector:
+    """An Injector causes faults in one cluster. `findings` has the wrong reactions that it has seen.
+
+    A fault lasts until the address has moved, and then for a random time of up to `linger_s`.
+    """
+
+    cluster: Cluster
+    workload: Workload
+    random: Random
+    linger_s: float = 3.0
+    findings: list[str] = field(default_factory=list)
+
+    def note(self, what: str, subject: str = "") -> None:
+        self.cluster.timeline.note(what, subject)
+
+    def find(self, text: str) -> None:
+        self.findings.append(f"at {self.cluster.timeline.clock(time.time())}, {text}")
+
+    def holder(self) -> str:
+        return self.cluster.holders[self.random.choice(self.cluster.addresses)]
+
+    async def do(self, what: str, name: str, action: Callable[..., None], *arguments: str) -> None:
+        """Apply a blocking method of the lab to a machine, and note when that has finished."""
+        await asyncio.to_thread(action, name, *arguments)
+        self.note(what, name)
+
+    async def wait_for_handover(self, name: str) -> None:
+        """Wait until a load balancer has lost its addresses."""
+        deadline = time.monotonic() + FAILOVER_WITHIN_S
+        while name in self.cluster.holders.values():
+            if time.monotonic() > deadline:
+                self.find(f"{name} has kept its address for {FAILOVER_WITHIN_S:g} s, although it should have moved")
+                return
+            await asyncio.sleep(POLL_S)
+
+    @asynccontextmanager
+    async def failure_of(self, name: str) -> AsyncIterator[None]:
+        """Let the block make a load balancer fail, and wait until the others have taken over."""
+        self.cluster.away.add(name)
+        yield
+        await self.wait_for_handover(name)
+
+    async def recover(self, name: str, action: Callable[..., None], *arguments: str) -> None:
+        await asyncio.sleep(self.random.uniform(0, self.linger_s))
+        await self.do("back", name, action, *arguments)
+        self.cluster.away.discard(name)
+
+    async def cut_power(self, what: str, name: str) -> None:
+        """Note the moment when the machine goes silent, and not the later one when its programs have ended."""
+        await self.do(what, name, self.cluster.faults.isolate)
+        await asyncio.to_thread(self.cluster.power_off, name)
+
+    async def lose_power(self, name: str) -> None:
+        async with self.failure_of(name):
+            await self.cut_power(POWER_OFF, name)
+
+    async def cut_link(self, name: str, interface: str) -> None:
+        async with self.failure_of(name):
+            await self.do(f"cut {interface}", name, self.cluster.faults.cut, interface)
+        await self.recover(name, self.cluster.faults.heal, interface)
+
+    async def move_address(self, floating: str, to: str) -> None:
+        """Order a move. The cluster may refuse it, for example because the target still lacks flows."""
+        self.note("move ordered to", to)
+        previous = self.cluster.holders[floating]
+        try:
+            await self.cluster.move(floating, to)
+        except GaleError as error:
+            self.note("move refused:", str(error))
+            return
+        deadline = time.monotonic() + ANNOUNCED_WITHIN_S
+        while self.cluster.holders[floating] == previous != to:
+            if time.monotonic() > deadline:
+                self.note("move reported as done, but not announced by", to)
+                return
+            await asyncio.sleep(POLL_S)
+
+    async def spread_sources(self) -> None:
+        """With BGP, give each load balancer a source address again, without which it gets no clients."""
+        for floating, name in zip(self.cluster.addresses, self.cluster.lbs, strict=True):
+            if self.cluster.holders[floating] != name:
+                await self.move_address(floating, name)
+
+    # The faults
+
+    async def power(self) -> None:
+        """The holder loses power."""
+        await self.lose_power(name := self.holder())
+        await self.recover(name, self.cluster.power_on)
+
+    async def power_twice(self) -> None:
+        """The holder loses power, and so does its successor within a second of taking over."""
+        await self.lose_power(first := self.holder())
+        await asyncio.sleep(self.random.uniform(0, 0.5))
+        if (second := self.holder()) != first:
+            await self.lose_power(second)
+        await asyncio.gather(*(self.recover(name, self.cluster.power_on) for name in {first, second}))
+
+    async def kill(self) -> None:
+        """The holder's gale-lb is killed, while its kernel keeps forwarding."""
+        async with self.failure_of(name := self.holder()):
+            self.note(KILL, name)
+            await asyncio.to_thread(self.cluster.lab.kill, name)
+        await self.recover(name, self.cluster.start)
+
+    async def pause(self) -> None:
+        """The holder's gale-lb stalls, and wakes up after the takeover."""
+        async with self.failure_of(name := self.holder()):
+            await self.do("pause", name, self.cluster.faults.pause)
+        await self.recover(name, self.cluster.faults.resume)
+
+    async def restart(self) -> None:
+        """The holder's gale-lb is stopped properly, and started again."""
+        async with self.failure_of(name := self.holder()):
+            self.note("stop", name)
+            await asyncio.to_thread(self.cluster.lab.stop, name)
+        await self.recover(name, self.cluster.start)
+
+    async def cut_private(self) -> None:
+        """The holder's private link goes silent."""
+        await self.cut_link(self.holder(), "private")
+
+    async def cut_public(self) -> None:
+        """The holder's public link goes silent. With BGP, the router avoids it, and no address has to move."""
+        name = self.holder()
+        if self.cluster.setup.bgp:
+            await self.do("cut public", name, self.cluster.faults.cut, "public")
+            await asyncio.sleep(2)
+            await self.recover(name, self.cluster.faults.heal, "public")
+        else:
+            await self.cut_link(name, "public")
+
+    async def move(self) -> None:
+        """An operator moves an address."""
+        floating = self.random.choice(self.cluster.addresses)
+        others = [name for name in self.cluster.lbs if name != self.cluster.holders[floating]]
+        await self.move_address(floating, self.random.choice(others))
+
+    async def move_then_power(self) -> None:
+        """An operator moves an address, and its new holder loses power at once."""
+        await self.move()
+        await self.power()
+
+    async def fail_back(self) -> None:
+        """The holder is cut off, and gets its address back as soon as it returns, with flows that are out of date."""
+        floating = self.random.choice(self.cluster.addresses)
+        await self.cut_link(name := self.cluster.holders[floating], "private")
+        await until(self.cluster.missing_members)
+        await self.move_address(floating, name)
+
+    async def drain(self) -> None:
+        """An operator drains the holder."""
+        private = self.cluster.private_address(name := self.holder())
+        self.note("drain", name)
+        await self.cluster.ctl("cluster", "drain", private)
+        await self.wait_for_handover(name)
+        await self.cluster.ctl("cluster", "undrain", private)
+
+    async def edit(self) -> None:
+        """An operator makes a change that must not affect open connections, and undoes it after a move."""
+        service = self.random.choice(["plain", "proxy", "cookies", "names"])
+        node = self.random.choice(self.cluster.nodes)
+        change, undo = self.random.choice(
+            [
+                (f"node drain {node}", f"node undrain {node}"),
+                (f"node weight {node} 3", f"node weight {node} 1"),
+                (f"member remove {service} {node}", f"member add {service} {node}"),
+                (f"service change {service} balance=round_robin", f"service change {service} balance=hash"),
+                ("service change plain syn_cookies=always", "service change plain syn_cookies=off"),
+            ]
+        )
+        what = SLOTS_MOVED if change.startswith("node") else "edit"
+        await self.cluster.ctl(*change.split())
+        self.note(what, change)
+        await asyncio.sleep(self.random.uniform(0, self.linger_s))
+        await self.move()
+        await self.cluster.ctl(*undo.split())
+        self.note(what, undo)
+
+    async def node_death(self) -> None:
+        """A node loses power, and returns after the cluster has noticed that."""
+        name = self.random.choice(self.cluster.nodes)
+
+        async def is_routing() -> bool:
+            status = await self.cluster.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+            return any(node["id"] == name and node["phase"] == "routing" for node in status["nodes"])
+
+        async def is_missing() -> bool:
+            return not await is_routing()
+
+        # Otherwise its kernel would keep a last heartbeat, and deliver it when the node returns.
+        await asyncio.to_thread(self.cluster.faults.pause, name)
+        await self.cut_power(NODE_OFF, name)
+        await until(is_routing)
+        self.note(SLOTS_MOVED, f"{name} has failed")
+        await asyncio.sleep(1)
+        self.workload.lose_node(name)
+        await self.do(NODE_BACK, name, self.cluster.power_on)
+        await until(is_missing)
+        self.note(SLOTS_MOVED, f"{name} is routing")
+
+    async def loss(self) -> None:
+        """The switch loses 3 % of all frames for some seconds."""
+        await asyncio.to_thread(self.cluster.run, "switch", ["nft", LOSS])
+        self.note(LOSS_BEGINS)
+        await asyncio.sleep(self.random.uniform(3, 6))
+        await asyncio.to_thread(self.cluster.run, "switch", ["nft", "delete table bridge chaos"])
+        self.note(LOSS_ENDS)
+
+    async def upgrade(self) -> None:
+        """One load balancer is upgraded from the previous release. The first one is the holder."""
+        outdated = sorted(self.cluster.outdated)
+        name = self.holder() if outdated == self.cluster.lbs else self.random.choice(outdated)
+        async with self.failure_of(name):
+            self.note("stop", name)
+            await asyncio.to_thread(self.cluster.lab.stop, name)
+        with self.cluster.lab.edit_record() as record:
+            del record.environments[name]
+        self.cluster.outdated.remove(name)
+        self.note(UPGRADED, name)
+        await self.recover(name, self.cluster.start)
+
+
+FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
+    fault.__name__: fault
+    for fault in (
+        Injector.power,
+        Injector.power_twice,
+        Injector.kill,
+        Injector.pause,
+        Injector.restart,
+        Injector.cut_private,
+        Injector.cut_public,
+        Injector.move,
+        Injector.move_then_power,
+        Injector.fail_back,
+        Injector.drain,
+        Injector.edit,
+        Injector.node_death,
+        Injector.loss,
+    )
+}

@@ -1,0 +1,208 @@
+"""Decides, from the records of a run, which connections were harmed. These are pure functions.
+
+`excuse` lists every harm that gale's manual allows. Anything else fails the test.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from e2e.chaos.cluster import LEARNING_S
+from e2e.chaos.faults import KILL, LOSS_BEGINS, LOSS_ENDS, NODE_BACK, NODE_OFF, POWER_OFF, SLOTS_MOVED, UPGRADED
+from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Connection, End, Timeline
+
+Entry = Mapping[str, Any]
+"""An Entry is a flow or a record of the connection log, as the API lists it."""
+NO_RECORD = "it has no record"
+LOG_WRITTEN_WITHIN_S = 5.0
+LOG_SYNCED_WITHIN_S = 30.0
+STREAMED_WITHIN_S = 2.0  # gale-lb itself replicates a change within this time, even on a busy machine.
+FAILOVER_S = 4.0  # The address moves within this time, even if two load balancers die.
+
+
+class Kind(StrEnum):
+    HUNG = "hung"
+    RESET = "reset"
+    LEFT_OPEN = "left open at the server"
+    REPEATED = "repeated request"
+    FOREIGN = "foreign packets"
+    WRONG_BYTES = "wrong bytes"
+    WRONG_PROXY_HEADER = "wrong PROXY header"
+    LEAKED_FLOW = "leaked flow"
+    WRONG_LOG = "wrong log record"
+
+
+@dataclass(frozen=True, slots=True)
+class Harm:
+    """A Harm is one thing that went wrong. It has no connection if a server never learned who its client was."""
+
+    kind: Kind
+    connection: Connection | None = None
+    server: End | None = None
+    detail: str = ""
+
+
+def entry_key(entry: Entry) -> tuple[str, int, int]:
+    return entry["client"], entry["client_port"], entry["destination_port"]
+
+
+def connection_harms(connection: Connection) -> Iterator[Harm]:
+    client, servers = connection.client, connection.servers
+    outcomes = {end.outcome for end in (client, *servers)}
+    if connection.misdelivered_to:
+        yield Harm(Kind.FOREIGN, connection, detail=f"its data was sent to {connection.misdelivered_to}")
+    if len(servers) > 1 or connection.repeated_datagrams:
+        yield Harm(Kind.REPEATED, connection)
+    if any(server.proxy_source not in (None, client.local) for server in servers):
+        yield Harm(Kind.WRONG_PROXY_HEADER, connection)
+    if WRONG_BYTES in outcomes:
+        yield Harm(Kind.WRONG_BYTES, connection)
+    elif client.outcome in (OPEN, "TimeoutError"):
+        yield Harm(Kind.HUNG, connection)
+    else:
+        if outcomes - {OK, OPEN, NODE_DIED}:
+            yield Harm(Kind.RESET, connection)
+        if OPEN in outcomes:
+            yield Harm(Kind.LEFT_OPEN, connection)
+
+
+def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:
+    """Judge the server ends that never got a request. If one was reset, its client has the harm."""
+    for server in unidentified:
+        if server.outcome == OPEN:
+            yield Harm(Kind.LEFT_OPEN, server=server)
+        elif server.outcome == WRONG_BYTES:
+            yield Harm(Kind.WRONG_BYTES, server=server)
+
+
+def leaked_flows(flows: Iterable[Entry], connections: Iterable[Connection]) -> Iterator[Harm]:
+    """Find the TCP flows that gale counts as open, although both ends have closed their connection."""
+    latest = {connection.key: connection for connection in connections}
+    for flow in flows:
+        connection = latest.get(entry_key(flow))
+        is_open = flow["protocol"] == "tcp" and flow["state"] != "ended"
+        if is_open and (connection is None or connection.ended != NEVER):
+            detail = (
+                f"{flow['load_balancer']} has {flow['client']} port {flow['client_port']} as {flow['state']}, to"
+                f" {flow['node']} from port {flow['source_port']}, quiet for {flow['quiet_s']:.1f} s"
+            )
+            yield Harm(Kind.LEAKED_FLOW, connection, detail=detail)
+
+
+def wrong_log_records(
+    log: Iterable[Entry], connections: Sequence[Connection], timeline: Timeline, has_bgp: bool
+) -> Iterator[Harm]:
+    """Compare the connection log with the connections that went well, if no other one had the same ports."""
+    records = defaultdict(list)
+    for record in log:
+        records[entry_key(record)].append(record)
+    uses = Counter(connection.key for connection in connections)
+    for connection in connections:
+        went_well = all(end.outcome == OK for end in (connection.client, *connection.servers))
+        if connection.service.log and went_well and uses[connection.key] == 1:
+            own = records[connection.key]
+            has_moved = bool(timeline.between(connection.client.opened, connection.ended, MOVED))
+            if problem := _log_problem(own, connection.client, has_bgp or has_moved):
+                fields = ("load_balancer", "start", "duration_ms", "bytes_in", "bytes_out", "ended_by", "resumed")
+                shown = [{name: record[name] for name in fields} for record in own]
+                yield Harm(Kind.WRONG_LOG, connection, detail=f"{problem}: {shown}")
+
+
+def _log_problem(records: Sequence[Entry], client: End, has_two_paths: bool) -> str | None:
+    # After "member_lost", the client's next packet has opened a new flow, which has a record of its own.
+    first = [record for record in records if not record["resumed"] and record["ended_by"] != "member_lost"]
+    if not records:
+        return NO_RECORD
+    if any(record["ended_by"] == "open" for record in records):
+        return "a record is still open"
+    if len(first) > 1:
+        return "two records claim its start"
+    if records == first and first[0]["ended_by"].endswith("closed"):
+        # A record lacks the client's last bytes if they and its FIN went through another load balancer.
+        may_lack = has_two_paths and first[0]["ended_by"] == "server_closed"
+        missing_in = client.sent - first[0]["bytes_in"]
+        if missing_in < 0 or (missing_in and not may_lack) or first[0]["bytes_out"] != client.received:
+            return "the sizes are wrong"
+    return None
+
+
+def excuse(harm: Harm, timeline: Timeline) -> str | None:
+    """Return why a harm is allowed, or None if it is not. Wrong, repeated and foreign data are never allowed."""
+    connection = harm.connection
+    ends = [connection.client, *connection.servers] if connection else [harm.server] if harm.server else []
+    if not ends:
+        return None
+    opened, ended = ends[0].opened, max(end.ended for end in ends)
+    if connection and _node_died(connection, timeline):
+        if harm.kind is Kind.RESET:
+            return "its node died"
+        if harm.kind is Kind.HUNG and connection.service.mode != "l4":
+            return "its node died, and gale sends no resets in l2 and l3"
+    if connection and harm.kind is Kind.HUNG and _cookie_may_be_lost(connection, timeline):
+        return "the ACK with its SYN cookie was lost, and a client that waits for a greeting does not repeat it"
+    if harm.kind in (Kind.RESET, Kind.LEFT_OPEN) and _pin_may_be_lost(ends[0], timeline):
+        return "in l2 or l3, it opened just before a failover, while moved slots were learning"
+    if harm.detail.startswith(NO_RECORD):
+        if timeline.between(opened, ended + LOG_SYNCED_WITHIN_S, POWER_OFF):
+            return "a power loss loses the latest records"
+        if timeline.between(ended, ended + LOG_WRITTEN_WITHIN_S, KILL):
+            return "a killed gale-lb loses the records that it was writing"
+    if harm.kind in (Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN) and _release_took_part(opened, opened, timeline):
+        return "it opened while the address moved from or to the previous release"
+    if harm.kind in (Kind.LEAKED_FLOW, Kind.WRONG_LOG) and _release_took_part(opened, ended, timeline):
+        return "the previous release does not replicate closes in time"
+    return None
+
+
+def _cookie_may_be_lost(connection: Connection, timeline: Timeline) -> bool:
+    """Return whether a client got a SYN cookie and then nothing, at a time when packets were being lost."""
+    client = connection.client
+    if (
+        not client.service.syn_cookies
+        or connection.kind != "greeting"
+        or client.received
+        or client.established == NEVER
+    ):
+        return False
+    losses = timeline.between(0, client.opened, LOSS_ENDS), timeline.between(0, client.established, LOSS_BEGINS)
+    return len(losses[0]) < len(losses[1]) or bool(
+        timeline.between(client.opened, client.established + FAILOVER_S, MOVED)
+    )
+
+
+def _pin_may_be_lost(end: End, timeline: Timeline) -> bool:
+    """Return whether only the former holder knew that a connection began after its slot had moved.
+
+    Slots also move at the start of a run, while the members of the new services pass their checks one by one.
+    """
+    slot_moves = [timeline.start, *(event.at for event in timeline.between(0, NEVER, SLOTS_MOVED))]
+    is_learning = any(at - STREAMED_WITHIN_S <= end.opened <= at + LEARNING_S for at in slot_moves)
+    is_young = bool(timeline.between(end.opened, end.opened + STREAMED_WITHIN_S, MOVED))
+    return end.service.mode != "l4" and is_learning and is_young
+
+
+def _release_took_part(start: float, end: float, timeline: Timeline) -> bool:
+    """Return whether the address moved from or to the previous release, during a span of time or just after it."""
+    for move in timeline.between(start - 0.5, end + STREAMED_WITHIN_S, MOVED):
+        outdated = {upgrade.subject for upgrade in timeline.between(move.at, NEVER, UPGRADED)}
+        if outdated & {move.previous, move.subject}:
+            return True
+    return False
+
+
+def _node_died(connection: Connection, timeline: Timeline) -> bool:
+    """Return whether a connection's node died. If no server got its request, any node that was off may be its node."""
+    if connection.service.protocol == "udp":
+        return False
+    client = connection.client
+    deaths, returns = (timeline.between(0, NEVER, what) for what in (NODE_OFF, NODE_BACK))
+    for off, back in zip(deaths, returns, strict=False):
+        if connection.servers:  # A server that closed just before its death may not have sent everything.
+            in_use_until = max((end.ended for end in connection.servers if end.machine == off.subject), default=0)
+        else:
+            in_use_until = min(client.opened + connection.plan[0].pause_s, client.ended)
+        if off.at - 1 <= in_use_until and client.opened <= back.at:
+            return True
+    return False

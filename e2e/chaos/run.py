@@ -1,0 +1,251 @@
+"""Carries out one chaos run: it opens connections continuously, causes faults, and then looks for harm."""
+
+import asyncio
+import resource
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from google.protobuf.message import Message
+
+from e2e.chaos import harms
+from e2e.chaos.cluster import Cluster, until
+from e2e.chaos.faults import FAULTS, Injector
+from e2e.chaos.harms import Entry, Harm
+from e2e.chaos.observers import find_foreign_packets
+from e2e.chaos.records import LAST_OPENED, OK, Connection
+from e2e.chaos.report import Result
+from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans, Workload
+from gale.errors import GaleError, LabError
+from gale.rpc.v1 import api_pb2 as pb
+
+FOLDER = Path(__file__).parents[2] / "build" / "chaos"
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A Schedule says what happens in a run. The seed fixes the order of faults and connections, but not their timing.
+
+    Faults begin until `seconds` have passed, `gap_s` apart on average. With 0 seconds, each fault happens once.
+    Afterwards, connections get `settle_s` to finish, and flows get as long again to end.
+    """
+
+    seed: int = 1
+    seconds: float = 90.0
+    faults: Sequence[str] = tuple(FAULTS)
+    rate: float = 60.0
+    gap_s: float = 2.0
+    settle_s: float = 60.0
+    plans: Plans = field(default_factory=lambda: PLANS)
+
+
+async def run(cluster: Cluster, schedule: Schedule, folder: Path) -> Result:
+    """Build the cluster and test it. `folder` gets the report and the programs' logs."""
+    async with serving(cluster, folder) as workload:
+        injector = Injector(cluster, workload, Random(schedule.seed))
+        async with opening_connections(cluster, workload, schedule):
+            await cause_faults(injector, schedule)
+        result = await examine(injector, schedule.settle_s)
+    result.save(folder)
+    return result
+
+
+@asynccontextmanager
+async def serving(cluster: Cluster, folder: Path) -> AsyncIterator[Workload]:
+    """Build the cluster, and yield its workload once every service answers. Remove everything afterwards."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    workload = Workload(cluster.lab.prefix, cluster.targets, cluster.sources)
+    observers = []
+    try:
+        await asyncio.to_thread(cluster.build)
+        workload.listen(cluster.nodes, cluster.services)
+        observers.append(asyncio.create_task(cluster.follow_holders()))
+        await cluster.add_services()
+        await until(lambda: _unanswered_services(cluster, workload))
+        observers.append(
+            asyncio.create_task(find_foreign_packets(cluster.topology.client.namespace, workload.connections))
+        )
+        cluster.timeline.begin()
+        yield workload
+    finally:
+        try:
+            await _cancel(*observers)
+            await workload.close()
+        finally:
+            cluster.remove(folder)
+
+
+async def _unanswered_services(cluster: Cluster, workload: Workload) -> list[str]:
+    """Try every port of the TCP services in each IP version, and return the services that did not answer."""
+    tries = [
+        workload.open(service, kind, [REQUEST, ANSWER], version, Random())
+        for service in cluster.services
+        for kind in ("short", "greeting")
+        for version in cluster.targets
+        if service.protocol == "tcp"
+    ]
+    await _wait_until_closed(workload, 10)
+    return [connection.service.name for connection in tries if connection.client.outcome != OK]
+
+
+@asynccontextmanager
+async def opening_connections(cluster: Cluster, workload: Workload, schedule: Schedule) -> AsyncIterator[None]:
+    random = Random(f"connections {schedule.seed}")
+    clients = asyncio.create_task(workload.open_continuously(cluster.services, schedule.plans, schedule.rate, random))
+    try:
+        yield
+    finally:
+        await _cancel(clients)
+
+
+async def _cancel(*tasks: "asyncio.Task[None]") -> None:
+    for task in tasks:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+async def cause_faults(injector: Injector, schedule: Schedule) -> None:
+    """Cause one fault after another. An upgrade comes first, with a planned move after each load balancer."""
+    cluster = injector.cluster
+    upgrade = [Injector.upgrade, Injector.move] * len(cluster.outdated)
+
+    async def pause() -> None:
+        await until(cluster.missing_standbys)
+        if cluster.setup.bgp:
+            await injector.spread_sources()
+        await asyncio.sleep(injector.random.uniform(0.5, 1.5) * schedule.gap_s)
+
+    await pause()
+    for step in upgrade:
+        await step(injector)
+        await pause()
+    end = time.monotonic() + schedule.seconds
+    for name in shuffled_rounds(schedule):
+        await FAULTS[name](injector)
+        await pause()
+        if schedule.seconds and time.monotonic() > end:
+            break
+    await asyncio.sleep(end - time.monotonic())
+
+
+def shuffled_rounds(schedule: Schedule) -> Iterator[str]:
+    """Yield the faults in rounds, each of which has all of them in a new order."""
+    random = Random(f"faults {schedule.seed}")
+    for _ in count() if schedule.seconds and schedule.faults else range(1):
+        yield from random.sample(schedule.faults, len(schedule.faults))
+
+
+async def judge_connections(injector: Injector, settle_s: float) -> Result:
+    """Wait for the connections to end, and judge what both ends saw."""
+    timeline, workload = injector.cluster.timeline, injector.workload
+    timeline.note(LAST_OPENED)
+    await _wait_until_closed(workload, settle_s)
+    connections = [c for c in workload.connections.values() if c.client.opened >= timeline.start]
+    result = Result(timeline, connections, findings=injector.findings)
+    for connection in connections:
+        result.add(harms.connection_harms(connection))
+    result.add(harms.server_harms(end for end in workload.unidentified.values() if end.opened >= timeline.start))
+    return result
+
+
+async def examine(injector: Injector, settle_s: float) -> Result:
+    """Judge the connections, and then compare them with gale's flows, connection log and status."""
+    cluster = injector.cluster
+    result = await judge_connections(injector, settle_s)
+    result.resets = await _entries(cluster, "GetFlowResets", pb.GetFlowResetsRequest(), "resets")
+    result.add(await _find_leaks(injector, settle_s))
+    result.add(await _find_wrong_log_records(cluster, list(injector.workload.connections.values())))
+    try:
+        await until(cluster.complaints, settle_s)
+    except LabError as error:
+        injector.find(f"the status still complains {error}")
+    result.events = (await cluster.ask("GetEvents", pb.GetEventsRequest(most=1_000)))["events"]
+    return result
+
+
+async def _wait_until_closed(workload: Workload, within_s: float) -> None:
+    async def open_ends() -> int:
+        return workload.open_ends
+
+    with suppress(LabError):
+        await until(open_ends, within_s)
+
+
+async def _entries(cluster: Cluster, method: str, request: Message, key: str) -> list[Entry]:
+    """Return the entries that all load balancers list, and ask again if one of them does not answer.
+
+    A list that stays incomplete ends the run. It must not be a LabError, which callers take for the end of their wait.
+    """
+    parts: list[Entry] = []
+
+    async def errors() -> list[str]:
+        try:
+            parts[:] = (await cluster.ask(method, request))["load_balancers"]
+        except GaleError as error:
+            return [str(error)]
+        return [f"{part['address']}: {part['error']}" for part in parts if part["error"]]
+
+    try:
+        await until(errors, pause_s=1)
+    except LabError as error:
+        raise RuntimeError(f"{method} fails {error}") from error
+    return [{**entry, "load_balancer": part["address"]} for part in parts for entry in part[key]]
+
+
+async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
+    """Return the flows that outlive their connections.
+
+    Only a holder lists its flows. So the addresses visit every load balancer, which reveals outdated copies too.
+    """
+    cluster = injector.cluster
+    leaks: list[Harm] = []
+
+    async def unexcused_leaks() -> bool:
+        flows = []
+        for state in ("opening", "established"):
+            flows += await _entries(cluster, "GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(state=state)), "flows")
+        leaks[:] = harms.leaked_flows(flows, injector.workload.connections.values())
+        return any(not harms.excuse(leak, cluster.timeline) for leak in leaks)
+
+    async def refusal(floating: str, name: str) -> GaleError | None:
+        try:
+            await cluster.move(floating, name)
+        except GaleError as error:
+            return error
+        return None
+
+    for name in ["", *cluster.lbs]:
+        for floating in cluster.addresses if name else ():
+            await until(partial(refusal, floating, name))
+        try:
+            await asyncio.sleep(1)
+            await until(unexcused_leaks, within_s, pause_s=1)
+        except LabError:
+            break
+    return leaks
+
+
+async def _find_wrong_log_records(cluster: Cluster, connections: Sequence[Connection]) -> list[Harm]:
+    """Return the wrong records, once the load balancers have had the time to write the last ones."""
+    wrong: list[Harm] = []
+
+    async def wrong_records() -> list[Harm]:
+        log = []
+        for source in (source for sources in cluster.sources.values() for source in sources):
+            request = pb.GetFlowHistoryRequest(choice=pb.FlowChoice(client=source))  # One answer has only 10,000.
+            log += await _entries(cluster, "GetFlowHistory", request, "connections")
+        found = harms.wrong_log_records(log, connections, cluster.timeline, cluster.setup.bgp)
+        wrong[:] = [
+            harm for harm in found if harm.connection and harm.connection.client.opened >= cluster.timeline.start
+        ]
+        return [harm for harm in wrong if not harms.excuse(harm, cluster.timeline)]
+
+    with suppress(LabError):
+        await until(wrong_records, 2 * harms.LOG_WRITTEN_WITHIN_S, pause_s=1)
+    return wrong

@@ -1,0 +1,198 @@
+"""Shows that the chaos test can fail: it must find every fault that is planted, and nothing else."""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from e2e.chaos import harms
+from e2e.chaos.cluster import Cluster, Setup
+from e2e.chaos.faults import NODE_BACK, NODE_OFF, Injector
+from e2e.chaos.harms import Harm, Kind
+from e2e.chaos.observers import find_foreign_packets
+from e2e.chaos.records import MOVED, NODE_DIED, OK, OPEN, Connection, End, Event, Step, Timeline
+from e2e.chaos.run import examine, serving
+from e2e.chaos.services import SERVICES
+from e2e.chaos.streams import TAG_BYTES, socket_in
+from e2e.chaos.workload import ANSWER, PROXY_SIGNATURE, REQUEST, Workload
+from e2e.labs import checkout_prefix
+from gale_lab import network
+from gale_lab.topology import Topology
+from tests.timeouts import eventually
+
+SERVICE = {service.name: service for service in SERVICES}
+RELAY, NODE, CLIENT = "10.77.1.10", "10.77.2.100", "10.77.1.200"
+PLANTED = {
+    "nothing": set(),
+    "loses the answer": {Kind.HUNG},
+    "resets both ends": {Kind.RESET},
+    "resets only the client": {Kind.RESET, Kind.LEFT_OPEN},
+    "loses the client's close": {Kind.LEFT_OPEN},
+    "repeats the request": {Kind.REPEATED},
+    "changes a byte": {Kind.WRONG_BYTES},
+    "names another client": {Kind.WRONG_PROXY_HEADER},
+    "also answers another client": {Kind.FOREIGN},
+}
+
+
+@pytest.fixture(scope="module")
+def prefix() -> Iterator[str]:
+    topology = Topology(checkout_prefix("gale-planted"), load_balancers=1, nodes=1)
+    network.remove(list(topology.namespaces))
+    try:
+        network.build(topology)
+        yield topology.prefix
+    finally:
+        network.remove(list(topology.namespaces))
+
+
+async def read(sock: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        data += await asyncio.get_running_loop().sock_recv(sock, size - len(data))
+    return data
+
+
+def reset(sock: socket.socket) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.close()
+
+
+async def relay(listener: socket.socket, namespace: str, fault: str, sockets: ExitStack) -> None:
+    """Relay one request and its answer as a proxy with this fault would. The client is the first to close."""
+    loop = asyncio.get_running_loop()
+    client, (address, port) = await loop.sock_accept(listener)
+    sockets.enter_context(client)
+    named_port = port ^ (fault == "names another client")
+    addresses = socket.inet_aton(address) + socket.inet_aton(RELAY)
+    header = PROXY_SIGNATURE + struct.pack("!BH8sHH", 0x11, 12, addresses, named_port, SERVICE["proxy"].port)
+    request = await read(client, TAG_BYTES + REQUEST.size)
+    servers = [sockets.enter_context(socket_in(namespace, socket.AF_INET))]
+    if fault == "repeats the request":
+        servers.append(sockets.enter_context(socket_in(namespace, socket.AF_INET)))
+    for server in servers:
+        await loop.sock_connect(server, (NODE, SERVICE["proxy"].port))
+        await loop.sock_sendall(server, header + request)
+        answer = await read(server, ANSWER.size)
+    if fault == "also answers another client":
+        with socket_in(namespace, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
+            segment = struct.pack("!HHIIBBHHH", SERVICE["proxy"].port, port ^ 1, 1, 1, 5 << 4, 0x10, 1_000, 0, 0)
+            raw.sendto(segment + answer[333:999], (CLIENT, 0))
+    if fault == "changes a byte":
+        answer = answer[:-1] + bytes([answer[-1] ^ 1])
+    if fault.startswith("resets"):
+        for sock in [client, *servers] if fault == "resets both ends" else [client]:
+            reset(sock)
+    elif fault != "loses the answer":
+        await loop.sock_sendall(client, answer)
+        with suppress(ConnectionResetError):
+            await loop.sock_recv(client, 1)
+        for server in servers if fault != "loses the client's close" else ():
+            server.close()
+
+
+@pytest.mark.parametrize("fault", PLANTED)
+async def test_a_faulty_relay_is_found_out(prefix: str, fault: str) -> None:
+    service = SERVICE["proxy"]
+    workload = Workload(prefix, {4: RELAY}, {4: [CLIENT]})
+    workload.listen(["node-0"], [service])
+    workload.connections[0] = Connection(0, "", (), End(service, "client", 0))  # Odd numbers make the client close.
+    capture = asyncio.create_task(find_foreign_packets(f"{prefix}-client", workload.connections))
+    with ExitStack() as sockets:
+        listener = sockets.enter_context(socket_in(f"{prefix}-lb-0", socket.AF_INET))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((RELAY, service.port))
+        listener.listen()
+        connection = workload.open(service, "short", [REQUEST, ANSWER], 4, Random())
+        try:
+            await relay(listener, f"{prefix}-lb-0", fault, sockets)
+            await eventually(lambda: {harm.kind for harm in harms.connection_harms(connection)} == PLANTED[fault])
+            await asyncio.sleep(0.05)  # An end that was only slow would finish now.
+            assert {harm.kind for harm in harms.connection_harms(connection)} == PLANTED[fault]
+        finally:
+            capture.cancel()
+            await workload.close()
+
+
+@pytest.mark.thorough("a lab of its own")
+async def test_faults_that_are_planted_in_a_real_cluster_are_found(tmp_path: Path) -> None:
+    logged = SERVICE["logged"]
+    cluster = Cluster(checkout_prefix("gale-chaos"), Setup(), [logged], Timeline())
+    async with serving(cluster, tmp_path) as workload:
+
+        async def connect(*plan: Step) -> Connection:
+            connection = workload.open(logged, "short", plan, 4, Random())
+            await eventually(lambda: connection.servers)
+            return connection
+
+        await connect(REQUEST, ANSWER)
+        miscounted = await connect(REQUEST, ANSWER)
+        await eventually(lambda: miscounted.client.outcome == OK)
+        miscounted.client.sent += 1
+        killed = await connect(REQUEST, Step("server", 3_600, 1))
+        await cluster.ctl("flows", "kill", "--client", "{}:{}".format(*killed.client.local))
+        await eventually(lambda: killed.client.outcome != OPEN)
+        # Both ends of this one count as closed, but gale has seen no FIN.
+        leaked = await connect(REQUEST, Step("server", 3_600, 1))
+        for end in (leaked.client, *leaked.servers):
+            end.outcome, end.ended = OK, end.opened
+
+        result = await examine(Injector(cluster, workload, Random()), settle_s=2)
+
+    assert {(harm.kind, harm.connection.number) for harm in result.harms} == {
+        (Kind.WRONG_LOG, miscounted.number),
+        (Kind.RESET, killed.number),
+        (Kind.LEFT_OPEN, killed.number),  # Its server sleeps, and so has not noticed the reset.
+        (Kind.LEAKED_FLOW, leaked.number),
+        (Kind.WRONG_LOG, leaked.number),
+    }, result.details()
+    assert not result.passed
+    assert "gale ended it" in result.details()
+
+
+@pytest.mark.parametrize(
+    ("kind", "service", "server", "opened", "is_excused"),
+    [
+        (Kind.RESET, "plain", NODE_DIED, 90, True),
+        (Kind.RESET, "plain", "ConnectionResetError", 101, False),
+        (Kind.RESET, "plain", None, 101, True),
+        (Kind.RESET, "plain", None, 90, False),
+        (Kind.RESET, "plain", None, 111, False),
+        (Kind.HUNG, "plain", NODE_DIED, 90, False),
+        (Kind.HUNG, "direct", NODE_DIED, 90, True),
+        (Kind.REPEATED, "plain", NODE_DIED, 90, False),
+    ],
+)
+def test_a_dead_node_excuses_only_what_it_causes(
+    kind: Kind, service: str, server: str | None, opened: float, is_excused: bool
+) -> None:
+    timeline = Timeline()
+    timeline.events = [Event(100, NODE_OFF, "node-0"), Event(110, NODE_BACK, "node-0")]
+    servers = [End(SERVICE[service], "node-0" if server == NODE_DIED else "node-1", opened, server)] if server else []
+    connection = Connection(1, "short", (REQUEST, ANSWER), End(SERVICE[service], "client", opened), servers)
+    assert bool(harms.excuse(Harm(kind, connection), timeline)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("kind", "service", "opened", "is_excused"),
+    [
+        (Kind.HUNG, "cookies", 29.9, True),
+        (Kind.HUNG, "cookies", 20, False),
+        (Kind.HUNG, "plain", 29.9, False),
+        (Kind.RESET, "cookies", 29.9, False),
+        (Kind.RESET, "direct", 29.9, True),
+        (Kind.RESET, "direct", 20, False),
+        (Kind.RESET, "direct", 99.9, False),
+        (Kind.HUNG, "direct", 29.9, False),
+    ],
+)
+def test_a_move_excuses_only_lost_cookies_and_pins(kind: Kind, service: str, opened: float, is_excused: bool) -> None:
+    timeline = Timeline()
+    timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1"), Event(100, MOVED, "lb-2")]
+    client = End(SERVICE[service], "client", opened, established=opened)
+    assert bool(harms.excuse(Harm(kind, Connection(1, "greeting", (REQUEST,), client)), timeline)) == is_excused

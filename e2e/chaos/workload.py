@@ -1,0 +1,245 @@
+"""Runs the clients and servers of the chaos test. Both are in this process, with sockets in the lab's namespaces.
+
+Both ends of a connection follow the same plan, and verify every byte. Neither has a timeout or a keepalive, so a
+connection that the load balancer has lost stays open, unless the load balancer resets it.
+"""
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+from e2e.chaos.records import NODE_DIED, OPEN, Address, Connection, End, Step
+from e2e.chaos.services import SERVER_NAME, Service
+from e2e.chaos.streams import TAG_BYTES, Stream, WrongBytesError, content, socket_in, tag, tagged_number
+
+Plans = Mapping[str, Callable[[Random], list[Step]]]
+REQUEST, ANSWER = Step("client", 0, 200), Step("server", 0, 2_000)
+PLANS: Plans = {
+    "short": lambda random: [REQUEST, ANSWER],
+    "download": lambda random: [REQUEST, *[Step("server", 0.3, 6_000)] * random.randint(5, 25)],
+    "upload": lambda random: [REQUEST, *[Step("client", 0.3, 6_000)] * random.randint(5, 25), ANSWER],
+    "idle": lambda random: [Step("client", random.uniform(1, 12), 200), ANSWER],
+    "greeting": lambda random: [REQUEST, ANSWER, Step("client", random.uniform(0, 3), 50), ANSWER],
+    "slow": lambda random: [REQUEST, Step("server", random.uniform(2, 12), 2_000)],
+    "half-close": lambda random: [REQUEST, Step("client", 0, 0), Step("server", random.uniform(0, 4), 20_000)],
+}
+"""These are the kinds of TCP connection. In "greeting", the server speaks first, as in SMTP."""
+
+GREETING = b"220 chaos\r\n"
+PROXY_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n\x21"
+FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+IP_BIND_ADDRESS_NO_PORT = 24
+OPEN_ENDS_MAX = 8_000  # Beyond this, new connections wait, so that a long outage cannot use up the descriptors.
+BURST_MAX = 10  # The open connections get their turn after this many new ones, even if more are due.
+UDP_ANSWERS = 5
+UDP_LOSSES_MAX = 20
+"""UDP may lose datagrams while an address moves. A flow fails if this many in a row, one a second, get no answer."""
+
+
+def client_hello() -> bytes:
+    sent = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(
+            ssl.MemoryBIO(), sent, server_hostname=SERVER_NAME
+        ).do_handshake()
+    return sent.read()
+
+
+HELLO = client_hello()
+
+
+class Workload:
+    """A Workload opens connections from the client's namespace to `targets`, which has an address for each IP version.
+
+    `connections` has them by their numbers. `unidentified` has the server ends that have not read such a number.
+    """
+
+    def __init__(self, prefix: str, targets: Mapping[int, str], sources: Mapping[int, Sequence[str]]) -> None:
+        self._prefix = prefix
+        self._targets = targets
+        self._sources = sources
+        self._tasks: dict[asyncio.Task[None], End | None] = {}
+        self._listeners = 0
+        self._datagrams: set[bytes] = set()
+        self._errors: list[BaseException] = []
+        self.connections: dict[int, Connection] = {}
+        self.unidentified: dict[int, End] = {}
+
+    @property
+    def open_ends(self) -> int:
+        return len(self._tasks) - self._listeners
+
+    def listen(self, nodes: Sequence[str], services: Sequence[Service]) -> None:
+        for node in nodes:
+            for service in services:
+                for port in service.ports:
+                    for version in self._targets:
+                        self._listen(node, service, version, port)
+
+    def open(self, service: Service, kind: str, plan: Sequence[Step], version: int, random: Random) -> Connection:
+        """Start one connection."""
+        remote = (self._targets[version], service.port + (kind == "greeting"))
+        client = End(service, "client", time.time(), remote=remote)
+        connection = Connection(len(self.connections), kind, tuple(plan), client)
+        self.connections[connection.number] = connection
+        self._spawn(self._run_client(connection, random.choice(self._sources[version])), client)
+        return connection
+
+    async def open_continuously(self, services: Sequence[Service], plans: Plans, rate: float, random: Random) -> None:
+        """Open `rate` random connections a second, until this is cancelled."""
+        due = time.monotonic()
+        while True:
+            while self.open_ends > OPEN_ENDS_MAX:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            service = random.choice(services)
+            kind = random.choice(list(plans)) if service.protocol == "tcp" else "datagrams"
+            plan = plans[kind](random) if service.protocol == "tcp" else []
+            self.open(service, kind, plan, random.choice(list(self._targets)), random)
+            due = max(due + 1 / rate, time.monotonic() - 0.1)  # After a stall, it does not catch up in a burst.
+            if (pause_s := due - time.monotonic()) > 0 or len(self.connections) % BURST_MAX == 0:
+                await asyncio.sleep(pause_s)
+
+    def lose_node(self, node: str) -> None:
+        """Close the connections of a node whose power is off. Its resets cannot leave the machine."""
+        for task, end in self._tasks.items():
+            if end and end.machine == node and end.outcome == OPEN:
+                end.outcome, end.ended = NODE_DIED, time.time()
+                task.cancel()
+
+    def abandon(self, opened_before: float) -> None:
+        """Close the sockets of old connections. Their ends stay recorded as open."""
+        for task, end in self._tasks.items():
+            if end and end.opened < opened_before:
+                task.cancel()
+
+    async def close(self) -> None:
+        """Close all sockets, and raise the first unexpected error of any client or server."""
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._errors:
+            raise self._errors[0]
+
+    def _spawn(self, work: Coroutine[Any, Any, None], end: End | None = None) -> None:
+        task = asyncio.create_task(work)
+        self._tasks[task] = end
+        task.add_done_callback(self._finish)
+
+    def _finish(self, task: "asyncio.Task[None]") -> None:
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()):
+            self._errors.append(error)
+
+    def _socket(self, machine: str, service: Service, version: int) -> socket.socket:
+        kind = socket.SOCK_STREAM if service.protocol == "tcp" else socket.SOCK_DGRAM
+        return socket_in(f"{self._prefix}-{machine}", FAMILIES[version], kind)
+
+    # Clients
+
+    async def _run_client(self, connection: Connection, source: str) -> None:
+        end, service = connection.client, connection.service
+        stream = Stream(self._socket("client", service, connection.version), end)
+        with stream.recording_outcome():
+            stream.socket.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+            stream.socket.bind((source, 0))
+            with suppress(BlockingIOError):  # This chooses the port, which is then known even if nobody answers.
+                stream.socket.connect(end.remote)
+            end.local = stream.socket.getsockname()[:2]
+            await asyncio.get_running_loop().sock_connect(stream.socket, end.remote)
+            end.established = time.time()
+            if service.protocol == "udp":
+                await self._exchange_datagrams(stream, connection)
+                return
+            if service.server_names:
+                await stream.send(HELLO)
+            if connection.kind == "greeting":
+                await stream.expect(GREETING)
+            await stream.follow_plan("client", connection)
+
+    async def _exchange_datagrams(self, stream: Stream, connection: Connection) -> None:
+        """Send different datagrams until enough of them have been echoed."""
+        sent = []
+        answers = losses = 0
+        while answers < UDP_ANSWERS:
+            stream.end.step += 1
+            sent.append(content(connection.number, stream.end.step, 50))
+            await stream.send(sent[-1])
+            try:
+                async with asyncio.timeout(1):
+                    answer = await stream.receive(100)
+            except TimeoutError:
+                losses += 1
+                if losses == UDP_LOSSES_MAX:
+                    raise
+                continue
+            if answer not in sent:
+                raise WrongBytesError
+            answers, losses = answers + 1, 0
+            await asyncio.sleep(0.5)
+
+    # Servers
+
+    def _listen(self, node: str, service: Service, version: int, port: int) -> None:
+        sock = self._socket(node, service, version)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if version == 6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind(("", port))
+        self._listeners += 1
+        if service.protocol == "tcp":
+            sock.listen(4096)
+            self._spawn(self._accept(sock, node, service))
+        else:
+            self._spawn(self._echo_datagrams(sock))
+
+    async def _accept(self, listener: socket.socket, node: str, service: Service) -> None:
+        with listener:
+            while True:
+                sock, peer = await asyncio.get_running_loop().sock_accept(listener)
+                now = time.time()
+                end = End(service, node, now, established=now, local=sock.getsockname()[:2], remote=peer[:2])
+                self.unidentified[id(end)] = end
+                self._spawn(self._serve(Stream(sock, end)), end)
+
+    async def _serve(self, stream: Stream) -> None:
+        end = stream.end
+        with stream.recording_outcome():
+            if end.service.proxy_protocol:
+                end.proxy_source = await read_proxy_header(stream)
+            if end.service.server_names:
+                await stream.expect(HELLO)
+            if end.local[1] != end.service.port:
+                await stream.send(GREETING)
+            first = await stream.read(TAG_BYTES)
+            connection = self.connections.get(int.from_bytes(first[-8:]))
+            if connection is None or first != tag(connection.number):
+                raise WrongBytesError
+            connection.servers.append(self.unidentified.pop(id(end)))
+            await stream.follow_plan("server", connection)
+
+    async def _echo_datagrams(self, sock: socket.socket) -> None:
+        with sock:
+            while True:
+                datagram, peer = await asyncio.get_running_loop().sock_recvfrom(sock, 100)
+                if datagram in self._datagrams and (number := tagged_number(datagram)) in self.connections:
+                    self.connections[number].repeated_datagrams += 1
+                self._datagrams.add(datagram)
+                with suppress(OSError):
+                    sock.sendto(datagram, peer)
+
+
+async def read_proxy_header(stream: Stream) -> Address:
+    """Read a header of version 2 of the PROXY protocol, and return the client's address and port."""
+    await stream.expect(PROXY_SIGNATURE)
+    head = await stream.read(3)
+    body = await stream.read(int.from_bytes(head[1:]))
+    family, size = (socket.AF_INET, 4) if head[0] == 0x11 else (socket.AF_INET6, 16)
+    if len(body) < 2 * size + 4:
+        raise WrongBytesError
+    return socket.inet_ntop(family, body[:size]), int.from_bytes(body[2 * size : 2 * size + 2])

@@ -1,0 +1,320 @@
+"""Types the manual's procedures for lost machines, lost logs and old disks under traffic, and counts failed requests.
+
+One cluster goes through several disasters in turn, because building a cluster takes most of the time. A disaster may
+fail requests until the floating address has a holder again. From then on, and through the whole procedure, none may.
+"""
+
+import os
+import pty
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from e2e.containers.base import ROOT
+from e2e.test_joining import Machine, await_voters, create_token
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale_lab.clients.feed import TrafficFeed
+from gale_lab.clients.request_stats import sum_of
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+
+OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
+pytestmark = [pytest.mark.thorough("goes through several disasters"), pytest.mark.discards, pytest.mark.timeout(900)]
+
+MARKED = re.compile(r"<!-- type on (.+?) -->\n +```\n(.*?) +```", re.DOTALL)
+TOKEN = re.compile(r"[0-9a-f]{8}\.[0-9a-f]{32}\.[0-9a-f]{32}")
+ANSWER_S = 8.0  # A request fails after this time. On a busy machine, a lease can lapse at any moment.
+PLACES = ("etc/gale", "var/lib/gale")
+HAND_WRITTEN = """
+[private_interface]
+net_interface_private = "{interface}"
+[public_interface]
+net_interface_public = "{interface}"
+[load_balancer_quorum]
+addresses = {ips}
+[[floating_address]]
+public = ["{address}"]
+source = ["{address}"]
+"""
+
+
+def recovery_section(title: str) -> str:
+    """Return the text of a procedure, which is in the guide or among the rare repairs."""
+    pages = "".join((ROOT / "docs" / name).read_text() for name in ("RECOVERY.md", "reference/repairs.md"))
+    return pages.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+class Server(Machine):
+    """A Server is a machine that can lose its power and its disk, and runs the commands of the manual."""
+
+    def __init__(self, lab: Lab, name: str, folder: Path) -> None:
+        super().__init__(lab, name, folder)
+        self.faults, self.name = Faults(lab), name
+
+    def shell(self, line: str) -> str:
+        """Run a command on a terminal, answer yes if it asks, and return what it prints. It must succeed."""
+        words = shlex.split(re.sub(r"^gale-(ctl|lb)", rf"{sys.executable} -m gale.cli.\1", line))
+        ours, theirs = pty.openpty()
+        try:
+            os.write(ours, b"y\n")
+            command = self._lab.command(self.name, self._inside(*words))
+            process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True)
+            os.close(theirs)
+            printed = b"".join(iter(lambda: _read(ours), b"")).decode().replace("\r\n", "\n")
+        finally:
+            os.close(ours)
+        assert not process.wait(), f"{line}: {printed}\n{self.log.read_text()[-3_000:]}"
+        return printed
+
+    def type(self, line: str) -> str:
+        """Run a line of the manual. There is no systemd, so this starts and stops gale-lb where systemd would."""
+        line = line.removeprefix("sudo ")
+        if line.endswith(("systemctl stop gale-lb", "cluster reset")):
+            self._daemon.terminate()
+            self._daemon.wait()
+        if line == "systemctl start gale-lb":
+            self.boot()
+        if line.startswith("systemctl"):
+            return ""
+        if "replaced-TIME" in line:
+            line = line.replace("replaced-TIME.backup", self.replaced_state().name)
+        printed = self.shell(line)
+        if "runs no systemd" in printed:
+            self.start(printed)
+        return printed
+
+    def replaced_state(self) -> Path:
+        until(lambda: None if any(self.root.glob("var/lib/gale/replaced-*.backup")) else self.log.read_text(), 30)
+        return max(self.root.glob("var/lib/gale/replaced-*.backup"))
+
+    def power_off(self) -> None:
+        """Go silent at once, and lose the BPF programs. The network is back afterwards, but nothing runs."""
+        self.faults.isolate(self.name)
+        self.kill()
+        self.shell("gale-lb --detach")
+        self.faults.repair()
+
+    def boot(self) -> None:
+        self.start(f"  sudo {sys.executable} -m gale.cli.lb")
+
+    def save_disk(self, copy: Path) -> Path:
+        for place in PLACES:
+            shutil.copytree(self.root / place, copy / place)
+        return copy
+
+    def replace_disk(self, copy: Path | None = None, places: tuple[str, ...] = PLACES) -> None:
+        """Put an earlier copy of the disk back, or else an empty disk."""
+        for place in places:
+            shutil.rmtree(self.root / place)
+            if copy:
+                shutil.copytree(copy / place, self.root / place)
+
+    def await_text(self, text: str, command: str = "status") -> None:
+        until(lambda: None if text in (printed := self.ctl(f"{command} -o json", None)) else printed, 60, pause_s=0.3)
+
+
+def _read(terminal: int) -> bytes:
+    try:
+        return os.read(terminal, 4_096)
+    except OSError:  # The command has closed its end.
+        return b""
+
+
+class Operator:
+    """An Operator follows the manual while clients send requests, over new connections and over ones that stay open."""
+
+    def __init__(self, feeds: list[TrafficFeed], folder: Path) -> None:
+        self._feeds, self._folder = feeds, folder
+        self._commands = 0
+
+    def await_answers(self) -> float:
+        """Wait until requests are answered, and return the time."""
+        since_s = time.monotonic()
+        until(lambda: None if all(feed.between(since_s).ok > 20 for feed in self._feeds) else "answers", 60)
+        return time.monotonic()
+
+    @contextmanager
+    def repairing(self, title: str) -> Iterator[None]:
+        """Wait until clients are served again after a disaster, and then let no request fail."""
+        began_s, self._commands = self.await_answers(), 0
+        yield
+        self.await_answers()
+        counts = sum_of(feed.between(began_s) for feed in self._feeds)
+        failed = [failure for failure in counts.listed if failure.started_s >= began_s]
+        result = f"{title}: {self._commands} commands; {len(failed)} requests failed, and {counts.ok} were answered"
+        print(result)  # noqa: T201  pytest -s shows it
+        assert not failed
+        assert counts.failed == len(counts.listed)  # Otherwise the list is too short to tell.
+
+    def follow(
+        self, title: str, survivor: Server, other: Server, *new: Server, blocks: slice = slice(None)
+    ) -> list[str]:
+        """Type the marked commands of a section, and return what each has printed. `other` is lost or damaged."""
+        section = recovery_section(title)
+        machines = {"the survivor": [survivor], "the damaged machine": [other], "each new machine": new}
+        words = {"192.168.1.2": survivor.ip, "192.168.1.4": other.ip, "/root": str(self._folder)}
+        printed: list[str] = []
+        for where, text in MARKED.findall(section)[blocks]:
+            for machine, line in ((machine, line) for machine in machines[where] for line in text.splitlines()):
+                pattern = "|".join(map(re.escape, words))
+                printed.append(machine.type(re.sub(pattern, lambda found: words[found[0]], line.strip())))
+                words.update(("TOKEN", token) for token in TOKEN.findall(printed[-1]))
+        assert printed, title
+        self._commands += len(printed)
+        return printed
+
+
+@pytest.fixture
+def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Server]]:
+    made = [Server(lab, f"lb-{number}", tmp_path) for number in range(1, 5)]
+    with ExitStack() as cleanup:
+        for machine in made:
+            cleanup.callback(machine.kill)
+        yield made
+
+
+@contextmanager
+def serving(lab: Lab, first: Server, address: str, folder: Path) -> Iterator[Operator]:
+    """Add a service, and send requests to it."""
+    first.ctl(f"service set web --port 80 --node {lab.topology.node_instances[0].private} --timeout 120")
+    send = partial(lab.traffic, [f"{address}:80"], rate=40, answer_timeout_s=ANSWER_S)
+    with send() as short, send(keep=True) as kept:
+        operator = Operator([short, kept], folder)
+        operator.await_answers()
+        yield operator
+
+
+def await_members(*members: Server) -> None:
+    """Wait until these load balancers of a hand-written list follow one leader, and the list in force has them all."""
+
+    def missing() -> str | None:
+        status = members[0].json("status") or {}
+        roles = sorted(entry["role"] for entry in status.get("load_balancers", ()))
+        in_force = re.findall(r"list of load balancers changed.* to=\W?([^=]*) ", members[0].log.read_text())
+        is_whole = in_force and all(member.ip in in_force[-1] for member in members)
+        return None if is_whole and roles == ["follower"] * (len(members) - 1) + ["leader"] else f"{status} {in_force}"
+
+    until(missing, STARTS_WITHIN_S, pause_s=0.3)
+
+
+def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
+    first, second, third, node = machines
+    address = f"{first.ip.rpartition('.')[0]}.50"
+    first.type(f"gale-ctl cluster init --address {address}")
+    token = create_token(first)
+    await_voters(first, first)
+    early = first.save_disk(tmp_path / "early")  # It knows neither the other machines nor the service.
+    for machine in (second, third):
+        machine.start(machine.ctl(f"cluster join {first.ip} --token {token}"))
+    node.start(node.ctl(f"node join {first.ip} --token {create_token(first, '--role node')} --name web-9"))
+    await_voters(first, first, second, third)
+    assert "has a quorum" in first.ctl("cluster recover --yes", code=None)
+
+    with serving(lab, first, address, tmp_path) as operator:
+        first.power_off()
+        first.replace_disk(early)
+        first.log.write_text("")
+        with operator.repairing("A machine was rolled back"):
+            first.boot()
+            await_voters(first, first, second, third)
+            first.await_text("replaced_state")
+            assert "event=forwarding" not in first.log.read_text().partition("log is obsolete")[0]
+            assert "replaced" in operator.follow("A machine was rolled back", second, first)[0]
+
+        third.power_off()
+        third.replace_disk()
+        with operator.repairing("Replacing a dead load balancer"):
+            operator.follow("Replacing a dead load balancer", first, third, third)
+            await_voters(first, first, second, third)
+
+        first.ctl(f"address move {address} {third.ip}")
+        for machine in (second, third):
+            machine.power_off()
+        with operator.repairing("The majority is lost"):
+            assert "not confirmed" in first.ctl("cluster recover", code=None)
+            printed = operator.follow("The majority is lost", first, third, blocks=slice(1))[0]
+            assert all(words in printed for words in (f"{second.ip}:9090 does not answer", "are lost", "Continue?"))
+            # Both come back at once, and are a majority of the list that they know.
+            for machine in (second, third):
+                machine.log.write_text("")
+                machine.boot()
+            for machine in (second, third):
+                machine.await_text("was removed from the cluster")
+                assert "given up" in machine.ctl("cluster recover --yes", code=None)
+                assert "event=forwarding" not in machine.log.read_text()
+                machine.power_off()
+                machine.replace_disk()
+            operator.follow("The majority is lost", first, third, second, blocks=slice(1, None))
+            await_voters(first, first, second)
+            second.await_text(f'"{second.ip}:9090": 3', "node list")  # The agent reports to the new machine.
+
+        with operator.repairing("Setting a log aside"):
+            operator.follow("Setting a log aside", first, second, blocks=slice(1))
+            second.await_text('"learner"')
+            assert "has no usable log" in second.ctl("cluster recover --yes", code=None)
+            assert "votes again" in operator.follow("Setting a log aside", first, second, blocks=slice(1, None))[0]
+            await_voters(second, first, second)
+
+        second.faults.isolate(second.name)
+        for machine in (first, second):
+            machine.await_text('"quorum": false')
+            machine.ctl("cluster recover --yes")
+        second.faults.repair()
+        for machine in (first, second):
+            machine.await_text("there are two leaders")
+        operator.follow("Two leaders", first, second, blocks=slice(1))
+        with operator.repairing("Two leaders, once one side is off"):
+            operator.follow("Two leaders", first, second, second, blocks=slice(1, None))
+            await_voters(first, first, second)
+
+
+@pytest.mark.exhaustive
+def test_a_hand_written_list_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
+    first, second, third = trio = machines[:3]
+    address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface
+    for machine in trio:
+        (machine.root / "etc/gale").mkdir()
+        text = HAND_WRITTEN.format(interface=interface, ips=[lb.ip for lb in trio], address=address)
+        (machine.root / "etc/gale/lb.toml").write_text(text)
+        machine.boot()
+    await_members(*trio)
+
+    with serving(lab, first, address, tmp_path) as operator:
+        for machine in (second, third):
+            machine.power_off()
+        third.replace_disk(places=("var/lib/gale",))
+        with operator.repairing("The majority is lost, with a hand-written list"):
+            first.await_text('"quorum": false')
+            operator.follow("The majority is lost", first, third, blocks=slice(1))
+            first.ctl("client ban 192.0.2.7")
+            for machine in (second, third):  # One has its old log, and the other is new.
+                machine.boot()
+            await_members(*trio)
+            second.await_text("192.0.2.7", "client list")
+        with operator.repairing("A replica has diverged"):
+            assert "dry run" in operator.follow("A replica has diverged", first, second)[0]
+
+        # Two machines are reinstalled while the third is down, so they start a cluster that has no service.
+        for machine in trio:
+            machine.power_off()
+        for machine in (first, second):
+            machine.replace_disk(places=("var/lib/gale",))
+            machine.boot()
+        first.await_text('"quorum": true')
+        third.boot()
+        first.await_text("the log of another cluster")
+        operator.follow("Two different logs", first, third)
+        with operator.repairing("Two different logs, once the state is restored"):
+            operator.follow("Setting a log aside", first, third, blocks=slice(1))
+            await_members(*trio)
+            third.await_text("192.0.2.7", "client list")

@@ -1,0 +1,71 @@
+"""Tests that a floating address leaves a public link that stays up but loses its frames, and otherwise stays put."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from e2e.dataplane import clients
+from e2e.faults.floating import ctl
+from e2e.faults.helpers import holder, others
+from e2e.labs import SITE
+from e2e.waiting import STARTS_WITHIN_S, until
+from gale_lab.cluster import Lab
+from gale_lab.processes import namespace_command, run_command
+
+pytestmark = pytest.mark.thorough("further faults")
+
+OPTIONS = SITE
+
+
+@contextmanager
+def dropping(lab: Lab, *matches: str) -> Iterator[None]:
+    """Let the switch drop the frames that match one of these nftables expressions."""
+    nft = namespace_command(lab.topology.switch_namespace, ["nft", "-f", "-"])
+    rules = "".join(f"{match} drop\n" for match in matches)
+    run_command(nft, f"table bridge silent {{ chain drops {{ type filter hook forward priority 0;\n{rules} }}\n}}\n")
+    try:
+        yield
+    finally:
+        run_command(nft, "delete table bridge silent\n")
+
+
+def port(lab: Lab, name: str) -> str:
+    return f'"{lab.topology.port(lab.topology.instance(name), "public")}"'
+
+
+def wait_for_findings(lab: Lab, *names: str) -> None:
+    """Wait until exactly these load balancers have a problem or a warning about their public link."""
+
+    def missing() -> str | None:
+        listed = ctl(lab, "lb-0", "cluster", "status")["load_balancers"]
+        found = {f"lb-{number}" for number, lb in enumerate(listed) if "its public interface" in str(lb)}
+        return None if found == set(names) else f"a finding on {names}, not on {found}"
+
+    until(missing, STARTS_WITHIN_S)
+
+
+@pytest.mark.parametrize("direction", ["iifname", "oifname"], ids=["sending", "receiving"])
+def test_the_address_leaves_a_link_that_fails_in_one_direction(lab: Lab, direction: str) -> None:
+    first = holder(lab)
+    with dropping(lab, f"{direction} {port(lab, first)}"):
+        wait_for_findings(lab, first)
+        assert holder(lab, other_than=first) != first
+        for cell in clients.MATRIX:
+            clients.curl(lab, clients.endpoint_of(lab, *cell), 1, "east")
+        listed = ctl(lab, first, "cluster", "status")["load_balancers"]
+        assert any("gives up its floating addresses" in lb["problems"].get("public link", "") for lb in listed)
+    wait_for_findings(lab)
+
+
+def test_the_address_stays_when_the_switch_isolates_all_load_balancers(lab: Lab) -> None:
+    def handovers() -> int:
+        return sum(lab.log(name).count("gives up its floating addresses") for name in names)
+
+    holder(lab)
+    names = others(lab)
+    before, ports = handovers(), ", ".join(port(lab, name) for name in names)
+    with dropping(lab, f"iifname {{ {ports} }} oifname {{ {ports} }}"):
+        wait_for_findings(lab, *names)
+    wait_for_findings(lab)
+    assert handovers() == before

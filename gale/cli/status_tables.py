@@ -1,0 +1,137 @@
+"""Lays out `gale-ctl status` from the dictionary that `-o json` prints (overview.py)."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rich.console import RenderableType
+from rich.markup import escape
+from rich.table import Column, Table
+from rich.text import Text
+
+from gale.cli.tables import members_cell, node_table
+from gale.core.host_port import host_of, with_port
+from gale.core.listing import join_some
+from gale.core.status.terms import shown_role
+
+IMPACT_STYLES = {"not_served": "bold red", "in_doubt": "bold red", "none": "bold yellow"}
+ROLE_STYLES = {
+    "leader": "bold green",
+    "follower": "green",
+    "learner": "cyan",
+    "joining": "cyan",
+    "unreachable": "red",
+}
+PROBLEMS_MAX, SERVICES_MAX, ADDRESSES_MAX, NOTES_MAX = 10, 20, 2, 3
+"""Without --details, the status shows this many of each, and counts the rest."""
+HASH_SHOWN = 8
+"""This many digits of a configuration's hash are shown, which is enough to see that two differ."""
+
+Plain = Mapping[str, Any]
+
+
+def status_screen(status: Plain, details: bool = False) -> Iterator[RenderableType]:
+    """Yield the verdict, the problems, the services and the load balancers, in this order."""
+    yield verdict_line(status)
+    if problems := status["problems"]:
+        table = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 1))
+        for problem in problems[: None if details else PROBLEMS_MAX]:
+            mark = Text("*", IMPACT_STYLES[problem["impact"]])
+            table.add_row(mark, Text.assemble(problem["text"], (f"\nNext: {problem['next_step']}", "dim")))
+        yield from _section(table, len(problems), "problems")
+    if services := status["services"]:
+        table = _service_table(services, None if details else SERVICES_MAX)
+        yield from _section(table, len(services), "services")
+    yield from ("", load_balancer_table(status))
+    if remarks := [*_notes(status), *_warnings(status)]:
+        yield ""
+        yield from (Text(line, "yellow") for line in remarks)
+    if details:
+        yield from ("", node_table(status), "", _raft_table(status), "", *_forwarding(status), Text(summary(status)))
+
+
+def verdict_line(status: Plain) -> Text:
+    return Text(status["verdict"], IMPACT_STYLES[status["impact"]] if status["problems"] else "bold green")
+
+
+def _section(table: Table, total: int, what: str) -> Iterator[RenderableType]:
+    yield from ("", table)
+    if hidden := total - table.row_count:
+        yield f" and {hidden:,} more {what}: add --details to see them"
+
+
+def _service_table(services: list[Plain], most: int | None) -> Table:
+    """Lay out the services. Those without a healthy member come first, and then those with failed members."""
+    table = Table("service", "address", "members", box=None)
+    for service in sorted(services, key=lambda row: (bool(row["states"]["healthy"]), not row["failures"]))[:most]:
+        endpoints = [with_port(address, service["port"]) for address in service["addresses"] or ["*"]]
+        ports = "".join(f",{port}" for port in service["ports"])
+        protocols = "" if service["protocols"] == ["tcp"] else f"/{'+'.join(service['protocols'])}"
+        shown = join_some([f"{endpoint}{ports}{protocols}" for endpoint in endpoints], 1)
+        table.add_row(escape(service["name"]), escape(shown), members_cell(service["states"]))
+    return table
+
+
+def load_balancer_table(status: Plain) -> Table:
+    """Lay out the load balancers by host name, with the floating addresses that they hold."""
+    floating = any(lb["addresses"] or lb["drained"] for lb in status["load_balancers"])
+    table = Table("load balancer", "address", "role", *(["holds"] if floating else []), box=None)
+    for lb in status["load_balancers"]:
+        role = shown_role(lb["role"], lb["in_contact"])
+        holds = [join_some(lb["addresses"], ADDRESSES_MAX) if lb["addresses"] else "drained" if lb["drained"] else ""]
+        cells = (lb["name"], host_of(lb["address"]), Text(role, ROLE_STYLES.get(role, "yellow")))
+        table.add_row(*cells, *(holds if floating else []))
+    return table
+
+
+def _notes(status: Plain) -> list[str]:
+    """Return a note for each service address that no load balancer has, unless a problem already mentions it."""
+    problems = " ".join(problem["text"] for problem in status["problems"])
+    lines = [f"note: {text}" for text in status["unheld"].values() if text not in problems]
+    if len(lines) > NOTES_MAX:
+        lines[NOTES_MAX:] = [f"note: and {len(lines) - NOTES_MAX} more addresses; -o json lists them all"]
+    return lines
+
+
+def _warnings(status: Plain) -> list[str]:
+    """Return a line for each warning, with the load balancers that have it."""
+    names: dict[str, list[str]] = {}
+    for lb in status["load_balancers"]:
+        for text in lb["warnings"]:
+            names.setdefault(text, []).append(lb["name"])
+    return [f"warning: {text} (on {', '.join(where)})" for text, where in names.items()]
+
+
+def _raft_table(status: Plain) -> Table:
+    table = Table("load balancer", "Raft address", "applied", "generation", "config", "version", "programs", box=None)
+    for lb in status["load_balancers"]:
+        programs = ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
+        progress = (str(lb["applied_index"]), str(lb["generation"]), lb["config_hash"][:HASH_SHOWN])
+        table.add_row(lb["name"], lb["address"], *progress, lb["version"], escape(programs))
+    return table
+
+
+def _forwarding(status: Plain) -> Iterator[RenderableType]:
+    """Say how each load balancer sends packets to nodes, and why it does not run XDP in a driver if it does not."""
+    table = Table("load balancer", "to nodes by", "how", box=None)
+    for lb in status["load_balancers"]:
+        for interface, how in lb["node_interfaces"].items():
+            table.add_row(lb["name"], escape(interface), escape(how))
+    if table.row_count:
+        yield from (table, "")
+    for lb in status["load_balancers"]:
+        if lb["hook_reason"] and "native" not in (modes := " ".join(lb["attachments"].values())):
+            yield Text(
+                f"{lb['name']}: forwards in {'generic XDP' if 'generic' in modes else 'TC'}: {lb['hook_reason']}"
+            )
+
+
+def summary(status: Plain) -> str:
+    """Return the line that sums up the leader, the quorum and the nodes."""
+    routing = sum(node["phase"] == "routing" for node in status["nodes"])
+    leader = f"leader {status['leader']}" if status["leader"] else "no leader"
+    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change, but forwarding continues"
+    line = (
+        f"{leader}, term {status['term']}, {quorum}; generation {status['generation']},"
+        f" {routing} of {len(status['nodes'])} nodes route"
+    )
+    return line if status["quorum"] else f"{line}; nodes taken away here: {', '.join(status['degraded']) or 'none'}"

@@ -1,0 +1,108 @@
+"""Implements `gale-ctl cluster reset`, which takes gale off this machine so that it can be set up again."""
+
+import os
+import shutil
+import tempfile
+import time
+from pathlib import Path
+
+import click
+
+from gale.cli.confirm import Confirmation
+from gale.cli.errors import debug_option, one_line_errors
+from gale.cli.preflight import STATE_DIRECTORY
+from gale.cli.setup import unit
+from gale.cli.setup.files import LB, NODE, MachineFiles
+from gale.cli.setup.steps import require_root
+from gale.config import load_lb
+from gale.dataplane.interface_lock import is_gale_lb_running
+from gale.errors import ConfigError, GaleError, HostError
+from gale.lb import load_balancer
+from gale.log import configure_for_cli
+from gale.node import agent
+from gale.node.load_balancers import state_directory
+
+ARCHIVE = Path("/var/lib/gale-old")
+
+
+@click.command()
+@click.option("--dry-run", is_flag=True, help="List the files that would be moved, but do not change anything.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation. This is required without a terminal.")
+@debug_option
+@one_line_errors("gale-ctl")
+def reset(dry_run: bool, yes: bool, debug: bool) -> None:
+    """Take gale off this machine, so that `cluster init`, `cluster join` or `node join` can start over.
+
+    This stops gale-lb and gale-node, and removes their BPF programs, so this machine forwards nothing afterwards. It
+    moves their configuration, certificates and state into a new directory in /var/lib/gale-old. Without systemd, stop
+    the daemons first.
+
+    It changes only this machine. If other load balancers go on, first run `gale-ctl cluster remove` on one of them.
+
+    \b
+    Example:
+      sudo gale-ctl cluster reset
+    """
+    require_root()
+    configure_for_cli()
+    roles = [files.role for files in (LB, NODE) if _paths(files)]
+    if not roles:
+        click.echo("this machine has no configuration and no state of gale")
+        return
+    daemons = " and ".join(f"gale-{role}" for role in roles)
+    warning = f"this stops {daemons} and all forwarding on this machine, and moves its keys and state to {ARCHIVE}"
+    if dry_run:
+        click.echo("\n".join((f"warning: {warning}:", *map(str, (*_paths(LB), *_paths(NODE))))))
+        click.echo("dry run: nothing was changed")
+        return
+    confirmation = Confirmation(dry_run=False, yes=yes)
+    if not (yes or confirmation.asks):
+        raise GaleError(f"{warning}: add --yes to confirm")
+    confirmation.warn([warning, "if other load balancers go on, first run gale-ctl cluster remove on one of them"])
+    for role in roles if unit.has_systemd() else ():
+        unit.stop(role)
+    if "node" in roles and unit.is_agent_running():
+        raise HostError("gale-node is running: stop it first")
+    if "lb" in roles:
+        _detach()
+    if "node" in roles and not agent.undo():
+        raise HostError("some changes of gale-node could not be undone: see the lines above")
+    archive = _move_away([*_paths(LB), *_paths(NODE)])
+    click.echo(f"gale no longer runs on this machine, and the files of {daemons} are in {archive}")
+    click.echo("They include private keys, so delete them once you are sure that you do not need them.")
+
+
+def _paths(files: MachineFiles) -> list[Path]:
+    """Return what exists of one daemon's configuration, certificates and state."""
+    state = (STATE_DIRECTORY if files is LB else state_directory()).glob("*")
+    paths = (files.config, files.config.with_suffix(".toml.saved"), files.directory, *sorted(state))
+    return [path for path in paths if os.path.lexists(path) and path.name != "lost+found"]
+
+
+def _detach() -> None:
+    """Remove the programs of gale-lb. Raises HostError, also if it is still running."""
+    if is_gale_lb_running():
+        raise HostError("gale-lb is running: stop it first")
+    try:
+        config = load_lb(LB.config)
+    except ConfigError as error:
+        if LB.config.exists():
+            click.echo(f"warning: {error}; so programs that are still attached stay until a reboot", err=True)
+        return
+    load_balancer.remove(config)
+    if config.state_directory != STATE_DIRECTORY:
+        click.echo(f"warning: {config.state_directory}: is not the usual state directory, so it stays", err=True)
+
+
+def _move_away(paths: list[Path]) -> Path:
+    """Move files to the same paths below a new directory that only root can read, and return it. Raises HostError."""
+    try:
+        ARCHIVE.mkdir(0o700, exist_ok=True)
+        archive = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%S-"), dir=ARCHIVE))
+        for path in paths:
+            target = archive / path.relative_to("/")
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(path, target)
+    except OSError as error:
+        raise HostError(f"{error.filename or ARCHIVE}: cannot be moved away: {error.strerror}") from error
+    return archive

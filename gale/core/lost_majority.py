@@ -1,0 +1,85 @@
+"""Decides whether a load balancer may continue alone after the majority is lost, and which logs that makes obsolete.
+
+`gale-ctl cluster recover` replaces the survivor's log by a snapshot of its state, in which it is the only voter. That
+breaks Raft's rules, because the lost machines may have committed entries that the survivor lacks. The old log and the
+new one must therefore never be mixed. A recovery appends its time and the survivor's address to the name of the log
+(`ClusterState.birth`), and load balancers compare these names before they exchange anything else (handshake.py):
+
+    equal names                      They have the same log.
+    one name continues the other     The log with the shorter name is obsolete. Its owner saves it and starts over.
+    otherwise                        Both sides were recovered, or they are two clusters. An operator has to choose.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Set
+from dataclasses import dataclass, replace
+
+from gale.core.roster import JOINING, LEAVING, VOTER, Roster
+
+SEPARATOR = ";"
+
+
+def recovered_name(birth: str, time_ms: int, survivor: str) -> str:
+    """Return the name that a log gets when this load balancer recovers it."""
+    return f"{birth}{SEPARATOR}{time_ms} {survivor}"
+
+
+def was_recovered(birth: str) -> bool:
+    return SEPARATOR in birth
+
+
+def continues(birth: str, earlier: str) -> bool:
+    """Return whether the log with the name `birth` came from the `earlier` one, through one or more recoveries."""
+    return birth.startswith(earlier + SEPARATOR)
+
+
+@dataclass(frozen=True, slots=True)
+class LogStatus:
+    """A LogStatus describes one load balancer's copy of the log."""
+
+    birth: str
+    last_term: int  # the term of its last entry
+    last_index: int
+    quorum: bool
+    learner: bool
+
+    def is_newer_than(self, other: "LogStatus") -> bool:
+        if self.birth != other.birth:
+            return continues(self.birth, other.birth)
+        return (self.last_term, self.last_index) > (other.last_term, other.last_index)
+
+
+def why_not_recoverable(
+    mine: LogStatus, others: Mapping[str, LogStatus], has_majority: Callable[[Set[str]], bool]
+) -> str:
+    """Return why a load balancer must not continue alone, or an empty string if it may.
+
+    `others` has the load balancers that answer. `has_majority` says whether it can decide together with some of them.
+    """
+    if mine.quorum:
+        return "the cluster has a quorum, so there is nothing to recover"
+    for address, other in sorted(others.items()):
+        if other.quorum:
+            return f"{address} has a quorum: repair the connection between it and this load balancer instead"
+    newest, newest_address = mine, ""
+    for address, other in sorted(others.items()):
+        if other.is_newer_than(newest):
+            newest, newest_address = other, address
+    if newest_address:
+        return f"{newest_address} has a newer log: run gale-ctl cluster recover there"
+    voting = {address for address, other in others.items() if not other.learner and other.birth == mine.birth}
+    if voting and not mine.learner and has_majority(voting):
+        return (
+            f"this load balancer and {', '.join(sorted(voting))} are a majority, and can elect a leader: if they do"
+            " not, see gale-ctl status, and repair or stop the others"
+        )
+    return ""
+
+
+def recovered_roster(roster: Roster, survivor: str, kept: Collection[str]) -> Roster:
+    """Return the roster in which only the survivor votes. The `kept` load balancers join again, and the rest go."""
+    entries = (
+        replace(entry, role=VOTER if entry.address == survivor else JOINING)
+        for entry in roster.entries
+        if entry.address == survivor or (entry.address in kept and entry.role != LEAVING)
+    )
+    return Roster(roster.version + 1, tuple(entries))

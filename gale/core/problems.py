@@ -1,0 +1,189 @@
+"""Declares every kind of problem that gale-lb reports, with its remedy.
+
+A Condition with the severity PROBLEM names its kind by its code. docs/reference/problems.md is generated from this
+table.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class ProblemKind(NamedTuple):
+    """A ProblemKind says what a problem means and what to do about it, in plain text for a terminal."""
+
+    meaning: str
+    remedy: str
+    manual: str = ""  # This section of the manual has more.
+    is_harmless: bool = False  # New connections still reach a healthy member, so the verdict stays "Serving".
+
+
+LOADING = "it is loading new programs for a change"
+"""gale-ctl recognises by these words that waiting will help (gale/net/released_texts.py), so they must not change."""
+_KERNEL_REMEDY = "Check the machine's memory and the limit of open files, and then run gale-ctl dataplane verify."
+_FAULT_REMEDY = "Restart gale-lb, which keeps forwarding meanwhile, and report the traceback in its log as a bug."
+
+FAILED_JOB = ProblemKind(
+    "The part of gale-lb with this name cannot do its work, usually because the kernel has refused a read or a write.",
+    _KERNEL_REMEDY,
+)
+"""This describes every code that is not in PROBLEM_KINDS. Such a code is the name of a feature of gale-lb."""
+
+PROBLEM_KINDS: Mapping[str, ProblemKind] = {
+    "address conflict": ProblemKind(
+        "Another machine claims a floating address.",
+        "Remove the address from that machine.",
+        "docs/reference/failover.md#address-conflicts",
+    ),
+    "answers": ProblemKind(
+        "A service's new flows get no answer from its members.",
+        "Check the members' firewalls and routes for the cause in the message.",
+        "docs/reference/symptoms.md#new-flows-get-no-answer",
+    ),
+    "backup": ProblemKind(
+        "A new cluster cannot restore its start.backup, and forwards nothing meanwhile.",
+        "Remove the obstacle in the message, or delete the file.",
+        "docs/RECOVERY.md#all-load-balancers-are-lost",
+    ),
+    "certificate": ProblemKind(
+        "gale-lb cannot renew its certificate.",
+        "Repair the file or directory in the message. Any other load balancer has a copy of ca.key.",
+        "docs/SECURITY.md#automatic-renewal",
+        is_harmless=True,
+    ),
+    "check commands": ProblemKind(
+        "A node is checked by a command that this load balancer's lb.toml does not have.",
+        "Add the check to that file, and reload gale-lb.",
+        is_harmless=True,
+    ),
+    "configuration": ProblemKind(
+        "The cluster has refused an edit of lb.toml.",
+        "Correct what the message names, and reload gale-lb.",
+        "docs/SERVICES.md#editing-lbtoml-in-a-cluster",
+        is_harmless=True,
+    ),
+    "connection_log": ProblemKind("The connection log cannot be read from the kernel.", _KERNEL_REMEDY),
+    "connection_log_disk": ProblemKind(
+        "The connection log cannot be written.",
+        "Free some disk space, or lower connection_log.max_size.",
+        is_harmless=True,
+    ),
+    "consensus": ProblemKind(
+        "This load balancer has no quorum, or cannot follow the Raft log.",
+        "Start the other load balancers, or repair the private network.",
+        "docs/TROUBLESHOOTING.md#no-quorum",
+    ),
+    "dataplane": ProblemKind("The kernel has refused a write of the forwarding state.", _KERNEL_REMEDY),
+    "disk": ProblemKind(
+        "The Raft log or a snapshot cannot be written.",
+        "Free some space in the state directory, or repair the disk.",
+        "docs/TROUBLESHOOTING.md#the-disk-is-full",
+    ),
+    "diverged": ProblemKind(
+        "This load balancer's state differs from that of the others.",
+        "If a majority agrees, it copies their state by itself. Otherwise start the missing load balancers.",
+        "docs/reference/repairs.md#a-replica-has-diverged",
+    ),
+    "dns": ProblemKind(
+        "The leader cannot resolve a host name, and keeps its last addresses if it had any.",
+        "Correct the name, or repair DNS on the leader. gale-ctl cluster transfer lets another one do the lookups.",
+        "docs/SERVICES.md#servers-by-host-name",
+        is_harmless=True,
+    ),
+    "fail_open": ProblemKind(
+        "All nodes of a service fail their checks, and gale keeps using them.",
+        "Repair whatever they all depend on.",
+        "docs/SERVICES.md#when-all-nodes-fail",
+    ),
+    "floating addresses": ProblemKind(
+        "gale-lb cannot renew or announce a floating address.", "Move its addresses away with gale-ctl cluster drain."
+    ),
+    "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
+    "interfaces": ProblemKind(
+        "An interface is down, has lost its address, or has another XDP program.",
+        "Bring the interface or its address back, or remove the other XDP program.",
+        "docs/reference/files.md#automatic-repairs",
+    ),
+    "internal error": ProblemKind(
+        "Some background work of gale-lb keeps failing with an error that gale does not expect.", _FAULT_REMEDY
+    ),
+    "ip version": ProblemKind(
+        "Some or all clients of a service get no answer, because no healthy member has the IP version that they need.",
+        "Add or repair such a member, or remove the address of that version from the service.",
+        "docs/SERVICES.md#ipv4-and-ipv6-members",
+    ),
+    "least_connections": ProblemKind(
+        "More members use least connections than gale can count, so the rest get their flows by hash.",
+        "Give some services another balance.",
+        is_harmless=True,
+    ),
+    "link check": ProblemKind(
+        "gale-lb cannot open the socket with which it checks its public link.",
+        "Give gale-lb the capability CAP_NET_RAW, or raise its limit of open files.",
+    ),
+    "machine": ProblemKind(
+        "The nodes are behind another interface and none answers, or the kernel refuses to create the hairpin.",
+        "Start the nodes, or set net_interface_private. For the hairpin, run modprobe veth.",
+        "docs/NETWORKS.md#servers-and-clients-anywhere",
+    ),
+    "no log": ProblemKind(
+        "This load balancer has lost its state directory, and its lb.toml names no other load balancer.",
+        "Add the others to load_balancer_quorum.addresses and restart it, or remove it and let it join again.",
+    ),
+    "not listed": ProblemKind(
+        "This load balancer runs with another address than the one with which it joined.",
+        "Give it the old address again.",
+        "docs/reference/repairs.md#a-load-balancer-has-a-new-address",
+    ),
+    "public link": ProblemKind(
+        "The public link is up, but does not carry frames to or from the other load balancers.",
+        "Check the load balancer's switch port and VLAN.",
+        "docs/reference/failover.md#silent-links",
+    ),
+    "raft": ProblemKind(
+        "Raft keeps failing with an error that gale does not expect, so this load balancer may follow no changes.",
+        _FAULT_REMEDY,
+    ),
+    "removed": ProblemKind(
+        "This load balancer was removed from the cluster.",
+        "Stop it, or let it join again.",
+        "docs/HIGH-AVAILABILITY.md#removing-a-load-balancer",
+    ),
+    "replaced_state": ProblemKind(
+        "This load balancer had diverged, and has copied the majority's state.",
+        "Review the state that it has saved as replaced-TIME.backup in its state directory.",
+        "docs/reference/repairs.md#a-replica-has-diverged",
+        is_harmless=True,
+    ),
+    "routes": ProblemKind(
+        "gale-lb cannot set the addresses that BGP announces.",
+        "Check which routes the router has.",
+        "docs/HIGH-AVAILABILITY.md#bgp",
+    ),
+    "service addresses": ProblemKind(
+        "No load balancer has the address of a service.",
+        "Make it a floating address, put it on an interface, or route it to the load balancers.",
+        "docs/TROUBLESHOOTING.md#no-load-balancer-has-a-services-address",
+    ),
+    "services": ProblemKind(
+        "This machine cannot carry out a change of a service, and keeps that service as it was.",
+        "Give the machine what the message asks for, or undo the change with gale-ctl config undo.",
+    ),
+    "two primaries": ProblemKind(
+        "Several members of a service pass a check for a primary. gale keeps using the first, or all that were in use.",
+        "Make the others replicas. If they are meant to be independent, remove role from the check.",
+        "docs/reference/keys.md#checkrole",
+    ),
+    "two_leaders": ProblemKind(
+        "The cluster has split into parts that each have a leader.",
+        "Decide which part to keep, and follow the procedure in the manual.",
+        "docs/reference/repairs.md#two-leaders",
+    ),
+    "verification": ProblemKind(
+        "The kernel has refused a read or a write while gale verified its state.", _KERNEL_REMEDY
+    ),
+    "ways to nodes": ProblemKind(
+        "A node passes its checks, but the path of client traffic to it is blocked.",
+        "Open the node's firewall for the address in the message.",
+        "docs/SERVICES.md#checks-of-the-data-path",
+    ),
+}

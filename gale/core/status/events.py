@@ -1,0 +1,107 @@
+"""Turns stored events into sentences.
+
+An event's texts are part of the replicated state, so they can never change, and some are terse. They are reworded here,
+when they are shown. An event that no pattern fits, such as one from a later version, still gets a plain sentence.
+"""
+
+import re
+from collections.abc import Sequence
+
+from gale.core.state import Transition
+
+_CHANGES = (
+    # The pattern matches "SUBJECT|BEFORE|AFTER", and the first one that fits is used.
+    (r"node (\S+)\|weight (\d+)\|weight (\d+)", r"The weight of node \1 changed from \2 to \3"),
+    (r"node (\S+)\|node (\S+)\|.*", r"Node \2 was renamed to \1"),
+    (r"node (\S+)\|.*\|\w+, to be drained", r"Node \1 will stay drained when it returns"),
+    (r"node (\S+)\|\w+, to be drained\|.*", r"Node \1 will no longer stay drained"),
+    (r"node (\S+)\|\w+, keeps its connections\|.*", r"Node \1 lost its open connections"),
+    (r"(member \S+)\|.*\|routing", r"\1 is healthy"),
+    (r"((?:node|member) \S+)\|.*\|(routing|joining|draining)", r"\1 is \2"),
+    (r"((?:node|member) \S+)\|.*\|(failed|left)", r"\1 has \2"),
+    (r"(load balancer \S+)\|unknown\|alive", r"\1 has joined"),
+    (r"(load balancer \S+)\|dead\|alive", r"\1 is reachable again"),
+    (r"(load balancer \S+)\|alive\|alive", r"\1 is running"),
+    (r"(load balancer \S+)\|.*\|dead", r"\1 is unreachable"),
+    (r"(load balancer \S+)\|.*\|holds addresses", r"\1 may hold floating addresses again"),
+    (r"(load balancer \S+)\|.*\|(joining|leaving)", r"\1 is \2"),
+    (r"(load balancer \S+)\|.*\|voter", r"\1 now votes"),
+    (r"leader\|.*\|to be (.*)", r"The leader was asked to hand over to \1"),
+    (r"leader\|to be .*\|(.*)", r"Load balancer \1 is still the leader"),
+    (r"leader\|.*\|(.*)", r"Load balancer \1 is the leader"),
+    (r"members\|.*\|(.*)", r"The load balancers are now \1"),
+    (r"address (\S+)\|.*\|to be (.*)", r"Floating address \1 is about to move to \2"),
+    (r"address (\S+)\|to be .*\|(.*)", r"Floating address \1 stays at \2"),
+    (r"address (\S+)\|.*\|none", r"Floating address \1 was released"),
+    (r"address (\S+)\|none\|(.*)", r"Floating address \1 was given to \2"),
+    (r"address (\S+)\|(.*)\|(.*)", r"Floating address \1 moved from \2 to \3"),
+    (r"reference configuration\|.*\|(.*)", r"The configuration from lb.toml now has the hash \1"),
+    (r"flows\|(.*)\|killed", r"Flows were killed (\1)"),
+    (r"clients\|.*\|(\w+)", r"Several clients were \1"),
+    (r"(.*)\|none\|valid", r"\1 was created"),
+    (r"(.*)\|.*\|(added|removed|changed|forgotten|banned.*|drained|admitted|revoked|used|restored)", r"\1 was \2"),
+    (r"(.*)\|(.*)\|(.*)", r"\1 changed from \2 to \3"),
+)
+_CAUSES = (
+    # The pattern matches the start of a cause. What follows it, such as an operator's reason, is kept.
+    (r"(\d+) checks passed at", r"it passed \1 checks at"),
+    (r"checks missed at", "it missed its checks at"),
+    (r"first check, from", "its first check came from"),
+    (r"says at (\S+) that it is about to stop", r"it told \1 that it is about to stop"),
+    (r"says at (\S+) that it is not serving", r"it told \1 that it is not serving"),
+    (r"says at (\S+) that it goes on", r"it told \1 that it serves again"),
+    (r"said goodbye to", "its gale-node stopped, and told"),
+    (r"checks in at (\S+) again", r"it sends heartbeats to \1 again"),
+    (r"answers (\S+) again", r"it answers \1 again"),
+    (r"is (no longer in|in) ", r"it is \1 "),
+    (r"is no member", "it is no longer on the list of load balancers"),
+    (r"its check for (.*?) says up", r"its check for \1 passes"),
+    (r"its check for (.*?) says down", r"its check for \1 fails"),
+    (r"its check for (.*?) says drain", r"its check for \1 asks for a drain"),
+    (r"it reported to load balancers that are none any more", "all load balancers that checked it were removed"),
+    (r"announced itself anew", "its version or configuration has changed"),
+    (r"announced itself", "it has announced itself"),
+    (r"the leader found it", "the leader has contact with it"),
+    (r"the leader lost it", "the leader has lost contact with it"),
+    (r"it stops", "gale-lb is stopping on the previous holder"),
+    (r"it starts$", "gale-lb is starting on the previous holder"),
+    (r"it is drained", "the previous holder is drained"),
+    (r"silent for", "the previous holder was silent for"),
+    (r"revision (\d+), of operator", r"an operator made revision \1"),
+    (r"revision (\d+), of ([^:;]+)", r"revision \1 changed the entries of \2"),
+    (r"an operator drains it", "an operator drained it"),
+    (r"an operator ended its draining", "an operator undrained it"),
+    (r"an operator bans it", "an operator banned it"),
+)
+_OPERATORS_REASON = re.compile("an operator (?:drains|bans) it(?:: (.*))?", re.DOTALL)
+
+
+def describe_event(subject: str, before: str, after: str, cause: str) -> str:
+    """Return one sentence that says what has happened, and why."""
+    change = _reworded(f"{subject}|{before}|{after}", _CHANGES, "$")
+    sentence = f"{change}: {_reworded(cause, _CAUSES)}" if cause else change
+    return f"{sentence[0].upper()}{sentence[1:].removesuffix('.')}."
+
+
+def _reworded(text: str, rules: Sequence[tuple[str, str]], end: str = "") -> str:
+    for pattern, replacement in rules:
+        if match := re.match(pattern + end, text, re.DOTALL):
+            return match.expand(replacement) + text[match.end() :]
+    return text
+
+
+def operators_reasons(events: Sequence[Transition]) -> dict[str, str]:
+    """Return what operators gave as --why for the latest drain or ban of each node, while the events still have it."""
+    return {
+        event.subject.removeprefix("node "): match[1] or ""
+        for event in events
+        if event.subject.startswith("node ") and (match := _OPERATORS_REASON.fullmatch(event.cause))
+    }
+
+
+def lost_at_ms(events: Sequence[Transition], load_balancer: str) -> int | None:
+    """Return when the leader lost contact with a load balancer, or None if the events do not say so."""
+    subject = f"load balancer {load_balancer}"
+    changes = (event for event in reversed(events) if event.subject == subject and event.after in ("alive", "dead"))
+    latest = next(changes, None)
+    return latest.time_ms if latest and latest.after == "dead" else None

@@ -1,0 +1,118 @@
+"""Describes a service's health, and the state of each of its members."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+from gale.core.checks.failed_members import FailedMember, Reasons, failed_members
+from gale.core.shared_config import Service
+from gale.core.state import DRAIN, ClusterState, MemberState, Node, Phase
+from gale.core.status.nodes import NodeRows, by_operator
+from gale.core.status.terms import EJECTED, FAILED, FAILURES_MAX, HEALTHY, STANDBY, ServiceRow, urgency
+from gale.core.steps import Steps
+
+
+class MemberRow(NamedTuple):
+    """A MemberRow is a member with its state for people. That is a word from terms.py, or else its phase."""
+
+    member: MemberState
+    state: str
+    reason: str
+
+
+class ServiceRows:
+    """ServiceRows describes the services of one state, with the reasons that a load balancer has for failing checks.
+
+    Run `find_failures` first. It is separate because it may take long in a large cluster.
+    """
+
+    def __init__(self, state: ClusterState, reasons: Reasons) -> None:
+        self._state = state
+        self._reasons = reasons
+        self.nodes = NodeRows(state, reasons)
+        self._failed: dict[str, dict[str, FailedMember]] = {}
+        self._failed_in: dict[str, list[str]] = {}
+
+    def find_failures(self) -> Steps[None]:
+        for failure in failed_members(self._state, self._reasons):
+            self._failed.setdefault(failure.service, {})[failure.member] = failure
+            self._failed_in.setdefault(failure.node, []).append(failure.service)
+            yield
+
+    def failed(self, service: Service) -> Mapping[str, FailedMember]:
+        """Return the members whose check fails, by name."""
+        return self._failed.get(service.name, {})
+
+    def failed_in(self, node: Node) -> Sequence[str]:
+        """Return the services in which a member on this node has failed."""
+        return self._failed_in.get(node.info.id, ())
+
+    def summary(self, service: Service) -> tuple[ServiceRow, list[MemberRow]]:
+        """Return the row of a service, and its members that get no new flows, the failed ones first."""
+        state = self._state
+        if service.members or service.check or service.drained_nodes or state.shared.nodes:
+            members = state.members_of(service)
+        else:  # Each member is as healthy as its node, so there is no need to go through thousands of them.
+            members = [member for node in self._unusual_nodes for member in state.members_of(service, node)]
+        # A node that has left is still expected only by the services that list it.
+        rows = (row for row in self.members(service, members) if row.state != Phase.LEFT or service.nodes)
+        unused = sorted((row for row in rows if row.state != HEALTHY), key=lambda row: urgency(row.state))
+        healthy = state.slot_owners(service.name) - {row.member.number for row in unused}
+        states = {HEALTHY: len(healthy), **Counter(row.state for row in unused)}
+        failures = {row.member.name: row.reason for row in unused[:FAILURES_MAX] if row.state in (FAILED, EJECTED)}
+        return ServiceRow(service.name, service.addresses, states, failures), unused
+
+    def members(self, service: Service, members: Iterable[MemberState] | None = None) -> Iterator[MemberRow]:
+        """Describe these members of a service, or all of them, and those that have failed without ever passing."""
+        failed, serving = dict(self.failed(service)), self._state.slot_owners(service.name)
+        for member in self._state.members_of(service) if members is None else members:
+            yield self.member(service, member, failed.pop(member.name, None), member.number in serving)
+        for name, failure in failed.items():  # The log does not know a listed node before it has passed a check.
+            yield MemberRow(
+                MemberState(name, None, 0, service.target_port, 1, 0, None, "unknown"), FAILED, failure.reason
+            )
+
+    def member(self, service: Service, member: MemberState, failure: FailedMember | None, serves: bool) -> MemberRow:
+        """Describe one member. `serves` says that it has slots."""
+        node = member.node
+        if failure:
+            return MemberRow(member, FAILED, failure.reason)
+        if node is None:
+            return MemberRow(member, Phase.JOINING.value, "")
+        can_be_ejected = service.mode == "l4" and "tcp" in service.protocols
+        if can_be_ejected and (reason := self._reasons.ejected.get((member.number, member.port))):
+            return MemberRow(member, EJECTED, reason)
+        if member.state in (Phase.DRAINING, Phase.BANNED):
+            return MemberRow(member, member.state, self.nodes.why_taken_out(node) or self._why_drained(service, member))
+        if serves or member.state == Phase.ROUTING:
+            return MemberRow(member, HEALTHY if serves else STANDBY, "")
+        return MemberRow(member, member.state, "")
+
+    def _why_drained(self, service: Service, member: MemberState) -> str:
+        """Say why a member is drained although its node is not. The history has the operator's reason for a while."""
+        votes = member.node.results.get(member.key) if member.node else None
+        if votes and votes.result == DRAIN:
+            return "its check asks for a drain"
+        for revision in reversed(self._state.history):
+            before = next((old for old in revision.undo.services if old.name == service.name), None)
+            if before and not _drains(before, member):
+                return by_operator("drained", revision.why)
+        return "drained in the configuration"
+
+    @cached_property
+    def _unusual_nodes(self) -> list[Node]:
+        """Return the nodes that may not be healthy members of every service that takes them."""
+        ejected, removed = {number for number, _ in self._reasons.ejected}, self._reasons.removed
+        return [
+            node
+            for name, node in self._state.nodes.items()
+            if node.phase is not Phase.LEFT
+            if node.phase is not Phase.ROUTING or node.info.backup or node.number in ejected or name in removed
+        ]
+
+
+def _drains(service: Service, member: MemberState) -> bool:
+    if member.node and service.drains(member.node.info.id, member.node.info.address):
+        return True
+    return any(listed.drain for listed in service.members if listed.name == member.name)

@@ -1,0 +1,67 @@
+"""Defines the words in which the status describes members, nodes and load balancers.
+
+gale-ctl applies them to the API's responses. This module must not import the replicated state, which is slow to load.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from gale.core.listing import join_some
+from gale.core.names import is_name
+from gale.core.phase import Phase
+
+FAILURES_MAX = 5
+HEALTHY, STANDBY, FAILED, EJECTED = "healthy", "standby", "failed", "ejected"
+UNREACHABLE, SLOW, IGNORED = "unreachable", "slow", "ignored"
+_ORDER = ("failed", "banned", "ejected", "joining", "draining", "left", "routing", "healthy", "standby")
+
+
+class ServiceRow(NamedTuple):
+    """A ServiceRow sums up the health of a service."""
+
+    name: str
+    addresses: Sequence[str]
+    states: Mapping[str, int]  # This counts the members in each state. The healthy ones get the new flows.
+    failures: Mapping[str, str]  # This has the reasons of the first few members that have failed or were ejected.
+
+
+def members_text(states: Mapping[str, int]) -> str:
+    """Count a service's members in words, such as "1 healthy, 2 draining"."""
+    others = sorted((state for state, count in states.items() if count and state != HEALTHY), key=urgency)
+    return ", ".join(f"{states.get(state, 0):,} {state}" for state in (HEALTHY, *others))
+
+
+def urgency(state: str) -> int:
+    """Return the place of a node's or member's state in a list that begins with what needs attention most."""
+    word = state.partition(",")[0]
+    if word in _ORDER and ", failed in " not in state:
+        return _ORDER.index(word)
+    return _ORDER.index("ejected")
+
+
+def node_state(phase: str, failed_in: Sequence[str], drained: bool, removed_here: bool = False) -> str:
+    """Describe a node's state in a few words, which begin with a phase.
+
+    A node that has never passed its check stays in the phase "joining", but for people it has failed.
+    """
+    if removed_here:
+        return "failed, on this load balancer only"
+    words = ["failed" if failed_in and phase == Phase.JOINING else phase]
+    if failed_in and phase in (Phase.ROUTING, Phase.DRAINING):
+        words.append(f"failed in {join_some(failed_in, 3)}")
+    if drained and phase != Phase.DRAINING:
+        words.append("stays drained")
+    return ", ".join(words)
+
+
+def shown_role(role: str, in_contact: bool) -> str:
+    """Return the role for people. A load balancer whose API is late, but which takes part in Raft, is only slow."""
+    return SLOW if role == UNREACHABLE and in_contact else role
+
+
+def short_names(host_names: Mapping[str, str]) -> dict[str, str]:
+    """Map the address of each load balancer to its host name without the domain, or to itself if that is not unique."""
+    names = {address: name.partition(".")[0] for address, name in host_names.items()}
+    counts = Counter(names.values())
+    return {address: name if is_name(name) and counts[name] == 1 else address for address, name in names.items()}

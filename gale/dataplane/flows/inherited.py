@@ -1,0 +1,189 @@
+"""Finds out which of the TCP flows that came with a floating address are still open.
+
+A connection may have closed just before the takeover, or one of its FINs may have passed the former holder. Its copy
+would then count as open for two hours. A young connection has only a half-open copy, which expires unless a packet
+establishes it (bpf/failover/replication.h).
+
+So both ends of each silent flow get an outdated acknowledgement. An end that has the connection answers with its
+current numbers, and one that has not answers with a reset (RFC 9293, 3.10.7.4). The packet path forwards the answers as
+usual, and they establish the flow or end it. If only one end has the connection, the other one's reset closes it.
+
+If both ends are in TIME-WAIT, they answer as if the connection were open, and each probe starts that state again. So
+the flows are probed once more after they have been left alone for longer than it lasts.
+
+If routers spread clients over all load balancers, a client's FIN or reset may pass another one at any time. The first
+rounds are then repeated, and the rounds never end, because they also probe the other flows that have had only one FIN.
+"""
+
+import math
+import socket
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cache
+from typing import Any, NamedTuple
+
+from gale.dataplane.address import packed, unpacked
+from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
+from gale.dataplane.flows.entry_state import flags, flags_of, same_version
+from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
+from gale.dataplane.flows.server_resets import Server, probes
+from gale.dataplane.flows.splices import as_client_sees
+from gale.dataplane.flows.table import TableSlice, idle_seconds, state_of, table_slices
+from gale.dataplane.packets import PROTOCOL_TCP
+from gale.linux.bpf import jiffies
+from gale.runner import Job, WaitingSteps
+
+FIRST_ROUND_S = GRACE_NS / 1e9 + 0.5
+"""By then the former holder opens no more flows, and packets without a flow get a reset again."""
+PAUSE_MAX_S = 20.0  # The pause between two rounds doubles up to this.
+SILENT_S = 1.0  # A flow is probed only after this long without a packet.
+TIME_WAIT_S = 61.0
+FIRST_ROUNDS_S = 1.5 * PAUSE_MAX_S
+_STAMP = 0xFFFFFFFF
+
+
+class Patience(NamedTuple):
+    """Patience says after how much silence a flow that has answered is probed again."""
+
+    unsettled_s: float  # This is for a flow that is half-open or half-closed.
+    open_s: float
+
+
+def patience_after(since_arrival_s: float, is_routed: bool) -> Patience:
+    """Return the patience of a round that begins this long after an address has arrived."""
+    if since_arrival_s < FIRST_ROUNDS_S:
+        return Patience(SILENT_S, SILENT_S if is_routed else TIME_WAIT_S)
+    is_last_check_due = since_arrival_s < TIME_WAIT_S + 3 * PAUSE_MAX_S
+    return Patience(SILENT_S if is_routed else TIME_WAIT_S, TIME_WAIT_S if is_last_check_due else math.inf)
+
+
+class InheritedFlows:
+    """InheritedFlows probes flows in rounds, from the arrival of an address until all flows that came with it are over.
+
+    `clients` returns the object that sends frames to clients.
+    """
+
+    def __init__(self, tables: FlowTables, clients: Callable[[], ClientResets]) -> None:
+        self._tables = tables
+        self._clients = clients
+        self._watched: dict[int, int] = {}  # This has the state word at the first round, by the index in `returns`.
+        self._arrived_s: float | None = None  # An address has arrived then, and its flows are not watched yet.
+        self._last_arrival_s = 0.0
+        self._pause_s = FIRST_ROUND_S
+        self.rounds = Job(self._round, retry_s=FIRST_ROUND_S)
+
+    def address_arrived(self) -> None:
+        self._last_arrival_s = time.monotonic()
+        self._arrived_s = self._arrived_s or self._last_arrival_s
+        self._pause_s = FIRST_ROUND_S
+        self.rounds.request(after_s=FIRST_ROUND_S)
+        self.rounds.start()
+
+    def _round(self) -> WaitingSteps[None]:
+        """Go through the table once, and probe the watched flows whose state is in doubt."""
+        tables, arrived_s, watched = self._tables, self._arrived_s, {}
+        if not tables.has_l4:
+            return
+        listeners = {
+            number
+            for number, entry in tables.maps.directory.entries.items()
+            if entry.floating and entry.protocol == "tcp"
+        }
+        is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
+        is_new = cache(lambda *flow: arrived_s and tables.held_s(*flow) <= time.monotonic() - arrived_s + 1)
+        self._arrived_s = None
+        patience = patience_after(time.monotonic() - self._last_arrival_s, is_routed)
+        with ExitStack() as stack:
+            node_socket = cache(lambda server: stack.enter_context(_raw_socket(server)))
+            for part in table_slices(tables.program.maps["returns"]):
+                for index, flow in self._open_flows(part, listeners):
+                    word, first = part.words[index], self._watched.get(part.first + index)
+                    if not is_own(*flow):
+                        continue
+                    if is_new(*flow):
+                        first = word
+                    if first is not None and same_version(first, word):
+                        watched[part.first + index] = first
+                    elif not is_routed:
+                        continue
+                    if self._is_in_doubt(word, watched.get(part.first + index), flow[0], patience):
+                        self._probe(part.entry(index), part.first + index, node_socket)
+                        yield None
+                yield None
+        self._watched = watched
+        if watched or is_routed or self._arrived_s:
+            self.rounds.request(after_s=self._pause_s)
+            self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
+
+    def _open_flows(self, part: TableSlice, listeners: set[int]) -> list[tuple[int, tuple[int, int]]]:
+        """Return the index of each flow of these listeners that has not ended, with its listener and its source.
+
+        A half-open flow expires while it is left alone for TIME-WAIT, so a watched one counts until it is closed.
+        """
+        indexes, now = part.of_listeners(listeners), jiffies.now()
+        if not indexes:
+            return []
+        numbers = part.column("listener")
+        sources = part.column("source") if "sources" in self._tables.program.maps else [0] * len(numbers)
+        timeouts_s = self._tables.maps.directory.idle_timeouts_s
+
+        def is_open(index: int) -> bool:
+            word, first = part.words[index], self._watched.get(part.first + index)
+            if first is not None and same_version(first, word) and idle_seconds(word, now) < 2 * TIME_WAIT_S:
+                return not flags_of(word) & flags()["ended"]
+            return state_of(word, PROTOCOL_TCP, now, timeouts_s.get(numbers[index], 0)) != "ended"
+
+        return [(index, (numbers[index], sources[index])) for index in indexes if is_open(index)]
+
+    def _is_in_doubt(self, word: int, first: int | None, listener: int, patience: Patience) -> bool:
+        """Return whether a flow has been silent for too long.
+
+        `first` is its state word at the first round, or None if it was opened here.
+        """
+        bits, flag, idle_s = flags_of(word), flags(), idle_seconds(word, jiffies.now())
+        if not bits & flag["answered"] or idle_s < SILENT_S:
+            return False
+        # Repeated answers would keep a connection from reaching its `idle_timeout`, which ends it anyway.
+        may_repeat = listener not in self._tables.maps.directory.idle_timeouts_s
+        if first is not None and not (word ^ first) & _STAMP:
+            return True
+        if may_repeat and bits & (flag["client_fin"] | flag["node_fin"]):
+            return idle_s >= patience.unsettled_s
+        if first is None:
+            return False
+        if not bits & flag["established"]:
+            return idle_s >= patience.unsettled_s
+        return may_repeat and idle_s >= patience.open_s
+
+    def _probe(self, path: Any, index: int, node_socket: Callable[[Server], socket.socket]) -> None:
+        """Send both ends of a flow their probes. If that fails, the next round tries again."""
+        tables = self._tables
+        listener, node = tables.maps.directory.entries.get(path.listener), tables.maps.node(path.number)
+        if listener is None or node is None:
+            return
+        if flags_of(path.word) & flags()["established"]:
+            # While its numbers are unknown, any reset ends a flow, and the node can revive it (tcp_sequences.c).
+            sequences = tables.program.maps["sequences"]
+            sequences.update(index, bytes(sequences.value_size))
+        address = unpacked(node.address6 if ":" in listener.address else node.address)
+        server = Server(address, tables.source(listener, getattr(path, "source", 0)))
+        with suppress(OSError):
+            for segment in probes(server, [socket.ntohs(path.source_port) << 16 | socket.ntohs(path.node_port)]):
+                node_socket(server).sendto(segment, (server.address, 0))
+        path = as_client_sees(path, index, tables.program.maps["splices"])
+        with suppress(OSError):
+            for frame in stale_acks(path, Destination(packed(listener.address), listener.port)):
+                self._clients().send(frame)
+
+
+def _raw_socket(server: Server) -> socket.socket:
+    """Return a socket that sends TCP segments from a SNAT address. Raises OSError."""
+    family = socket.AF_INET6 if ":" in server.address else socket.AF_INET
+    raw = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+    try:
+        raw.bind((server.source, 0))
+    except OSError:
+        raw.close()
+        raise
+    return raw

@@ -1,0 +1,117 @@
+"""Tells the packet path to which load balancers it mirrors new TCP flows, and whose messages it accepts.
+
+bpf/failover/flow_mirror.c sends and receives the messages. Its map `mirror` passes from one start to the next, so
+mirroring continues while gale-lb is dead or restarts. The messages are UDP datagrams to a peer's Raft port, which
+firewalls between load balancers already let through. They come from another source port, so Raft's sockets never see
+them.
+"""
+
+import ctypes
+import secrets
+import socket
+import sys
+from collections.abc import Container, Mapping
+from typing import Any
+
+from gale.core.host_port import host_of, split_host_port
+from gale.dataplane.next_hops.resolver import NextHop, Resolver
+from gale.linux.bpf.bpf_map import BpfMap
+from gale.types import MirrorToken
+
+_SAMPLED = 8
+"""Messages count as blocked if none of this many latest ones has arrived."""
+
+
+class KernelMirror:
+    """KernelMirror implements gale.contracts.FlowMirror. Peers are given by their Raft address, "IP:PORT"."""
+
+    def __init__(self, table: BpfMap, resolver: Resolver) -> None:
+        self._state = table.Leaf.from_buffer(table.mmap())
+        self._resolver = resolver
+        self._unusable_before = self._total_unusable()
+
+    def close(self) -> None:
+        self._resolver.close()
+
+    def invite(self, peer: str) -> MirrorToken:
+        entry = self._entry(peer)
+        return MirrorToken(entry.own_token, max(_seen(entry))) if entry else MirrorToken()
+
+    def update(self, me: str, tokens: Mapping[str, MirrorToken], members: Container[str]) -> None:
+        """Send to the peers in `tokens`, forget those that are no longer members, and follow their next hops.
+
+        A member without a token keeps the one that it gave to the previous start. Raises DataplaneError.
+        """
+        for entry in self._state.peers:
+            if entry.address and _peer_of(entry) not in members:
+                ctypes.memset(ctypes.addressof(entry), 0, ctypes.sizeof(entry))
+        source, port = _packed(me)
+        for peer, token in tokens.items():
+            if peer in members and (entry := self._entry(peer)):
+                entry.source, entry.source_port = source, socket.htons(socket.ntohs(port) ^ 1)
+                if entry.token != token.token:
+                    entry.sent, entry.token = token.serial, token.token
+        receivers = {host_of(_peer_of(entry)): entry for entry in self._state.peers if entry.token}
+        for address, next_hop in self._resolver.resolve(receivers).items():
+            _set_next_hop(receivers[address], next_hop)
+        self._resolver.forget_links()
+        self._state.active = bool(receivers)
+
+    def sent_to(self, peer: str) -> int | None:
+        entry = self._find(peer)
+        return entry.sent if entry and entry.token else None
+
+    def has_received(self, peer: str, serials: range) -> bool:
+        entry = self._find(peer)
+        seen = _seen(entry) if entry else [0]
+        return any(seen[serial % len(seen)] >= serial for serial in serials[-_SAMPLED:])
+
+    def received_from(self, peer: str) -> int:
+        entry = self._find(peer)
+        return entry.received if entry else 0
+
+    @property
+    def unusable(self) -> int:
+        return max(0, self._total_unusable() - self._unusable_before)
+
+    def _total_unusable(self) -> int:
+        return sum(entry.unusable for entry in self._state.peers)
+
+    def _find(self, peer: str) -> Any:
+        wanted = _packed(peer)
+        return next((entry for entry in self._state.peers if (entry.address, entry.port) == wanted), None)
+
+    def _entry(self, peer: str) -> Any:
+        """Return a peer's entry, and create it if necessary. Return None if all are in use."""
+        if entry := self._find(peer):
+            return entry
+        peers = self._state.peers
+        for index, entry in enumerate(peers):
+            if not entry.address:
+                entry.address, entry.port = _packed(peer)
+                entry.own_token = (1 + secrets.randbits(60)) * len(peers) + index  # The remainder selects the entry.
+                return entry
+        return None
+
+
+def _set_next_hop(entry: Any, next_hop: NextHop) -> None:
+    """Write where a peer's messages go. They leave by the route's own interface, which adds any VLAN tag."""
+    if next_hop.is_reachable and next_hop.mac:
+        entry.macs[:] = next_hop.mac + next_hop.interface_mac
+        entry.ifindex = next_hop.neighbour[0]
+    else:
+        entry.ifindex = 0
+
+
+def _seen(entry: Any) -> memoryview:
+    return memoryview(entry.seen).cast("B").cast("Q")
+
+
+def _packed(peer: str) -> tuple[int, int]:
+    """Return an address and a port as the fields of the map have them."""
+    address, port = split_host_port(peer)
+    return int.from_bytes(socket.inet_aton(address), sys.byteorder), socket.htons(port)
+
+
+def _peer_of(entry: Any) -> str:
+    return f"{socket.inet_ntoa(entry.address.to_bytes(4, sys.byteorder))}:{socket.ntohs(entry.port)}"

@@ -1,0 +1,150 @@
+"""Asks name servers for the addresses of a name, and tries search domains and servers in the C library's order."""
+
+import asyncio
+import os
+import socket
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from ipaddress import ip_address
+
+import dns.exception
+import dns.message
+from dns.flags import AA, RA, TC
+from dns.rcode import Rcode
+
+from gale.core.dns.tracking import RECORD_TYPES, RECORDS_MAX, Reply
+from gale.net.resolver_files import ResolvConf
+
+EDNS_BYTES = 1_232
+SILENT_SERVER_S = 0.25  # A server that did not reply last time gets this long, so that it does not delay every lookup.
+NO_SUCH_NAME = Reply(error="DNS says that there is no such name", is_negative=True)
+
+
+class QueryFailed(Exception):
+    """No name server has answered a query. If the last one said SERVFAIL, the next search domain may still work."""
+
+    def __init__(self, reason: str, ends_search: bool = True) -> None:
+        super().__init__(reason)
+        self.ends_search = ends_search
+
+
+class DnsClient:
+    """A DnsClient carries out one lookup. `was_silent` is the attribute `silent` of the previous one."""
+
+    def __init__(self, conf: ResolvConf, was_silent: Collection[str]) -> None:
+        self._conf = conf
+        self._was_silent = was_silent
+        self._asked, self._replied = set[str](), set[str]()
+
+    @property
+    def silent(self) -> set[str]:
+        """Return the servers that have replied to none of their queries."""
+        return self._asked - self._replied
+
+    async def search(self, name: str, versions: Collection[int]) -> Reply:
+        """Return the addresses of the first full name that has one of these IP versions."""
+        failure = NO_SUCH_NAME
+        for full_names in self._conf.searches(name):
+            for full_name in full_names:
+                queries = (self._query(full_name, RECORD_TYPES[version]) for version in versions)
+                results = dict(zip(versions, await asyncio.gather(*queries), strict=True))
+                errors = {version: error for version, error in results.items() if isinstance(error, QueryFailed)}
+                messages = [message for message in results.values() if not isinstance(message, QueryFailed)]
+                if any(message.answer for message in messages):
+                    return _reply(messages, errors)
+                if failure.is_negative and (errors or any(message.rcode() == Rcode.NOERROR for message in messages)):
+                    failure = _reply(messages, errors)
+                if not messages and all(error.ends_search for error in errors.values()):
+                    break
+        return failure
+
+    async def _query(self, full_name: str, record_type: str) -> dns.message.Message | QueryFailed:
+        """Ask one server after another, until one has the records or knows that there are none."""
+        try:
+            query = dns.message.make_query(full_name, record_type)
+        except (dns.exception.DNSException, ValueError):
+            return QueryFailed(f"with its search domain, it is not a valid name: {full_name[:300]!r}")
+        causes, last_code = dict[str, str](), Rcode.NOERROR
+        for server in self._conf.servers * self._conf.attempts:
+            self._asked.add(server)
+            try:
+                message = await self._exchange(query, server)
+            except (dns.exception.DNSException, OSError, EOFError) as error:
+                number = getattr(error, "errno", None)
+                causes[server] = os.strerror(abs(number)) if number else str(error)[:100] or "timed out"
+                continue
+            self._replied.add(server)
+            last_code = message.rcode()
+            is_referral = last_code == Rcode.NOERROR and not (message.answer or message.flags & (AA | RA))
+            if last_code in (Rcode.NOERROR, Rcode.NXDOMAIN) and not is_referral:
+                return message
+            causes[server] = "it does not offer recursion" if is_referral else Rcode.to_text(last_code)
+        summary = "all DNS servers fail" if self._replied & causes.keys() else "no DNS server replies"
+        details = ", ".join(f"{server}: {cause}" for server, cause in causes.items())
+        return QueryFailed(f"{summary} ({details})", ends_search=last_code != Rcode.SERVFAIL)
+
+    async def _exchange(self, query: dns.message.Message, server: str) -> dns.message.Message:
+        """Return one server's whole reply. EDNS is the last resort, because some servers reject or drop it."""
+        timeout_s = SILENT_SERVER_S if server in self._was_silent else self._conf.timeout_s
+        if "use-vc" in self._conf.options:
+            return await _over_tcp(query, server, timeout_s)
+        message = await _over_udp(query, server, timeout_s)
+        if not message.flags & TC:
+            return message
+        with suppress(dns.exception.DNSException, OSError, EOFError):
+            return await _over_tcp(query, server, self._conf.timeout_s)
+        question = query.question[0]
+        message = await _over_udp(
+            dns.message.make_query(question.name, question.rdtype, payload=EDNS_BYTES), server, self._conf.timeout_s
+        )
+        if message.flags & TC:
+            raise ConnectionError("its reply is too large for UDP, and TCP fails")
+        return message
+
+
+async def _over_udp(query: dns.message.Message, server: str, timeout_s: float) -> dns.message.Message:
+    """Send a query and wait for its reply. The socket is connected, so that a closed port fails at once."""
+    loop = asyncio.get_running_loop()
+    family, *_, address = socket.getaddrinfo(server, 53, flags=socket.AI_NUMERICHOST)[0]
+    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as connection:
+        connection.connect(address)
+        connection.send(query.to_wire())
+        async with asyncio.timeout(timeout_s):
+            while True:
+                if message := _parse_reply(query, await loop.sock_recv(connection, 65_535)):
+                    return message
+                await asyncio.sleep(0)  # A flood of stray datagrams must not block the event loop.
+
+
+async def _over_tcp(query: dns.message.Message, server: str, timeout_s: float) -> dns.message.Message:
+    async with asyncio.timeout(timeout_s):
+        reader, writer = await asyncio.open_connection(server, 53)
+        with closing(writer):
+            writer.write(query.to_wire(prepend_length=True))
+            size = int.from_bytes(await reader.readexactly(2))
+            if message := _parse_reply(query, await reader.readexactly(size)):
+                return message
+    raise ConnectionError("its reply is malformed")
+
+
+def _parse_reply(query: dns.message.Message, data: bytes) -> dns.message.Message | None:
+    """Return the message if it replies to the query. Records that cannot be parsed are left out."""
+    with suppress(dns.exception.DNSException):
+        message = dns.message.from_wire(data, ignore_trailing=True, continue_on_error=True)
+        if query.is_response(message):
+            return message
+    return None
+
+
+def _reply(messages: Collection[dns.message.Message], errors: Mapping[int, QueryFailed]) -> Reply:
+    """Combine the results for one full name. `errors` has the IP versions whose query has failed."""
+    answers = [records for message in messages for records in message.answer]
+    addresses = list[str]()
+    for record_type in RECORD_TYPES.values():
+        # The order must not depend on the reply's, so that the same addresses are cut off each time.
+        found = {record.address for records in answers if records.rdtype.name == record_type for record in records}
+        addresses += [str(ip_address(address)) for address in sorted(found)[:RECORDS_MAX]]
+    if addresses:
+        ttl_s = min(records.ttl for records in answers)  # This includes the aliases.
+        return Reply(tuple(addresses), ttl_s, failed_version=min(errors, default=0))
+    return Reply(error=str(errors[min(errors)])) if errors else Reply(is_negative=True)

@@ -1,0 +1,31 @@
+"""Receives the flows that another load balancer replicates. management/flow_sharing.py is the sending side."""
+
+from collections.abc import AsyncGenerator
+
+import grpc
+
+from gale.rpc.client import Server, as_remote_error, open_channel, uses_tls
+from gale.rpc.flow_messages import BATCH_MAX, FORM, flows_from_batch
+from gale.rpc.v1 import api_pb2, api_pb2_grpc
+from gale.types import FlowSyncMessage, MirrorToken
+
+
+async def follow_flows(
+    server: Server, me: str, token: MirrorToken | None = None
+) -> AsyncGenerator[FlowSyncMessage, None]:
+    """Yield the flows that another load balancer replicates to the load balancer `me`, for as long as it sends them.
+
+    Raises RemoteError, or UnknownCallError if the other load balancer's version does not replicate flows.
+    """
+    opened_with_tls = uses_tls(server)
+    async with open_channel(server, ("grpc.max_receive_message_length", BATCH_MAX)) as channel:
+        request = api_pb2.FollowFlowsRequest(load_balancer=me, form=FORM)
+        if token:
+            request.mirror_token, request.mirror_serial = token.token, token.serial
+        try:
+            async for batch in api_pb2_grpc.ManagementServiceStub(channel).FollowFlows(request):
+                yield flows_from_batch(batch)
+                if uses_tls(server) and not opened_with_tls:
+                    return  # The peer has TLS by now, so the caller must connect again.
+        except grpc.aio.AioRpcError as error:
+            raise as_remote_error(server, error) from error

@@ -1,0 +1,79 @@
+"""Lets a load balancer continue after the majority is lost for good (gale/core/lost_majority.py)."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from gale.contracts import Operator
+from gale.core.lost_majority import LogStatus
+from gale.core.readiness import REMOVED
+from gale.errors import ErrorKind, HostError, RemoteError
+from gale.rpc.calls import Call, PreconditionError, wait_until
+from gale.rpc.client import fetch_local_status
+from gale.rpc.fanout import ASK_DATAPLANE_S, Fanout
+from gale.rpc.v1 import api_pb2 as pb
+
+REJOIN_S = 45.0  # A call waits this long for the load balancers that it has kept to vote again.
+
+
+@dataclass(frozen=True)
+class RecoveryMethods:
+    """RecoveryMethods serves the call that recovers the cluster."""
+
+    _operator: Operator
+    _fanout: Fanout
+
+    async def RecoverCluster(self, request: pb.RecoverClusterRequest, call: Call) -> pb.RecoverClusterResponse:
+        operator = self._operator
+        answers = await self._fanout.ask_others(lambda server: fetch_local_status(server, ASK_DATAPLANE_S))
+        local = operator.local_status()
+        silent = {address: answer for address, answer in answers.items() if isinstance(answer, RemoteError)}
+        others = {
+            address: _log_status(answer, local.consensus.log)
+            for address, answer in answers.items()
+            if not isinstance(answer, RemoteError)
+        }
+        response = pb.RecoverClusterResponse(
+            load_balancer=operator.address,
+            given_up=sorted(silent),
+            kept=sorted(others.keys() - set(operator.state.roster.leaving)),
+            managed=operator.state.roster.version > 0,
+            warnings=self._warnings(silent),
+        )
+        if REMOVED.code in local.problems or any(error.kind is ErrorKind.REVOKED for error in silent.values()):
+            raise PreconditionError("this load balancer was removed or given up, and the cluster continues without it")
+        if not request.dry_run and (unconfirmed := sorted(silent.keys() - set(request.give_up))):
+            raise PreconditionError(f"{unconfirmed[0]} does not answer, and giving it up was not confirmed")
+        try:
+            await operator.recover(others, call.author(request.why), request.dry_run)
+        except (ValueError, HostError) as error:
+            raise PreconditionError(str(error)) from None
+        if not request.dry_run:
+            await wait_until(lambda: operator.local_status().consensus.quorum, REJOIN_S)
+            await operator.barrier()
+            await wait_until(lambda: not self._behind(response), REJOIN_S)
+            response.behind.extend(self._behind(response))
+        return response
+
+    def _behind(self, response: pb.RecoverClusterResponse) -> list[str]:
+        """Return the load balancers that were kept, and do not have the new log yet."""
+        state = self._operator.state
+        voting = state.roster.voters if response.managed else state.load_balancers
+        return [address for address in response.kept if address not in voting]
+
+    def _warnings(self, silent: Mapping[str, RemoteError]) -> Iterator[str]:
+        state = self._operator.state
+        for address, reason in sorted(silent.items()):
+            revoked = ", and its certificate is revoked" if state.roster.version else ""
+            yield f"{address} does not answer, so it is given up{revoked}: {reason}"
+        if silent:
+            yield "if they are only cut off from this load balancer, there are two clusters until they reach it again"
+        yield (
+            "changes that this load balancer has not received are lost, such as services, bans and drains: it has"
+            f" revision {state.revision} of the configuration, and gale-ctl events shows the last changes that it knows"
+        )
+
+
+def _log_status(status: pb.LocalStatus, mine: LogStatus) -> LogStatus:
+    if not status.last_index:  # A version before 0.6 reports only what it has applied.
+        return LogStatus(mine.birth, mine.last_term, status.applied_index, status.quorum, status.learner)
+    return LogStatus(status.birth, status.last_term, status.last_index, status.quorum, status.learner)

@@ -1,0 +1,17 @@
+"""Provides fixtures for all tests of the API."""
+
+import math
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _no_wait_for_checks(monkeypatch):
+    """The test load balancer probes no servers, so `service set` would wait for results that never come."""
+    monkeypatch.setattr("gale.cli.subcommands.serving.FIRST_CHECKS_S", 0)
+
+
+@pytest.fixture(autouse=True)
+def _no_clock_steps(monkeypatch):
+    """The monotonic clock skips stalls of the process (tests/steady_clock.py), which looks like a step of the other."""
+    monkeypatch.setattr("gale.core.cluster_time.STEP_MS", math.inf)

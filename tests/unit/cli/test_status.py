@@ -1,0 +1,119 @@
+"""Tests the verdict and the layout of gale-ctl status, also with the responses of older load balancers."""
+
+import pytest
+
+from gale.cli.overview import overview
+from gale.cli.status_tables import status_screen
+from gale.core.status.events import describe_event
+from gale.rpc.to_dict import to_dict
+from gale.rpc.v1 import api_pb2 as pb
+from tests.terminal import on_terminal
+
+A, B, C = (f"192.168.100.{last}:9090" for last in (101, 102, 103))
+VIP = "192.168.100.150"
+DOWN = {"role": "unreachable", "reason": "192.168.100.103:5555: no connection", "attachments": {}}
+
+
+def status(changes=None, service=None, address=None, count=1, **cluster):
+    """Return the status of a healthy cluster in which A holds the address, with these changes."""
+    load_balancers = []
+    for number, lb in enumerate((A, B, C)):
+        usual = {"role": "follower" if number else "leader", "host_name": f"lb-{number}.example.com"}
+        usual |= {"attachments": {"eth0": "tc"}, "addresses": [] if number else [VIP]}
+        load_balancers.append(pb.LoadBalancerStatus(address=lb, **usual | (changes or {}).get(lb, {})))
+    usual = {"addresses": [VIP], "protocols": ["tcp"], "nodes": 2, "routing": 2, "states": {"healthy": 2}}
+    services = [pb.ServiceStatus(name=f"web-{n}", port=80 + n, **usual | (service or {})) for n in range(count)]
+    floating = pb.AddressStatus(address=VIP, public=[VIP], **{"holder": A, "lease_ms": 300} | (address or {}))
+    whole = pb.ClusterStatus(load_balancers=load_balancers, **{"quorum": True} | cluster)
+    return overview(to_dict(whole), list(map(to_dict, services)), [to_dict(floating)])
+
+
+def test_a_healthy_cluster_with_ten_services_fits_80_by_24() -> None:
+    lines = on_terminal(status_screen(status(count=10))).splitlines()
+    assert lines[0] == "Serving 10 of 10 services, with no problems."
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    assert lines[-3].split() == ["lb-0", "192.168.100.101", "leader", VIP]
+
+
+def test_problems_follow_the_verdict_with_their_cause_and_the_next_step() -> None:
+    failed = {"states": {"healthy": 1, "failed": 1}, "failures": {"db": "tcp 25: no route to host"}}
+    text = on_terminal(status_screen(status({C: DOWN | {"lost_s": 40}}, failed)))
+    assert max(map(len, text.splitlines())) <= 80
+    expected = (
+        "Serving 1 of 1 service, with 2 problems.",
+        "lb-2 has been unreachable for 40 s (192.168.100.103:5555: no connection). One more failure would stop",
+        "Next: Check gale-lb there.",
+        "Member db has failed in web-0: tcp 25: no route to host. Next:",
+        "1 healthy, 1 failed",
+        "lb-2 192.168.100.103 unreachable",
+    )
+    places = [" ".join(text.split()).index(part) for part in expected]
+    assert places == sorted(places)
+
+
+@pytest.mark.parametrize(
+    ("case", "impact"),
+    [
+        ({"service": {"states": {"healthy": 0, "draining": 2}}}, "not_served"),
+        ({"service": {"states": {}, "routing": 0}}, "not_served"),  # as before 0.6
+        ({"address": {"holder": "", "lease_ms": None}}, "not_served"),
+        ({"address": {"lease_ms": None}, "changes": {A: DOWN}}, "not_served"),
+        ({"address": {"lease_ms": None}, "quorum": False}, "not_served"),
+        ({"address": {"lease_ms": None}}, "in_doubt"),
+        ({"address": {"lease_ms": None}, "changes": {A: DOWN | {"in_contact": True}}}, "in_doubt"),
+        ({"changes": {A: {"problems": {"answers": "new flows of web-0 get no answer"}}}}, "in_doubt"),
+        ({"changes": {A: {"problems": {"services": "it is loading new programs for a change"}}}}, "in_doubt"),
+        ({"changes": {B: {"problems": {"a code of a later version": "something"}}}}, "in_doubt"),
+        ({"changes": {A: {"not_ready_reasons": ["it cannot reach any healthy node"]}}}, "in_doubt"),
+        ({"changes": {A: {"attachments": {}}}}, "in_doubt"),  # as before 0.6
+        ({"changes": {C: DOWN}, "service": {"addresses": []}}, "in_doubt"),
+        ({"quorum": False}, "in_doubt"),
+        ({"unheld": {"203.0.113.1": "no load balancer has 203.0.113.1"}}, "none"),
+        ({"count": 0}, "none"),
+    ],
+)
+def test_the_verdict_does_not_say_serving_while_clients_may_get_nothing(case, impact: str) -> None:
+    judged = status(**case)
+    assert not judged["verdict"].startswith("Serving")
+    assert judged["impact"] == impact
+
+
+def test_a_slow_load_balancer_is_not_called_unreachable() -> None:
+    judged = status({C: DOWN | {"in_contact": True}})
+    text = on_terminal(status_screen(judged, details=True))
+    assert "lb-2 is slow" in text
+    assert "unreachable" not in text
+    assert judged["load_balancers"][2]["role"] == "unreachable"
+
+
+def test_load_balancers_without_a_name_of_their_own_are_shown_by_address() -> None:
+    judged = status({A: {"host_name": ""}, B: {"host_name": "lb-2.other.example"}})
+    assert [lb["name"] for lb in judged["load_balancers"]] == [A, B, C]
+
+
+@pytest.mark.parametrize(
+    "node", [{"phase": "joining", "failed_in": ["web-0"]}, {"phase": "failed"}], ids=["0.5", "0.4"]
+)
+def test_failed_members_of_older_load_balancers_are_found_among_the_nodes(node) -> None:
+    nodes = [pb.NodeStatus(id="db", reason="tcp 25: refused", **node), pb.NodeStatus(id="other", phase="routing")]
+    judged = status(service={"states": {}, "routing": 1}, nodes=nodes)
+    assert [problem["text"] for problem in judged["problems"]] == ["Member db has failed in web-0: tcp 25: refused."]
+    assert "1 healthy, 1 failed" in on_terminal(status_screen(judged, details=True))
+
+
+@pytest.mark.parametrize(
+    ("event", "sentence"),
+    [
+        (f"load balancer {A}|dead|alive|the leader found it", "is reachable again: the leader has contact with it."),
+        (f"address {VIP}|{A}|{B}|it stops", f"moved from {A} to {B}: gale-lb is stopping on the previous holder."),
+        (
+            "service web|none|added|revision 8, of operator: launch",
+            "web was added: an operator made revision 8: launch.",
+        ),
+        ("node db|routing|draining|an operator drains it: \\1", "Node db is draining: an operator drained it: \\1."),
+        ("widget 7|cold|hot|a later version says so", "Widget 7 changed from cold to hot: a later version says so."),
+    ],
+)
+def test_events_read_as_sentences(event: str, sentence: str) -> None:
+    assert describe_event(*event.split("|")).endswith(sentence)

@@ -1,0 +1,70 @@
+"""Tests when a load balancer may continue alone, and which hellos prove that a log is obsolete."""
+
+from dataclasses import replace
+
+import pytest
+
+from gale.core.handshake import Hello, compare_hellos, why_obsolete
+from gale.core.lost_majority import LogStatus, recovered_name, why_not_recoverable
+from gale.core.membership import check_start, next_list
+
+OLD = "1000 a:1"
+NEW = recovered_name(OLD, 2000, "b:1")
+MINE = LogStatus(OLD, last_term=3, last_index=10, quorum=False, learner=False)
+
+
+@pytest.mark.parametrize(
+    ("other", "refusal"),
+    [
+        (MINE, ""),
+        (replace(MINE, last_term=2, last_index=99), ""),
+        (LogStatus("", 0, 1, quorum=False, learner=True), ""),
+        (replace(MINE, last_index=11), "b has a newer log"),
+        (replace(MINE, last_term=4, last_index=9), "b has a newer log"),
+        (replace(MINE, birth=NEW, last_index=1), "b has a newer log"),
+        (replace(MINE, quorum=True), "b has a quorum"),
+    ],
+)
+def test_only_the_newest_log_without_a_quorum_is_recovered(other: LogStatus, refusal: str) -> None:
+    assert why_not_recoverable(MINE, {"b": other}, lambda peers: False).partition(":")[0] == refusal
+
+
+def test_an_election_is_no_reason_to_recover() -> None:
+    assert "are a majority" in why_not_recoverable(MINE, {"b": MINE}, bool)
+    assert not why_not_recoverable(MINE, {"b": replace(MINE, learner=True)}, bool)
+
+
+@pytest.mark.parametrize(
+    ("mine", "theirs", "obsolete"),
+    [
+        (OLD, NEW, True),
+        (OLD, recovered_name(NEW, 3000, "c:1"), True),
+        ("", recovered_name("", 2000, "b:1"), True),  # The log was started by a version that gave it no name.
+        (NEW, OLD, False),
+        (NEW, recovered_name(OLD, 2500, "a:1"), False),
+        (OLD, OLD + "0", False),
+    ],
+)
+def test_only_a_recovery_of_the_same_log_makes_it_obsolete(mine: str, theirs: str, obsolete: bool) -> None:
+    one, other = Hello("a:1", birth=mine, applied=5), Hello("b:1", birth=theirs, applied=5)
+    assert bool(why_obsolete(one, other, None)) == obsolete
+    assert compare_hellos(one, other).ignored
+    assert compare_hellos(other, one).ignored
+
+
+def test_a_peer_that_is_ahead_proves_an_old_disk_only_to_one_that_decides_alone() -> None:
+    mine = Hello("a:1", birth=OLD, managed=True)
+    assert why_obsolete(mine, replace(mine, applied=11), (10, 1))
+    assert why_obsolete(mine, replace(mine, roster_version=2), (10, 1))
+    assert not why_obsolete(mine, replace(mine, applied=10, roster_version=1), (10, 1))
+    assert not why_obsolete(mine, replace(mine, applied=11, roster_version=2), None)
+    assert not why_obsolete(mine, replace(mine, applied=11, birth="another"), (10, 1))
+
+
+def test_a_long_list_grows_again_once_most_of_it_is_back() -> None:
+    five = tuple("abcde")
+    assert check_start("a", five)
+    assert not check_start("a", five, recovered=True)
+    assert next_list("a", five, "ad", recovered=True) == five
+    assert next_list("a", five, "ade", recovered=True) == ("a", "d")
+    assert next_list("ad", five, "ade", recovered=True) == ("a", "d", "e")
