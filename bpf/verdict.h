@@ -144,7 +144,7 @@
     VERDICT(SPLICE_AWAITED, DROP, "l4: the segment does not fit a connection that no node has taken over yet")         \
     /* Nothing. TCP repeats the packet. */                                                                             \
     VERDICT(COOKIE_UNPROVED, DROP, "l4: the connection's first segment has not arrived; TCP will retransmit")          \
-    /* If all clients fail, look for a virtual interface on the way that leaves checksums unfinished, and turn that    \
+    /* If all clients fail, look for a virtual interface on the path that leaves checksums unfinished, and turn that   \
      * off with `ethtool -K INTERFACE tx off`. An IP fragment that gale would have kept counts here too. */            \
     VERDICT(BAD_CHECKSUM, DROP, "l4: a segment that gale would have kept has a wrong checksum")                        \
     VERDICT(FLOW_MIRRORED, KEEP, "another load balancer's kernel has sent a new connection to this one")               \

@@ -48,7 +48,7 @@
     VERDICT(NOT_A_LOAD_BALANCER, PASS, "the packet is IP in IP, but its outer source is not a load balancer")          \
     /* This is normal while services change. Otherwise read the agent's log. */                                        \
     VERDICT(NOT_SERVED, PASS, "the tunnelled packet is not for a service of this node")                                \
-    /* Look for a NAT or firewall on the way that changes packets. */                                                  \
+    /* Look for a NAT or firewall on the path that changes packets. */                                                 \
     VERDICT(MALFORMED, DROP, "the tunnelled packet has a wrong length, version or checksum")                           \
     /* Look for a routing loop. */                                                                                     \
     VERDICT(TTL_EXPIRED, DROP, "the inner or outer TTL of the tunnelled packet has run out")                           \

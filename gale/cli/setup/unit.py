@@ -78,7 +78,7 @@ def is_agent_running() -> bool:
 
 
 def status_line(role: str) -> str:
-    """Return what the daemon has last told systemd about itself. Raises HostError."""
+    """Return what the daemon has last reported to systemd. Raises HostError."""
     return _run("systemctl", "show", "--property=StatusText", "--value", f"gale-{role}.service").strip()
 
 
