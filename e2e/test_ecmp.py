@@ -68,7 +68,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
     return [*([f"{FRR}/{daemon}", "-N", own] for daemon in ("zebra", "bgpd", "bfdd")), ["sh", "-c", load]]
 
 
-@pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
+@pytest.fixture(params=["bird", pytest.param("frr", marks=[needs_frr, pytest.mark.exhaustive])])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
     bird, frr, routers = configurations("".join(page.read_text() for page in PAGES))

@@ -19,3 +19,12 @@ def sampled(names: Iterable[str]) -> list[object]:
 def first_of(batches: int) -> list[object]:
     """Return the numbers of this many batches as test parameters, and mark all but the first `exhaustive`."""
     return [pytest.param(number, marks=[pytest.mark.exhaustive] if number else []) for number in range(batches)]
+
+
+def first_seeds(seeds: range, count: int) -> list[object]:
+    """Return the first seeds and the others as two test parameters, and mark the others `exhaustive`."""
+    many = pytest.mark.thorough("many seeds")
+    return [
+        pytest.param(seeds[:count], marks=many, id="first"),
+        pytest.param(seeds[count:], marks=[many, pytest.mark.exhaustive], id="others"),
+    ]

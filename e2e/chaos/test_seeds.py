@@ -26,7 +26,7 @@ needs_bird = pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is no
         ("floating", "kill pause power_twice fail_back cut_public edit"),
         ("tc+tls+distant", "move_then_power restart node_death"),
         pytest.param("bgp", "power kill", marks=needs_bird),
-        ("upgrade", "power"),
+        pytest.param("upgrade", "power", marks=pytest.mark.exhaustive),
         pytest.param("bgp+upgrade", "power", marks=[needs_bird, pytest.mark.exhaustive]),
     ],
 )

@@ -128,8 +128,9 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
         until(lambda: cluster.missing(*NODES, at=others), STARTS_WITHIN_S)
     cluster.start(lost)
     until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
-    assert cluster.peers(lost).keys() | {new} == cluster.peers("lb-0").keys() | {cluster.key("lb-0")}
+    # The log lists the nodes a moment before they are peers of the interface. Only readiness promises tunnels.
     until(lambda: unready(cluster, lost), STARTS_WITHIN_S)
+    assert cluster.peers(lost).keys() | {new} == cluster.peers("lb-0").keys() | {cluster.key("lb-0")}
     assert cluster.answered_by(lost) == NODES
 
 

@@ -131,6 +131,7 @@ def test_the_wheel_forwards_in_a_plain_virtual_environment(venv: Path, machine: 
     assert_forwards(machine, venv / "bin")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("pipx"), reason="needs pipx: apt-get install pipx")
 def test_pipx_builds_from_a_git_url_and_forwards(
     clone: Path, work: Path, locked_versions: dict[str, str], machine: Machine

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from gale.linux.bpf import compiler
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import verdicts
 from tests.packet.dsr import on_one_cpu
@@ -18,8 +19,8 @@ from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
 from tests.sampling import first_of, sampled
 
-WITHIN_S = 1_200
-"""The timeout is long because these tests run at idle priority, beside others."""
+WITHIN_S = 3_600
+"""The timeout is long because these tests run at a low priority, beside others."""
 # An epoch has a thousand frames. Together with the smaller scenarios, that makes about two million.
 PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_FOR_A_MUTANT = 200
@@ -35,6 +36,12 @@ RARE |= {"flow_mirrored", "mirror_refused", "derived"}
 
 
 thorough = pytest.mark.thorough("a million frames")
+
+
+@pytest.fixture(autouse=True)
+def patience_with_the_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The compiler inherits the low priority, so the limit for a real start does not apply to it."""
+    monkeypatch.setattr(compiler, "WITHIN_S", WITHIN_S)
 
 
 @pytest.fixture

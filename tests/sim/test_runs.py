@@ -7,16 +7,15 @@ import random
 
 import pytest
 
-from tests.sampling import first_of
+from tests.sampling import first_of, first_seeds
 from tests.sim.run import command, run_many
 
-RUNS = 50
-FIXED, FRESH = 6, 2
+RUNS = 25
+FIXED, FRESH = 12, 4
 """These are the numbers of batches of RUNS seeds. Each batch is a test with one process, so others run beside it."""
 FEW = 6
 """The quick tests run so many seeds."""
-LISTS_RUNS = 6
-ROSTER_RUNS = 15
+LISTS_RUNS = 3
 FEW_FLOATING = 4
 REGRESSION_SEEDS = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
 """Each of these seeds has found a defect in gale. Among them were a half-received snapshot, one sync for each message,
@@ -29,6 +28,11 @@ thorough = pytest.mark.thorough("many seeds")
 NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
+def first_seed(part: int | str, runs: int) -> int:
+    """Return where a numbered batch of this many seeds begins, or a random seed for a fresh batch."""
+    return random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + runs * int(part)
+
+
 def test_a_few_seeds_break_no_promise() -> None:
     keeps_promises(1 + FIXED * RUNS, FEW)
 
@@ -36,8 +40,7 @@ def test_a_few_seeds_break_no_promise() -> None:
 @thorough
 @pytest.mark.parametrize("part", [*first_of(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
-    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS * int(part)
-    keeps_promises(first, RUNS)
+    keeps_promises(first_seed(part, RUNS), RUNS)
 
 
 def keeps_promises(first: int, runs: int) -> None:
@@ -57,10 +60,9 @@ def test_no_two_answer_for_a_floating_address() -> None:
 
 
 @thorough
-@pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
+@pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
 def test_no_two_ever_answer_for_a_floating_address(part: int | str) -> None:
-    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + RUNS // 2 * int(part)
-    float_addresses(first, RUNS if part == "fresh" else RUNS // 2)
+    float_addresses(first_seed(part, RUNS), RUNS)
 
 
 def float_addresses(first: int, runs: int) -> None:
@@ -71,9 +73,9 @@ def float_addresses(first: int, runs: int) -> None:
 
 
 @thorough
-@pytest.mark.parametrize("part", ["fixed", NEW_SEEDS])
-def test_no_promise_is_broken_while_lists_change(part: str) -> None:
-    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1
+@pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
+def test_no_promise_is_broken_while_lists_change(part: int | str) -> None:
+    first = first_seed(part, LISTS_RUNS)
     results = list(run_many(range(first, first + LISTS_RUNS), "lists", jobs=1))
     broken = [f"{result.violation}\n  {command(result, 'lists')}" for result in results if result.violation]
     assert not broken, f"{len(broken)} of {LISTS_RUNS} seeds from {first}:\n" + "\n".join(broken)
@@ -88,9 +90,9 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
     assert not broken, "\n".join(broken)
 
 
-@thorough
-def test_there_are_never_two_majorities_while_load_balancers_join_and_leave() -> None:
-    results = run_many(range(1, ROSTER_RUNS + 1), "rosters", jobs=1)
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 16), 8))
+def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seeds: range) -> None:
+    results = run_many(seeds, "rosters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'rosters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
 
@@ -98,7 +100,7 @@ def test_there_are_never_two_majorities_while_load_balancers_join_and_leave() ->
 @thorough
 @pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
 def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(part: int | str) -> None:
-    first = random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + 12 * int(part)
+    first = first_seed(part, 12)
     results = run_many(range(first, first + 12), "disasters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'disasters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
@@ -117,13 +119,13 @@ def test_seeds_that_once_found_defects_pass() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", [range(1, 3), pytest.param(range(3, 13), marks=thorough)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [pytest.param(range(1, 3), id="few"), *first_seeds(range(3, 13), 3)])
 def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", [range(1, 4), pytest.param(range(4, 13), marks=thorough)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [pytest.param(range(1, 4), id="few"), *first_seeds(range(4, 13), 3)])
 def test_exactly_the_healthy_members_get_traffic(seeds: range) -> None:
     results = run_many(seeds, "health", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'health')}" for result in results if result.violation]
