@@ -61,7 +61,9 @@ def for_this_installation(unit: str, role: str) -> str:
     if not outermost:
         return unit
     visible = " ".join(_quoted(str(path)) for path in outermost)
-    return unit.replace("ProtectHome=yes\n", f"ProtectHome=tmpfs\nBindReadOnlyPaths={visible}\n")
+    # ProtectHome=tmpfs hides the same directories, but the systemd of Debian 13 then lets only root enter /root.
+    empty_homes = "TemporaryFileSystem=/home:ro /root:ro /run/user:ro"
+    return unit.replace("ProtectHome=yes\n", f"{empty_homes}\nBindReadOnlyPaths={visible}\n")
 
 
 def is_agent_running() -> bool:

@@ -168,6 +168,6 @@ def test_a_unit_finds_an_installation_in_a_home_directory(role: str, monkeypatch
     lines = unit.for_this_installation((unit.UNITS / f"gale-{role}.service").read_text(), role).splitlines()
     python = '"/home/anna/100%% pipx/gale/bin/python"'
     assert f"ExecStart={python} -I -m gale.cli.{role} --config /etc/gale/{role}.toml" in lines
-    assert "ProtectHome=tmpfs" in lines
+    assert "TemporaryFileSystem=/home:ro /root:ro /run/user:ro" in lines
     assert any(line.startswith("BindReadOnlyPaths=") and '"/home/anna/100%% pipx/gale"' in line for line in lines)
     assert not [line for line in lines if "/usr/bin/gale" in line]
