@@ -31,6 +31,8 @@ def move_to_ext4(directory: Path, image: Path) -> None:
         file.truncate(IMAGE_BYTES)
     run_command(["mkfs.ext4", "-q", "-F", str(image)])
     _move_onto(directory, ["-o", "loop", str(image)])
+    # gale had synced the originals. Without this, a power cut would empty the copy of a snapshot.
+    run_command(["sync", "--file-system", str(directory)])
 
 
 def fill(directory: Path) -> Path:
