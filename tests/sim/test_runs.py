@@ -28,7 +28,7 @@ thorough = pytest.mark.thorough("many seeds")
 NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
-def first_seed(part: int | str, runs: int) -> int:
+def batch_start(part: int | str, runs: int) -> int:
     """Return where a numbered batch of this many seeds begins, or a random seed for a fresh batch."""
     return random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + runs * int(part)
 
@@ -40,7 +40,7 @@ def test_a_few_seeds_break_no_promise() -> None:
 @thorough
 @pytest.mark.parametrize("part", [*first_of(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
-    keeps_promises(first_seed(part, RUNS), RUNS)
+    keeps_promises(batch_start(part, RUNS), RUNS)
 
 
 def keeps_promises(first: int, runs: int) -> None:
@@ -62,7 +62,7 @@ def test_no_two_answer_for_a_floating_address() -> None:
 @thorough
 @pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
 def test_no_two_ever_answer_for_a_floating_address(part: int | str) -> None:
-    float_addresses(first_seed(part, RUNS), RUNS)
+    float_addresses(batch_start(part, RUNS), RUNS)
 
 
 def float_addresses(first: int, runs: int) -> None:
@@ -75,7 +75,7 @@ def float_addresses(first: int, runs: int) -> None:
 @thorough
 @pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
 def test_no_promise_is_broken_while_lists_change(part: int | str) -> None:
-    first = first_seed(part, LISTS_RUNS)
+    first = batch_start(part, LISTS_RUNS)
     results = list(run_many(range(first, first + LISTS_RUNS), "lists", jobs=1))
     broken = [f"{result.violation}\n  {command(result, 'lists')}" for result in results if result.violation]
     assert not broken, f"{len(broken)} of {LISTS_RUNS} seeds from {first}:\n" + "\n".join(broken)
@@ -100,7 +100,7 @@ def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seed
 @thorough
 @pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
 def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(part: int | str) -> None:
-    first = first_seed(part, 12)
+    first = batch_start(part, 12)
     results = run_many(range(first, first + 12), "disasters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'disasters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
