@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 DIRECTORY = Path("/var/cache/gale")
 FILES_MAX = 256
-LOCK_WAIT_S = 20.0
+LOCK_WAIT_S = 60.0  # On a busy machine, the packet path takes about 40 s to compile.
 
 _TOOLS = [Path(__file__).with_name(f"{name}.py") for name in ("compiler", "functions", "c_types", "bpf_object")]
 """These modules compile, link and serialise the programs."""
