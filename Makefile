@@ -1,6 +1,9 @@
 # These are shortcuts for scripts and tools; `make help` lists them. None is needed to install, run or test gale.
 .PHONY: help install demo test test-all check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference proto lock
 
+# Many images set this variable, and every program in a lab would then compile gale's modules at its start.
+unexport PYTHONDONTWRITEBYTECODE
+
 help: ## List the targets.
 	@sed -n 's/^\([a-z0-9 -]*\):.*## \(.*\)/\1: \2/p' Makefile
 
