@@ -3,8 +3,9 @@
 These tests take minutes, so they run only on request: `pytest e2e/containers --containers`.
 """
 
+import fcntl
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +20,18 @@ from tests.released import COMMITS
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     return None if config.getoption("--containers") or collection_path.suffix != ".py" else True
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _only_one_run() -> Iterator[None]:
+    """Refuse to run beside other container tests, which use the same bridges and disks."""
+    CACHE_DIRECTORY.mkdir(parents=True, exist_ok=True)
+    with (CACHE_DIRECTORY / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            pytest.exit(f"other container tests are using {CACHE_DIRECTORY}: wait until they have ended")
+        yield
 
 
 @pytest.fixture(scope="session", params=SUITES)
