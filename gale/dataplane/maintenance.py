@@ -118,7 +118,7 @@ class Maintenance:
     def _advance_jobs(self) -> None:
         self._next_hops_job.request()
         self._access_job.request()
-        if self._sweeper.has_work:
+        if self._is_attached and self._sweeper.has_work:  # Connections are pinned only once these programs forward.
             self._pinned_job.repeat(SWEEP_INTERVAL_S)
         if self._is_attached and not self._is_being_replaced():
             self._retired_job.repeat(SWEEP_INTERVAL_S)

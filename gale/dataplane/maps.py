@@ -24,7 +24,7 @@ from gale.dataplane.offers import Offers
 from gale.dataplane.programs.program import Program
 from gale.dataplane.server_names import ServerNames
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.slot_moves import FlaggedSlotTable
+from gale.dataplane.slot_moves import FlaggedSlotTable, age
 from gale.dataplane.slot_tables import SlotTables
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -125,14 +125,12 @@ class Maps:
                 self.access.load(first.access)
 
     def date_changes_to_now(self, numbered_at: int) -> None:
-        """Date the changes of listeners that come with these programs to now, instead of `numbered_at`, when they were
-        loaded.
-        """
+        """Restart the learning time of the listeners that have changed since `numbered_at`, when loading began."""
         now = jiffies.now()
         changed = {
             number: replace(entry, changed=now)
             for number, entry in self.directory.entries.items()
-            if entry.previous and entry.changed == numbered_at
+            if entry.previous and age(entry.changed, now) <= age(numbered_at, now)
         }
         if changed:
             self.write_directory(replace(self.directory, entries={**self.directory.entries, **changed}))
@@ -147,7 +145,9 @@ class Maps:
 
         `needed` has the numbers of those that connections still used at the time `since`, in jiffies.
         """
-        if without_unused_previous := self.directory.without_unused_previous(needed, since, self.slots.learning):
+        now = jiffies.now()  # Ages count from now, because a listener may have changed after `since`.
+        kept_for = self.slots.learning + age(since, now)
+        if without_unused_previous := self.directory.without_unused_previous(needed, now, kept_for):
             self.write_directory(without_unused_previous)
 
     def write_directory(self, directory: Directory) -> None:

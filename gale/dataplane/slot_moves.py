@@ -166,6 +166,16 @@ def with_flag_time(table: FlaggedSlotTable, slots: Iterable[int], since: int) ->
     return FlaggedSlotTable(table.owners, bytes(moves))
 
 
+def with_learning_restarted(table: FlaggedSlotTable, moved_since: int, now: int) -> FlaggedSlotTable:
+    """Return the table in which the learning time begins now for all slots that have moved since that time."""
+    moves = bytearray(table.moves)
+    for slot in table.moved:
+        since, began, previous = _move(moves, slot)
+        if age(began, now) <= age(moved_since, now):
+            _MOVE.pack_into(moves, slot * _MOVE.size, since, now, previous)
+    return FlaggedSlotTable(table.owners, bytes(moves))
+
+
 def age(moment: int, now: int) -> int:
     """Return the jiffies between two timestamps, also if the clock has wrapped in between."""
     return (now - moment) % JIFFIES_MODULUS

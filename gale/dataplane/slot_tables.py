@@ -42,6 +42,7 @@ class SlotTables:
         self._rounds: dict[str, bytes] = {}
         self._cleared = set[str]()  # services whose tables are freed as soon as their listeners are gone
         self._inherited = {service: table for service, table in inherited.items() if table.slots <= settings.slots}
+        self._created_at = jiffies.now()
         self.tables: dict[str, FlaggedSlotTable] = {}
         self.size_max = settings.slots
         self.learning = jiffies.ticks(settings.learning_s)
@@ -102,6 +103,15 @@ class SlotTables:
     def renew(self, service: str, slots: Iterable[int], since: int) -> None:
         """Let these flagged slots count as having moved at the time `since`, in jiffies."""
         self._write(service, slot_moves.with_flag_time(self.tables[service], slots, since))
+
+    def restart_learning(self) -> None:
+        """Restart the learning time of the slots that have moved in these maps, before the maps get their first packet.
+
+        The programs of the previous gale-lb did not know of these moves, so they have pinned no connections.
+        """
+        for service, table in self.tables.items():
+            if table.has_moved:
+                self._write(service, slot_moves.with_learning_restarted(table, self._created_at, jiffies.now()))
 
     def flag(self, service: str, slots: Mapping[int, int]) -> None:
         """Make the packet path look for pinned connections in these slots, each from the given time in jiffies."""

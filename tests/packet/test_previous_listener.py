@@ -181,6 +181,14 @@ def sweep(balancer: Balancer) -> None:
         pass
 
 
+def test_a_sweep_keeps_the_previous_listener_of_a_change_that_is_newer_than_itself(dsr: Balancer) -> None:
+    start_again(dsr, mode="l2")
+    sweep_began = jiffies.now() - 1
+    start_again(dsr, mode="l3")
+    dsr.maps.settle_listeners((), sweep_began)
+    assert sent(dsr, FrameBuilder(4), SPORT) == "bridged"
+
+
 both_directions = pytest.mark.parametrize(("first", "second"), [("l2", "l3"), ("l3", "l2")])
 
 

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 
 from gale.core.plan import SetSlots
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.host.setup import detach
 from gale.dataplane.interface_lock import lock_interfaces
@@ -21,6 +23,7 @@ from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.slot_moves import age
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY
@@ -210,6 +213,33 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
         assert ids(start_of(dataplane), "strays") == ids(start_of(first), "strays")
     assert tables["near"].last_loss_age(1, jiffies.now()) is not None
     dataplane.close()
+
+
+@pytest.mark.parametrize("in_place", [False, True], ids=["from the file", "from the log"])
+def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, in_place: bool) -> None:
+    """The previous programs know of neither the new mode nor the moved slots, so they pin no connections."""
+    near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")
+    before = replace(IPV4, listeners=(*IPV4.listeners, near), learning_s=0.1)
+    after = replace(before, listeners=(*IPV4.listeners, replace(near, mode="l4")))
+    first = started(net, before)
+    first.perform(SetSlots("near", b"\1\0" * SLOTS))
+    first.close()
+    with namespace(net.balancer):
+        second = BpfDataplane(before if in_place else after)
+        assert second.update_services(after)
+        second.perform(SetSlots("near", b"\2\0" * SLOTS))
+        time.sleep(2 * before.learning_s)
+        for _ in range(10):  # Each call runs one step of the background work.
+            second.refresh_neighbours()
+        swapped = jiffies.now()
+        second.attach()
+    maps, now = start_of(second).maps, jiffies.now()
+    second.close()
+    (listener,) = (entry for entry in maps.directory.entries.values() if entry.served and entry.key == near.key)
+    assert listener.previous
+    assert age(listener.changed, now) <= age(swapped, now)
+    assert len(maps.slots.tables["near"].moved) == SLOTS
+    assert maps.slots.tables["near"].last_loss_age(1, now) <= age(swapped, now)
 
 
 # Other builds
