@@ -32,7 +32,8 @@ OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 SETTLES_S = 3.0
 MIRRORED = 'gale_packets_total{action="keep",verdict="flow_mirrored"}'
-DOWNLOAD = 200 << 20  # A download of this size takes seconds.
+DOWNLOAD = 16 << 20  # It exceeds the sockets' buffers. The lab's servers keep each response in memory.
+DOWNLOADS, PIECES = 100, 256
 
 
 def check(results: Results, loads: Sequence[FailoverLoad], what: str, how: str, bound_s: float) -> None:
@@ -144,25 +145,27 @@ def test_an_address_does_not_move_to_a_load_balancer_that_lacks_its_flows(lab: L
 
 
 @pytest.mark.long_form
-def test_downloads_continue_when_the_machine_of_the_holder_dies(
-    lab: Lab, faults: HostFaults, results: Results, long: bool
-) -> None:
+def test_downloads_continue_when_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results) -> None:
     """A downloading client only acknowledges what arrives, so the new holder must already know its flow.
 
     e2e/test_site.py has the short form of this test.
     """
     victim, (at,) = wait_for_holder(lab), lab.topology.endpoints
-    loads = 100 if long else 20
-    words = ["curl", "--silent", "--max-time", "60", "--output", "/dev/null"]
-    command = lab.command("east", [*words, "--write-out", "%{size_download}", f"http://{at}/bytes/{DOWNLOAD}"])
-    running = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(loads)]
-    time.sleep(1.0)
-    faults.isolate(victim)
-    lab.kill(victim)
-    assert all(download.poll() is None for download in running), "they ended before the fault"
-    complete = sum(int(download.communicate()[0]) == DOWNLOAD for download in running)
-    how = f"the holder's machine dies: {loads} downloads"
-    results.check("failover", how, "all of them whole", f"{complete} whole", complete == loads)
+    command = lab.command("east", ["curl", "--silent", "--max-time", "120", f"http://{at}/bytes/{DOWNLOAD}"])
+    running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(DOWNLOADS)]
+    sizes = [0] * DOWNLOADS
+    for piece in range(PIECES):  # They are read in turn, so all have begun and none has ended when the fault comes.
+        if piece == PIECES // 32:
+            faults.isolate(victim)
+            lab.kill(victim)
+            assert all(download.poll() is None for download in running), "they ended before the fault"
+        for number, download in enumerate(running):
+            sizes[number] += len(download.stdout.read(DOWNLOAD // PIECES))
+    for download in running:
+        download.communicate()
+    complete = sizes.count(DOWNLOAD)
+    how = f"the holder's machine dies: {DOWNLOADS} downloads"
+    results.check("failover", how, "all of them whole", f"{complete} whole", complete == DOWNLOADS)
     faults.repair()
     lab.start(victim)
     lab.wait_routing(30)
