@@ -69,7 +69,8 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
         lab.traffic(rate=RATE) as traffic,
         sending_arp_requests(client, "public", at.partition(":")[0]) as answers,
     ):
-        until(lambda: None if flows.last and flows.last.alive == count else "all flows to be open", within_s=30)
+        until(lambda: None if flows.last else "the first answers", within_s=30)
+        assert flows.rounds[0].alive == count, f"these flows broke before the fault: {flows.broken}"
         yield FailoverLoad(flows, traffic, answers, time.monotonic())
         went_on_s = time.monotonic()
         until(lambda: None if flows.has_round_since(went_on_s) else "a round more", within_s=30)

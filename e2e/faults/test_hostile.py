@@ -35,9 +35,11 @@ DESCRIPTORS = 256
 def nice(long: bool) -> list[str]:
     """Return a prefix that lowers the attacker's priority, so that its CPU use does not distort measured times.
 
-    The short form lowers it less, because the attacker would starve beside other tests.
+    Linux divides CPU time among sessions first, so the attacker gets a session with a low priority. The short form
+    does without that, because the attacker would starve beside other tests.
     """
-    return ["nice", "-n", "19" if long else "5"]
+    in_low_session = 'echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 "$@"'
+    return ["setsid", "sh", "-c", in_low_session, "sh"] if long else ["nice", "-n", "5"]
 
 
 @dataclass(slots=True)
