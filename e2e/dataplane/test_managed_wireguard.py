@@ -148,7 +148,7 @@ def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
     assert cluster.answered_by("lb-0") == NODES
 
 
-@pytest.mark.parametrize("mtu", [1280, 1400, 1500])
+@pytest.mark.parametrize("mtu", [1280, pytest.param(1400, marks=pytest.mark.exhaustive), 1500])
 def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -> None:
     """Neither the load balancers nor the clients know the MTU of those links."""
     try:

@@ -108,7 +108,10 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
 
 @pytest.mark.parametrize(
     ("release", "released_lab", "version", "hook"),
-    [("0.3.0", FLOATING, "0.3.0", "auto"), ("0.4.0", FLOATING, "0.4.0", "xdp")],
+    [
+        pytest.param("0.3.0", FLOATING, "0.3.0", "auto", marks=pytest.mark.exhaustive),
+        ("0.4.0", FLOATING, "0.4.0", "xdp"),
+    ],
     indirect=["release", "released_lab"],
     ids=["0.3.0", "0.4.0"],
 )
