@@ -41,6 +41,7 @@ SETTINGS = replace(
 def client_hello(name: str, padding: int = 0) -> bytes:
     """Return OpenSSL's ClientHello for a server name. It is about `padding` bytes longer than usual."""
     context, outgoing = ssl.create_default_context(), ssl.MemoryBIO()
+    context.set_ecdh_curve("prime256v1")  # With the post-quantum key of OpenSSL 3.5, it would always take two segments.
     if padding:
         context.set_alpn_protocols([f"{number:099}" for number in range(padding // 100)])
     with suppress(ssl.SSLWantReadError):
