@@ -161,8 +161,8 @@ def test_downloads_continue_when_the_machine_of_the_holder_dies(lab: Lab, faults
             assert all(download.poll() is None for download in running), "they ended before the fault"
         for number, download in enumerate(running):
             sizes[number] += len(download.stdout.read(DOWNLOAD // PIECES))
-    for download in running:
-        download.communicate()
+    for number, download in enumerate(running):
+        sizes[number] += len(download.communicate()[0])
     complete = sizes.count(DOWNLOAD)
     how = f"the holder's machine dies: {DOWNLOADS} downloads"
     results.check("failover", how, "all of them whole", f"{complete} whole", complete == DOWNLOADS)
