@@ -9,7 +9,7 @@ import re
 import socket
 import statistics
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from e2e.tools.clients import OperatorFeed, run_operators, run_wrk
-from e2e.waiting import until
+from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
 from gale_lab import netns, view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
@@ -240,6 +240,16 @@ def _read_frame(connection: socket.socket) -> bytes:
 
 def logged(lab: Lab, name: str, words: str) -> int:
     return lab.log(name).count(words)
+
+
+def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
+    """Restart every load balancer on a different disk."""
+    for lb in lab.topology.lbs:
+        lab.stop(lb.name)
+        attach_disk(lb.name)
+        lab.start(lb.name)
+    with lab.watch(0.1, local=True) as watch:
+        wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
 
 
 def latency_s(took_s: Sequence[float]) -> tuple[int, float]:

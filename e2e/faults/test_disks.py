@@ -33,16 +33,6 @@ def can_mount() -> None:
         pytest.skip(f"this machine mounts no disks: {reason}")
 
 
-def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
-    """Restart every load balancer on a different disk."""
-    for name in NAMES:
-        lab.stop(name)
-        attach_disk(name)
-        lab.start(name)
-    with lab.watch(0.1, local=True) as watch:
-        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
-
-
 def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) -> tuple[list[OperatorCall], int]:
     """Cut the power of all three load balancers while operators send commands.
 
@@ -69,7 +59,7 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
 ) -> None:
     """All commands of all rounds form one history, which must explain what is read after the last cut."""
     rounds, rng = 34 if long else 1, random.Random(4)
-    restart_on(lab, faults.use_own_disk)
+    helpers.restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
         lab.stop(name)  # Commands about a stopped node move no slots, so they finish quickly.
     history: list[OperatorCall] = []
@@ -93,7 +83,7 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
 def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=8_192))
+    helpers.restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=8_192))
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         with (

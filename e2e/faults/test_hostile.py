@@ -15,6 +15,7 @@ import pytest
 from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.tools.clients import OperatorFeed, run_operators
+from e2e.tools.faults import HostFaults
 from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command
@@ -40,6 +41,17 @@ def nice(long: bool) -> list[str]:
     """
     in_low_session = 'echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 "$@"'
     return ["setsid", "sh", "-c", in_low_session, "sh"] if long else ["nice", "-n", "5"]
+
+
+@pytest.fixture
+def journals_in_memory(lab: Lab, faults: HostFaults, long: bool) -> None:
+    """Keep the journals on a tmpfs while times are judged, even on a machine whose /run is on a disk.
+
+    A virtual disk can become slow whenever all cores are busy. Processes that only compute, and send nothing, then
+    double the 99th percentile of commands, so the test would measure the disk rather than the attack.
+    """
+    if long:
+        helpers.restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=65_536))
 
 
 @dataclass(slots=True)
@@ -140,6 +152,7 @@ def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: B
     )
 
 
+@pytest.mark.usefixtures("journals_in_memory")
 def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
     count = 100_000 if long else 1_000
     with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
@@ -158,6 +171,7 @@ def follower_to_pose_as(lab: Lab) -> tuple[str, str]:
     return name, helpers.hello_frame(lab, name, "lb-0").hex()
 
 
+@pytest.mark.usefixtures("journals_in_memory")
 def test_garbage_from_a_listed_address_does_nothing_either(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
@@ -174,6 +188,7 @@ def test_garbage_from_a_listed_address_does_nothing_either(
         check(lab, results, "raft port, from a listed address", attacker, baseline, connected)
 
 
+@pytest.mark.usefixtures("journals_in_memory")
 def test_oversized_frames_and_slow_connections_do_nothing(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
