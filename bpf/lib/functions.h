@@ -33,8 +33,7 @@ struct call {
 
 /*
  * `return JUMP(name, ctx)` works like a tail call: the function takes over the program's stack. It may be used only
- * directly in a program. With it, the fast path needs no call, and the full path does not pay for the fast path's
- * stack.
+ * directly in a program. With it, the full path does not pay for the program's own stack.
  */
 #define JUMP(name, ctx) ((long (*)(void *, long))(CALL_NUMBER(name, 1, 0) | 0x20000000UL))(ctx, 0)
 
