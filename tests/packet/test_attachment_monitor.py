@@ -1,5 +1,8 @@
 """Test that the next poll reattaches programs that others detach, and reports failed interfaces in one line."""
 
+import gc
+import os
+import resource
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -79,6 +82,31 @@ def test_removed_pins_are_restored(net: Network, dataplane: BpfDataplane) -> Non
         net.ip(net.balancer, "link", "set", "public", "txqueuelen", "500")
         assert len(dataplane.monitor.poll()) == 1
         assert (Pins("public").folder / "maps" / "flows").exists()
+
+
+@pytest.mark.parametrize("reading", ["find", "are_pinned"])
+def test_running_out_of_file_descriptors_at_any_map_leaks_none(
+    net: Network, dataplane: BpfDataplane, reading: str
+) -> None:
+    """A check that kept the maps it had opened would use up each descriptor that becomes free, for good."""
+    usual = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with namespace(net.balancer):
+        pins = Pins("public")
+        read = pins.find if reading == "find" else lambda: pins.are_pinned({})
+        read()
+        gc.collect()
+        before = len(os.listdir("/proc/self/fd"))
+        for limit in range(usual[0]):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, usual[1]))
+            try:
+                read()
+                break
+            except OSError:
+                pass
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, usual)
+            assert len(os.listdir("/proc/self/fd")) <= before
+    assert 0 < limit < usual[0] - 1
 
 
 def test_a_foreign_program_in_its_place_is_reported_and_left_attached(net: Network, dataplane: BpfDataplane) -> None:

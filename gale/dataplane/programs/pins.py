@@ -17,7 +17,7 @@ import json
 import os
 import struct
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -118,8 +118,9 @@ class Pins:
         Return None if there are no maps, or if their layouts are unknown.
         """
         number = attach.xdp_program_id(self._interface)
-        descriptors = self._maps_of_program(number) if number else {}
-        return _described(descriptors or self._pinned_maps())
+        with ExitStack() as stack:
+            descriptors = self._maps_of_program(number, stack) if number else {}
+            return _described(descriptors or self._pinned_maps(stack))
 
     def describe(self, program: Program, secrets: Secrets) -> dict[str, BpfMap]:
         """Return all maps to pin: those of the program, and two new ones that hold the layouts and the secrets.
@@ -191,13 +192,9 @@ class Pins:
         """Return whether exactly these maps, and the program that uses them, are pinned."""
         if not (self._maps / PROGRAMS / PUBLIC_PROGRAM).exists():
             return False
-        descriptors = self._pinned_maps()
-        try:
-            pinned_ids = {name: map_info(descriptor).id for name, descriptor in descriptors.items()}
-            return pinned_ids == {name: bpf_map.id for name, bpf_map in maps.items()}
-        finally:
-            for descriptor in descriptors.values():
-                os.close(descriptor)
+        with ExitStack() as stack:
+            pinned_ids = {name: map_info(descriptor).id for name, descriptor in self._pinned_maps(stack).items()}
+        return pinned_ids == {name: bpf_map.id for name, bpf_map in maps.items()}
 
     def remove(self) -> None:
         """Remove the folder. If gale has mounted the BPF file system and nothing else uses it, unmount it too."""
@@ -229,31 +226,35 @@ class Pins:
         (self._root / "gale" / "mounted").symlink_to("gale")
         log.info("mounted a BPF file system", at=str(self._root))
 
-    def _maps_of_program(self, number: int) -> dict[str, int]:
+    def _maps_of_program(self, number: int, stack: ExitStack) -> dict[str, int]:
         """Return file descriptors of a program's maps by name. The result is empty if the program is not gale's."""
         try:
-            descriptor = program_by_id(number)
+            info = program_info(_closing(stack, program_by_id(number)))
         except PermissionError:  # gale would be allowed to open its own program.
             return {}
-        try:
-            info = program_info(descriptor)
-        finally:
-            os.close(descriptor)
-        descriptors = [map_by_id(map_id) for map_id in info.maps] if info.name == PUBLIC_PROGRAM else []
+        if info.name != PUBLIC_PROGRAM:
+            return {}
+        descriptors = [_closing(stack, map_by_id(map_id)) for map_id in info.maps]
         return {map_info(map_fd).name: map_fd for map_fd in descriptors}
 
-    def _pinned_maps(self) -> dict[str, int]:
+    def _pinned_maps(self, stack: ExitStack) -> dict[str, int]:
         names = [entry.name for entry in self._maps.iterdir() if entry.is_file()] if self._maps.is_dir() else []
-        return {name: pinned(str(self._maps / name)) for name in names}
+        return {name: _closing(stack, pinned(str(self._maps / name))) for name in names}
+
+
+def _closing(stack: ExitStack, descriptor: int) -> int:
+    """Let the stack close a file descriptor, so that it does not leak if opening the next one fails."""
+    stack.callback(os.close, descriptor)
+    return descriptor
 
 
 def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
-    """Combine the file descriptors of maps with their stored layouts.
+    """Combine duplicates of the file descriptors of maps with their stored layouts.
 
     Return None if no layouts are stored, or if they belong to another network namespace.
     """
     describing = {
-        layout.name: BpfMap(descriptors[layout.name], layout)
+        layout.name: BpfMap(os.dup(descriptors[layout.name]), layout)
         for layout in (_LAYOUT, _SECRETS)
         if layout.name in descriptors
     }
@@ -266,10 +267,7 @@ def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
             layouts = {values["name"]: Layout.of(values) for values in text["maps"]}
             if text.get("verdicts") != _verdicts():  # Another version has its counters at other indexes.
                 layouts.pop("verdicts", None)
-    maps = {name: BpfMap(descriptors[name], layouts[name]) for name in descriptors if name in layouts}
-    for name, descriptor in descriptors.items():
-        if name not in describing and name not in maps:
-            os.close(descriptor)
+    maps = {name: BpfMap(os.dup(descriptors[name]), layouts[name]) for name in descriptors if name in layouts}
     if not maps:
         return None
     first, second = _TWO_NUMBERS.unpack(describing["secrets"].lookup(0) or b"")
