@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -13,13 +14,15 @@ from gale.core.plan import plan
 from gale.core.services.service import Service
 from gale.core.view import Addresses, View
 from gale.dataplane import manager
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.manager import DataplaneManager
+from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
-from tests.packet.restarts import OpenConnections, until
+from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
@@ -166,3 +169,39 @@ async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: M
     OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
     check_alive()
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}
+
+
+@on_a_machine
+async def test_a_service_that_returns_while_programs_without_it_load_is_served_throughout(machine: Machine) -> None:
+    loading, may_finish = threading.Event(), threading.Event()
+
+    def load_slowly(settings: DataplaneSettings) -> BpfDataplane:
+        loading.set()
+        may_finish.wait(WAIT_S)
+        return BpfDataplane(settings)
+
+    both_versions = replace(SITE, addresses=(PUBLIC, PUBLIC6))  # This needs new programs.
+    machine.commit(SITE, NAMES, MAIL)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(manager, "BpfDataplane", load_slowly)
+        machine.commit(both_versions, NAMES)
+        await until(machine.plane, loading.is_set)
+        machine.commit(both_versions, NAMES, MAIL)
+        check_alive = machine.connect(25, 2525)
+        may_finish.set()
+        async with asyncio.timeout(WITHIN_S):
+            while not machine.plane.settled:
+                check_alive()
+                await asyncio.sleep(0)
+    check_alive()
+    OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
+
+
+@on_a_machine
+async def test_a_change_that_is_undone_while_it_compiles_loads_no_programs(machine: Machine) -> None:
+    programs = machine.plane.inspection
+    machine.commit(replace(SITE, addresses=(PUBLIC, PUBLIC6)), NAMES)
+    assert not machine.plane.settled
+    machine.commit(SITE, NAMES)
+    await until(machine.plane, lambda: machine.plane.settled)
+    assert machine.plane.inspection is programs
