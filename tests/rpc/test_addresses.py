@@ -3,12 +3,14 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 
 import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
+from gale.rpc.management import addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
 from tests.timeouts import eventually
@@ -16,11 +18,11 @@ from tests.timeouts import eventually
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
-    """Yield a load balancer that holds the address. The log also knows a second one."""
+    """Yield a load balancer that holds the address. The log also knows one that is too old to confirm its flows."""
     async with load_balancer(quorum=(ADDRESS, OTHER), shared=FLOATING) as box:
         await eventually(lambda: PUBLIC in box.consensus.state.floating)
         box.consensus.connected |= {OTHER}
-        await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, FLOATING, False, False))
+        await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", "0.5.0", FLOATING, False, False))
         await box.consensus.propose(Assign(0, PUBLIC, holding(box).index, ADDRESS, TERM, True, "it is new"))
         assert holding(box).holder == ADDRESS
         await box.controller.stepped()  # Its log lines must not get into the output of gale-ctl.
@@ -52,3 +54,17 @@ async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> N
     moved = await moving
     assert moved.exit_code == 0
     assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
+
+
+@pytest.mark.parametrize("alive", [True, False])
+async def test_a_move_to_a_load_balancer_that_does_not_answer_is_refused(
+    box: Box, monkeypatch: pytest.MonkeyPatch, alive: bool
+) -> None:
+    monkeypatch.setattr(addresses, "FLOWS_S", 0.1)
+    await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, FLOATING, False, False))
+    state = box.consensus.state
+    other = replace(state.load_balancers[OTHER], alive=alive)
+    box.consensus.state = replace(state, load_balancers={**state.load_balancers, OTHER: other})
+    refused = await ctl(box, "address", "move", PUBLIC, OTHER)
+    assert (refused.exit_code, holding(box).holder, holding(box).to) == (1, ADDRESS, "")
+    assert f"{OTHER} has not received the flows of {ADDRESS}" in refused.stderr

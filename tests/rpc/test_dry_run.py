@@ -7,7 +7,6 @@ from dataclasses import replace
 import click
 import pytest
 
-import gale
 from gale.cli.ctl import main
 from gale.core.commands import AddJoinToken, Admit, Announce, Assign, NotServing, Report, SetRoster
 from gale.core.roster import VOTER, Roster, RosterEntry
@@ -93,7 +92,8 @@ async def test_a_dry_run_describes_the_change_and_commits_nothing():
         for address in (ADDRESS, OTHER):
             roster = roster.with_entry(RosterEntry(address, address, VOTER))
             await consensus.propose(SetRoster(0, roster))
-        await consensus.propose(Announce(0, OTHER, str(box.api), gale.__version__, shared, False, False))
+        # A newer version would have to confirm that it has the flows of the address.
+        await consensus.propose(Announce(0, OTHER, str(box.api), "0.5.0", shared, False, False))
         await consensus.propose(Assign(0, PUBLIC, consensus.state.floating[PUBLIC].index, ADDRESS, TERM, True, "new"))
         await consensus.propose(Admit(0, "guest", "A" * 43 + "=", "10.99.0.9"))
         await consensus.propose(AddJoinToken(0, "0123abcd", "node", bytes(32), 1 << 30))

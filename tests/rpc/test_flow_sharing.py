@@ -10,18 +10,19 @@ import pytest
 
 import gale
 from gale.clock import SystemClock
-from gale.core.commands import Announce, Assign
+from gale.core.commands import Announce, Assign, Barrier, MoveAddress
 from gale.errors import RemoteError
 from gale.lb.floating import flow_receiver, flow_sender
 from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
 from gale.net.tls import Credentials
-from gale.rpc.client import Server
+from gale.rpc.client import Server, ask
 from gale.rpc.flow_client import follow_flows
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen
 from gale.rpc.v1 import flows_pb2 as pb
+from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
 from tests.fakes import MemorySharing
@@ -66,9 +67,19 @@ def grant_lease(box: Box) -> None:
 
 
 @asynccontextmanager
-async def receiver(address: str) -> AsyncIterator[Box]:
-    """Yield a second load balancer, which receives flows from the holder's API at this address."""
-    source = lambda api, token: follow_flows(Server(api), OTHER, token)  # noqa: E731
+async def receiver(address: str, link: asyncio.Event | None = None) -> AsyncIterator[Box]:
+    """Yield a second load balancer, which receives flows from the holder's API at this address.
+
+    While `link` is not set, the messages are held up, as TCP does after a loss.
+    """
+
+    async def source(api, token):
+        async with aclosing(follow_flows(Server(api), OTHER, token)) as messages:
+            async for message in messages:
+                if link:
+                    await link.wait()
+                yield message
+
     async with load_balancer(QUORUM, OTHER, FLOATING, flow_source=source) as box:
         box.dataplane.sharing = MemorySharing()
         await introduce(box, ADDRESS, address)
@@ -172,6 +183,48 @@ async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders
         await eventually(lambda: leases.ineligible_reason == f"it has not received all flows from {ADDRESS} yet")
         await eventually(lambda: not leases.ineligible_reason)
         assert other.dataplane.sharing.adopted == holder.dataplane.sharing.own
+
+
+@pytest.mark.parametrize("missed_failover", [False, True])
+async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder: Box, missed_failover: bool) -> None:
+    """The target was cut off for less than a second. If it held the address until then, its log still says so."""
+    (address,), link = free_addresses(1), asyncio.Event()
+    link.set()
+    async with api(holder, address), receiver(address, link) as other:
+        log, propose = other.consensus, other.consensus.propose
+
+        async def assign(to: str) -> None:
+            await propose(Assign(0, PUBLIC, log.state.floating[PUBLIC].index, to, TERM, True, "silent"))
+
+        async def catch_up_and_propose(command):
+            if isinstance(command, Barrier | MoveAddress):
+                log.propose = propose
+                await assign(ADDRESS)
+            return await propose(command)
+
+        def is_ordered() -> bool:
+            return any(isinstance(proposal.command, MoveAddress) for proposal in log.log)
+
+        def is_current() -> bool:
+            copies = other.controller.local_status().sharing.replication.get(ADDRESS)
+            return copies is not None and copies.lag_ms < 300
+
+        await eventually(is_current)
+        link.clear()
+        holder.dataplane.sharing.open(7)
+        if missed_failover:
+            await assign(OTHER)
+            log.propose = catch_up_and_propose
+        moving = asyncio.create_task(
+            ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
+        )
+        await asyncio.sleep(0.3)
+        assert not is_ordered()
+        link.set()
+        await eventually(is_ordered)
+        assert 7 in other.dataplane.sharing.adopted
+        await assign(OTHER)  # The holder has a log of its own here, so it cannot release the address.
+        assert (await moving).holder == OTHER
 
 
 async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:
