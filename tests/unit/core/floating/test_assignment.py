@@ -335,6 +335,16 @@ def test_a_failover_prefers_the_load_balancer_that_has_the_flows(lags_ms: dict[s
     assert one_address().decide(readiness)[1] == holder
 
 
+def test_a_load_balancer_that_has_just_returned_is_the_last_choice() -> None:
+    log, returned = one_address(), {A: SETTLED_MS, B: 200, C: SETTLED_MS}
+    failover = LoadBalancerReadiness({B: 200, C: SETTLED_MS}, ended_ms={ONE.name: 700})
+    assert log.decide(failover)[1] == C
+    assert log.decide(replace(failover, eligible_ms={B: 200}))[1] == B
+    assert log.decide(replace(failover, flows_lag_ms={C: 5_000}))[1] == B
+    log.put(DrainLoadBalancer(0, A, True))
+    assert log.decide(LoadBalancerReadiness(returned))[1] == C
+
+
 def test_a_planned_move_waits_until_a_load_balancer_has_the_flows() -> None:
     log = one_address()
     lagging = LoadBalancerReadiness(eligible(*ALL), flows_lag_ms={B: 5_000, C: 1_500})
