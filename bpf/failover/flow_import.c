@@ -305,6 +305,14 @@ static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
     return lease && (bpf_ktime_get_ns() - lease->since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
 }
 
+/* Return true if a node's segment is a repeated SYN/ACK, to which gale would answer with the client's first bytes. */
+static __always_inline bool fetches_first_bytes(const struct packet_meta *meta, const struct reply_flow *reply) {
+    __u32 index = reply->index;
+    const struct splice *splice = SPLICING && reply->word & SPLICED ? splices.lookup(&index) : NULL;
+
+    return splice && splice->state == SPLICE_OWING && meta->tcp_flags & TCP_SYN;
+}
+
 /*
  * Return true if a node's SYN/ACK or reset answers an attempt whose client may have connected through another load
  * balancer since. Either a copy of that connection has replaced the client's flow, or the address has been away. The
@@ -315,7 +323,8 @@ long answers_superseded_attempt(struct packet_meta *meta) {
     struct reply_flow reply;
     struct flow_match match;
 
-    if (!find_tcp_reply_flow(meta, &reply) || reply.word & ANSWERED || !listener_at(reply.listener)->floating)
+    if (!find_tcp_reply_flow(meta, &reply) || !listener_at(reply.listener)->floating ||
+        (reply.word & ANSWERED && !fetches_first_bytes(meta, &reply)))
         return false;
     if (!find_flow(&reply.client, reply.client_port, reply.listener, &match) || match.node != reply.node ||
         match.source_port != meta->destination_port)

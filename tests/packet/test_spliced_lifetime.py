@@ -280,12 +280,25 @@ def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_se
         client.recv(1)
 
 
-@pytest.mark.parametrize("is_mirrored", [True, False], ids=["mirrored", "not replicated"])
+LOST_SYNACK = f"ip saddr {OTHER_NODE} tcp sport {WEB_ON_NODES} drop", "output"
+LOST_REQUEST = f"ip daddr {OTHER_NODE} tcp dport {WEB_ON_NODES} tcp flags & syn == 0 drop", "input"
+
+
+@pytest.mark.parametrize(
+    ("service", "loss", "is_mirrored"),
+    [("web", LOST_SYNACK, True), ("web", LOST_SYNACK, False), ("shop", LOST_REQUEST, False)],
+    ids=["mirrored", "not replicated", "the request is lost"],
+)
 def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_has_served(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack, is_mirrored: bool
+    held: tuple[Pair, BpfDataplane, BpfDataplane],
+    stack: ExitStack,
+    service: str,
+    loss: tuple[str, str],
+    is_mirrored: bool,
 ) -> None:
-    """The address moves while a node's SYN/ACK is lost. It is back when that node repeats the SYN/ACK."""
+    """The address moves while a node's handshake is incomplete. It is back when that node repeats its SYN/ACK."""
     pair, first, second = held
+    port, request = (WEB, b"request") if service == "web" else (NAMED_PORT, client_hello())
     mirror_between(first, second, is_mirrored)
     stack.callback(pair.first.ip, pair.first.node, "address", "delete", f"{OTHER_NODE}/24", "dev", "eth0")
     pair.first.ip(pair.first.node, "address", "add", f"{OTHER_NODE}/24", "dev", "eth0")
@@ -293,15 +306,15 @@ def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_h
         with namespace(net.balancer):
             dataplane.perform(SetNode(2, OTHER_NODE))
             eventually(partial(reachable, dataplane))
-    stack.callback(first.perform, SetSlots("web", b"\1\0" * SLOTS))
-    first.perform(SetSlots("web", b"\2\0" * SLOTS))
+    stack.callback(first.perform, SetSlots(service, b"\1\0" * SLOTS))
+    first.perform(SetSlots(service, b"\2\0" * SLOTS))
     listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
-    with firewall(pair.first.node, f"ip saddr {OTHER_NODE} tcp sport {WEB_ON_NODES} drop", "output"):
-        client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
-        client.sendall(b"request")
+    with firewall(pair.first.node, *loss):
+        client = stack.enter_context(pair.first.connect(port, address=FLOATING))
+        client.sendall(request)
         moves(pair, first, second)
         node = stack.enter_context(listening.accept()[0])
-        assert receive(node, 7) == b"request"
+        assert receive(node, len(request)) == request
         node.sendall(b"answer")
         assert client.recv(9) == b"answer"
         moves(pair, second, first)
