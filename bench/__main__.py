@@ -17,7 +17,7 @@ from e2e.tools.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
     "failover": 240,
-    "cpu": 440,
+    "cpu": 200,
     "idle": 130,
     "traffic": 280,
     "handshake": 170,

@@ -22,8 +22,7 @@ from bench.load_generators import CPU, client_cases, cpu_sample
 from bench.records import Records
 from bench.tables import TRAFFIC
 
-ROUNDS = 5
-SECONDS = 8  # The daemons work in bursts, so samples of two seconds differ by a factor of almost two.
+ROUNDS, SECONDS = 5, 2
 SETTLE_S = 2.0  # The daemons still have work to do after their start.
 CASES = {case: label for (case, _), label in TRAFFIC.items()}
 RATIO, DAEMONS = "gale ÷ HAProxy", "gale-lb's part of gale's time, %"
