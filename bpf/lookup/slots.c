@@ -49,7 +49,7 @@ static __always_inline bool find_slot_in(const struct listener *listener, __u32 
     slot->hash = hash;
     if (unlikely(listener->affinity))
         hash = hash_client(client);
-    slot->full_index = hash & (SLOTS - 1);
+    slot->full_index = hash & SLOT_MASK;
 
     __u32 table = *(volatile __u32 *)active_table, slot_number = hash & table & 0xffff,
           page = (table >> 16) + slot_number / PAGE_SLOTS;

@@ -9,6 +9,7 @@ import socket
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from scapy.packet import Packet
@@ -20,11 +21,10 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, gener
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
-from gale.dataplane.programs.program import Secrets, load
+from gale.dataplane.programs.program import Program, Secrets, load, load_source
 from gale.dataplane.settings import MANY_SERVICES, PROXY, DataplaneSettings, Listener
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
 from tests.packet.packets import (
@@ -81,9 +81,12 @@ IN, OUT = (
 )
 
 VERIFIED = b"""
+BPF_PROG_ARRAY(private_side, 1);
+
 int verified_private(struct __sk_buff *skb) {
     bpf_csum_level(skb, BPF_CSUM_LEVEL_INC);
-    return private_side(skb);
+    private_side.call(skb, 0);
+    return -2; /* No verdict has this action. */
 }
 """
 """This program runs the private side as if a NIC had verified the packet's transport checksum."""
@@ -189,9 +192,8 @@ class Balancer:
         self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, with_dsr: bool = True
     ) -> None:
         """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
-        text, extra = source() + VERIFIED, {"verified_private": "tc"}
         modes = (PROXY, MANY_SERVICES, *(("l2", "l3") if with_dsr else ()))
-        self.program = load(settings, text, extra, secrets=secrets or seeded_secrets(settings), modes=modes)
+        self.program = load(settings, secrets=secrets or seeded_secrets(settings), modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
         self.reset()
@@ -241,9 +243,15 @@ class Balancer:
 
     def private(self, packet: Packet | bytes, verified: bool = False) -> Outcome:
         """Run a frame through the private side. With `verified`, a NIC has already verified its checksum."""
-        program_fd = self.program.fds["verified_private"] if verified else self.program.private_fd
+        program_fd = self._verified.fds["verified_private"] if verified else self.program.private_fd
         assert program_fd is not None
         return self._run(program_fd, TC_ACTIONS, bytes(packet))
+
+    @cached_property
+    def _verified(self) -> Program:
+        verified = load_source(VERIFIED, [], {"verified_private": "tc"})
+        verified.maps["private_side"].update(0, self.program.private_fd)
+        return verified
 
     def _run(self, program_fd: int, actions: Mapping[Action, int], packet: bytes) -> Outcome:
         before, traffic_before = self.counters(), self.traffic()

@@ -19,9 +19,9 @@ EXPLAIN_FLAG = "-DWITH_EXPLAIN"
 REHASH_FLAG = f"-DENTRIES={REHASH_ENTRIES}"
 
 
-def packet_path_flags(*, floating: bool, routed: bool, slots: int = SLOTS) -> list[str]:
+def packet_path_flags(*, floating: bool, routed: bool) -> list[str]:
     """Return the compiler flags for the compile-time constants that bpf/abi.h lists."""
-    values = {"SLOTS": slots, "FRAGMENTS": FRAGMENTS, "WITH_FLOATING": int(floating), "WITH_ROUTED": int(routed)}
+    values = {"SLOTS": SLOTS, "FRAGMENTS": FRAGMENTS, "WITH_FLOATING": int(floating), "WITH_ROUTED": int(routed)}
     return [f"-D{name}={value}" for name, value in values.items()]
 
 
