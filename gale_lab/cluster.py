@@ -392,6 +392,8 @@ class Lab:
                     log,
                     record.environments.get(instance.name),
                 )
+                if kind == "lb":
+                    processes.raise_priority(started[kind].pid)
                 self.store.write(record)
 
     def _remove(self) -> None:

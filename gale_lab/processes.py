@@ -19,6 +19,7 @@ from gale_lab import netns
 PROC = Path("/proc")
 POLL_S = 0.01
 COMMAND_TIMEOUT_S = 20
+LOAD_BALANCER_NICE = -10  # This is the value in systemd/gale-lb.service.
 _SET_HOST_NAME = "import _socket, os, sys; _socket.sethostname(sys.argv[1]); os.execvp(sys.argv[2], sys.argv[2:])"
 
 
@@ -58,6 +59,17 @@ def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mappin
     except FileNotFoundError:
         raise LabError(f"{argv[0]} is missing: install the package util-linux") from None
     return child(pid)
+
+
+def raise_priority(pid: int) -> None:
+    """Give a gale-lb the priority that its systemd unit would, so that other programs cannot delay its leases.
+
+    The process must lead a session of its own. Linux may divide CPU time among sessions first ("autogroups"), so the
+    session gets the priority too. Without CAP_SYS_NICE, nothing changes.
+    """
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PGRP, pid, LOAD_BALANCER_NICE)
+        (PROC / str(pid) / "autogroup").write_text(str(LOAD_BALANCER_NICE))
 
 
 def child(pid: int) -> Process:
