@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from e2e.tools.about import RESULTS, ROOT, about, is_quiet
+from tests.support.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
     "failover": 240,

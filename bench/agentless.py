@@ -22,12 +22,12 @@ from bench.check_costs import cores_between, tables
 from bench.control import DISK
 from bench.large_lab import large_lab, pid_of, usage, wait
 from bench.node_simulator import address_of
-from e2e.tools.about import about
 from gale.errors import GaleError
 from gale_lab import processes, view
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import NODE_HTTP_PORT
+from tests.support.about import about
 
 NODES = 1_000
 TIMEOUT_S = 5

@@ -18,12 +18,12 @@ from pathlib import Path
 from statistics import median
 
 from bench.forwarder_lab import nginx_head, wait_listening
-from e2e.tools.wrk import parse
 from gale.errors import HostError
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import Instance
+from tests.support.wrk import parse
 
 LB = "lb-0"
 GALE, HAPROXY, DIRECT = "gale", "HAProxy", "direct"

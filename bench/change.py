@@ -16,9 +16,6 @@ from bench.proxies import PORT, Proxies
 from bench.records import Record, Records
 from bench.scenarios import Scenario, Setup, scenarios, wait_recovered
 from bench.traffic import aims_table, table
-from e2e.tools.about import about
-from e2e.tools.clients import FlowFeed, keep_flows
-from e2e.tools.flows import Broken
 from gale.errors import GaleError, LabError
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.request_stats import RequestCounts, sum_of
@@ -26,6 +23,9 @@ from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
+from tests.support.about import about
+from tests.support.clients import FlowFeed, keep_flows
+from tests.support.flows import Broken
 
 ROUNDS, WINDOW_S = 2, 5.0
 RATE, CONCURRENCY, KEPT = 200.0, 64, 60

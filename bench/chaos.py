@@ -21,7 +21,7 @@ from e2e.chaos.report import Result
 from e2e.chaos.run import Schedule, examine, judge_connections, opening_connections, serving, shuffled_rounds
 from e2e.chaos.services import SERVICES
 from e2e.chaos.workload import ANSWER, REQUEST, Plans, Workload
-from e2e.tools.about import ROOT
+from tests.support.about import ROOT
 
 CONNECTIONS, MOVES = 500_000, 200
 QUICK_SCALE = 0.02

@@ -13,14 +13,14 @@ from pathlib import Path
 from bench.contestants import HAPROXY_DEFAULTS
 from bench.growth import tree_of
 from bench.keepalived import start_keepalived
-from e2e.faults.floating import ctl, holder, is_leader, wait_for_holder
-from e2e.waiting import until
 from gale.core.checks.tally import usual_interval_s
 from gale.core.shared_config import HealthPolicy
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import IPERF, IPERF_NODE, LabOptions
+from tests.support.floating import ctl, holder, is_leader, wait_for_holder
+from tests.support.waiting import until
 
 GALE, HAPROXY = "gale", "HAProxy"
 CHECKS_TIMEOUT = f"{HealthPolicy().checks_timeout_ms}ms"  # This is gale's default. That of a lab is shorter.

@@ -15,8 +15,8 @@ from rich.table import Table
 from bench import check_costs, consensus_costs
 from bench.check_costs import MANY_CASE
 from bench.consensus_costs import Figures
-from e2e.tools.about import about
 from gale.errors import GaleError
+from tests.support.about import about
 
 DISK = Path("/var/tmp/gale-bench")
 

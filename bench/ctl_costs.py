@@ -6,9 +6,9 @@ import subprocess
 import sys
 from statistics import median
 
-from e2e.tools.about import ROOT
 from gale.errors import LabError
 from gale_lab.cluster import Lab
+from tests.support.about import ROOT
 
 AIM = 1.4
 ROUNDS = {True: 5, False: 31}  # The key is `quick`.

@@ -13,10 +13,10 @@ import click
 from bench import packages
 from bench.clusters import GALE, HAPROXY, Cluster, GaleCluster, HAProxyCluster, stopped_lab
 from bench.figures import report
-from e2e.tools.clients import keep_flows
-from e2e.tools.faults import HostFaults
-from e2e.waiting import until
 from gale_lab.cluster import Lab
+from tests.support.clients import keep_flows
+from tests.support.faults import HostFaults
+from tests.support.waiting import until
 
 FLOWS = {True: 100, False: 1_000}  # The key is `quick`.
 DEATHS = {True: 1, False: 3}

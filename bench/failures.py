@@ -12,14 +12,14 @@ from bench import packages
 from bench.figures import report
 from bench.proxies import PORT, Proxies
 from bench.scenarios import LOAD_BALANCER, NODE, Setup, drain, undrain, wait_recovered
-from e2e.tools.clients import keep_flows
-from e2e.tools.listed_nodes import edit
-from e2e.waiting import until
 from gale_lab.clients.request_stats import bucket
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
+from tests.support.clients import keep_flows
+from tests.support.listed_nodes import edit
+from tests.support.waiting import until
 
 CONNECTIONS, RATE = 10_000, 500
 CLIENTS = 400  # There are so many that clients which are waiting do not hold the others back.

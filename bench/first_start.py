@@ -18,7 +18,6 @@ from tempfile import TemporaryDirectory
 import click
 
 from bench.figures import report
-from e2e.tools.about import ROOT
 from gale.dataplane.programs.builds import all_builds
 from gale.errors import LabError
 from gale.linux.bpf import program_cache, shipped
@@ -27,6 +26,7 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import CLIENTS_PORT
+from tests.support.about import ROOT
 
 AIM_S = 2
 ROUNDS = 3

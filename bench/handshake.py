@@ -18,9 +18,9 @@ from bench.forwarder_lab import ForwarderLab, forwarder_lab
 from bench.handshake_lab import FLOODED_PORTS, HAPROXY, NAMED, PLAIN, WEB_PORTS
 from bench.honest_clients import client_hello
 from bench.minimal_endpoints import minimal_connection_us, prepare
-from e2e.tools.about import about
 from gale.errors import GaleError
 from gale_lab.clients.server import raise_open_files
+from tests.support.about import about
 
 CONNECTION_AIM, NAMED_PACKET_AIM, OTHER_PACKET_AIM = 0.25, 1.25, 1.03
 """These are the highest ratios that meet the aims."""

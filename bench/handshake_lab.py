@@ -15,10 +15,10 @@ from bench import contestants
 from bench.forwarder_lab import FORWARDER, FORWARDER_CORE, ForwarderLab, wait_listening
 from bench.honest_clients import SERVER_NAME, HonestClients, client_hello
 from bench.load_generators import cpu_sample
-from e2e.tools.losses import set_losses
 from gale.errors import HostError
 from gale_lab import netns, processes
 from gale_lab.topology import NODE_HTTP_PORT
+from tests.support.losses import set_losses
 
 NAMED, PLAIN, HAPROXY = "gale, by name", "gale, plain l4", "HAProxy, by name"
 SETTINGS = ("off", "auto", "always")

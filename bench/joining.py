@@ -20,11 +20,11 @@ from bench.figures import report
 from bench.growth import tree_of
 from bench.large_lab import large_lab, usage, wait
 from bench.node_simulator import address_of
-from e2e.tools.about import ROOT
 from gale.errors import LabError
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.about import ROOT
 
 BASELINE = "b15b232"
 THIS, RELEASE = "gale", "gale 0.3.0"

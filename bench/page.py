@@ -11,7 +11,7 @@ from typing import Any
 from bench import tables
 from bench.headline import headline
 from bench.sizing import agentless, sizing, sizing_aims
-from e2e.tools.about import RESULTS, ROOT
+from tests.support.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
 FAILOVER = ROOT / "docs/HIGH-AVAILABILITY.md"

@@ -23,8 +23,6 @@ import click
 from bench.figures import report
 from bench.kernel_maps import map_of, program_of
 from bench.load_generators import cpu_sample
-from e2e.faults.floating import wait_for_holder
-from e2e.faults.helpers import others
 from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
 from gale.linux.bpf.syscall import map_info
@@ -34,6 +32,8 @@ from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import NODE_HTTP_PORT
+from tests.support.floating import wait_for_holder
+from tests.support.helpers import others
 
 RATE = 50_000
 LIFETIMES_S = {"connections of 20 ms": 0.02, "connections of 0.5 s": 0.5}

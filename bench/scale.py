@@ -16,9 +16,9 @@ from rich.table import Table
 from bench.check_costs import SETTLE_S, WITHIN_S, cores_between
 from bench.control import DISK
 from bench.large_lab import SimulatedNodes, large_lab, let_nodes_join, pid_of, usage
-from e2e.tools.about import about
 from gale.errors import GaleError
 from gale_lab.options import LabOptions
+from tests.support.about import about
 
 NODES = {True: (10,), False: (10, 1_000, 3_000, 10_000)}  # The key is `quick`.
 USAGE_S = {True: 3.0, False: 7.0}

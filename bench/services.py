@@ -22,7 +22,6 @@ from bench.control import DISK
 from bench.figures import report
 from bench.kernel_maps import held_since_ns
 from bench.large_lab import large_lab, pid_of, usage, wait
-from e2e.tools.clients import keep_flows
 from gale.errors import LabError
 from gale.rpc.client import in_pieces
 from gale.rpc.v1 import api_pb2 as pb
@@ -31,6 +30,7 @@ from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import CLIENTS_PORT, NODE_HTTP_PORT
+from tests.support.clients import keep_flows
 
 ROUNDS = {True: 5, False: 30}  # The key is `quick`.
 CHANGES = {True: 100, False: 1_000}

@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 
 from bench.packet_rig import FAMILIES, Family, Rig
-from e2e.tools.about import about
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.lb.floating.flow_sender import PeerQueue
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.types import FlowSyncMessage
+from tests.support.about import about
 
 FLOWS = 100_000
 ROUNDS, QUICK_ROUNDS = 5, 3

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from bench.hashing import Maglev, Ring, Scheme, Slots, Weights, moved, shares
-from e2e.tools.about import about
+from tests.support.about import about
 
 SCHEMES: tuple[type[Slots] | type[Maglev] | type[Ring], ...] = (Slots, Maglev, Ring)
 SIZES = {True: (2, 10, 100), False: (2, 3, 10, 30, 100, 300, 1_000)}  # The key is `quick`.

@@ -15,8 +15,8 @@ from bench.contestants import CONTESTANTS, NFTABLES, NO_FLOWTABLE, Target, detac
 from bench.forwarder_lab import ForwarderLab, forwarder_lab
 from bench.load_generators import CPU, Figures, Measurement, client_cases
 from bench.records import Record, Records, spread
-from e2e.tools.about import about
 from gale.errors import GaleError, HostError
+from tests.support.about import about
 
 ROUNDS, SECONDS = 5, 1
 PAUSE_S = 2.0

@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.forwarder_lab import start_nginx
-from e2e.tools.about import about
 from gale.core.wireguard.peers import PeerChanges
 from gale.errors import HostError
 from gale.linux.netlink.wireguard import GoDevice
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import NODE_HTTP_PORT, Segment, network
+from tests.support.about import about
 
 OWN_SOURCE = "10.77.2.9"
 CONNECTIONS, TRIES = 32, 5

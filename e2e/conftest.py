@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import Labs, checkout_prefix
-from e2e.tools.faults import HostFaults
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
-from tests import machine
+from tests.support import machine
+from tests.support.faults import HostFaults
+from tests.support.labs import Labs, lab_prefix
 
 RESULTS = pytest.StashKey[Results]()
 LONG_TIMEOUT_S = 1_800
@@ -42,7 +42,7 @@ def _machine() -> None:
 
 @pytest.fixture(scope="session")
 def labs() -> Iterator[Labs]:
-    labs = Labs(checkout_prefix("gale-e2e"))
+    labs = Labs(lab_prefix("gale-e2e"))
     yield labs
     labs.discard()
 

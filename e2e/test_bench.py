@@ -8,7 +8,7 @@ import pytest
 from bench import contestants, failover, load_generators, packages
 from bench.clusters import HAProxyCluster, stopped_lab
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, ForwarderLab, forwarder_lab
-from e2e.labs import checkout_prefix
+from tests.support.labs import lab_prefix
 
 pytestmark = [
     pytest.mark.thorough("a benchmark"),
@@ -30,7 +30,7 @@ def measure(testbed: ForwarderLab, name: str) -> dict[str, load_generators.Figur
 
 
 def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
-    with forwarder_lab(checkout_prefix("gale-bench")) as testbed:
+    with forwarder_lab(lab_prefix("gale-bench")) as testbed:
         contestants.detach_gale(testbed)
         figures = measure(testbed, "HAProxy") | measure(testbed, "gale")
     assert set(figures) == {"HAProxy", "gale l2", "gale l3", "gale l4"}
@@ -45,7 +45,7 @@ def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
 
 def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
     """The comparison must be fair to HAProxy, and must notice connections that are lost."""
-    with stopped_lab(checkout_prefix("gale-bench")) as lab:
+    with stopped_lab(lab_prefix("gale-bench")) as lab:
         cluster = HAProxyCluster(lab)
         active = cluster.start_all()
         reloaded, crashed = (

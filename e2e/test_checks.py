@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import SITE, lenient_lab
-from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
-from e2e.waiting import until
 from gale_lab.cluster import Lab
+from tests.support.labs import SITE, lenient_lab
+from tests.support.listed_nodes import edit, mismatch, phases, serving, status_page
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.discards
 

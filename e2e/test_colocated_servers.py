@@ -17,14 +17,14 @@ from selectors import EVENT_READ, DefaultSelector
 
 import pytest
 
-from e2e.faults import helpers
-from e2e.labs import lenient_lab
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.dataplane.hairpin.pair import VethPair
 from gale_lab import netns, processes, view
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.faults import HostFaults
+from tests.support.labs import lenient_lab
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("labs of their own")
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from e2e.labs import lenient_lab
 from e2e.test_flow_resets import SERVICE, Connection, connect_to_each, servers, set_service
-from e2e.tools.commands import gale
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
+from tests.support.commands import gale
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [pytest.mark.thorough("a lab"), pytest.mark.lab(lenient_lab())]
 

@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from e2e.labs import checkout_prefix
-from e2e.waiting import until
 from gale_lab.cluster import Lab
-from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
+from tests.support.labs import lab_prefix
+from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
+from tests.support.waiting import until
 
-PREFIX = checkout_prefix("gale-demo")
+PREFIX = lab_prefix("gale-demo")
 DEMO = [sys.executable, "-m", "gale.cli.lab", "--prefix", PREFIX, "demo", "--once"]
 
 

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import checkout_prefix
-from e2e.waiting import until
-from tests.timeouts import TIMEOUT_FACTOR
+from tests.support.labs import lab_prefix
+from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 
 
 ROOT = Path(__file__).parents[1]
-PREFIX = checkout_prefix("gale-docs")
+PREFIX = lab_prefix("gale-docs")
 TOUR = re.compile(r"<!-- tour -->\n```\n(.*?)```\n\n```text\n(.*?)```.*?\n```\n(.*?)```", re.DOTALL)
 """This matches the tour's first commands, the output of the last of them, and the commands that follow."""
 MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
@@ -161,7 +161,7 @@ def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str],
 
 @pytest.mark.timeout(300)
 def test_the_blocks_about_floating_addresses(tmp_path: Path) -> None:
-    prefix = checkout_prefix("gale-docf")
+    prefix = lab_prefix("gale-docf")
 
     def unsettled() -> str | None:
         try:

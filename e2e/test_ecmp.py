@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults.floating import wait_for_standbys
-from e2e.labs import lenient_lab
-from e2e.tools.clients import keep_flows
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.floating.assignment import SETTLED_MS
 from gale_lab.cluster import Lab
+from tests.support.clients import keep_flows
+from tests.support.faults import HostFaults
+from tests.support.floating import wait_for_standbys
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
     pytest.mark.thorough("a lab of its own"),
@@ -68,7 +68,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
     return [*([f"{FRR}/{daemon}", "-N", own] for daemon in ("zebra", "bgpd", "bfdd")), ["sh", "-c", load]]
 
 
-@pytest.fixture(params=["bird", pytest.param("frr", marks=[needs_frr, pytest.mark.exhaustive])])
+@pytest.fixture(params=["bird", pytest.param("frr", marks=[needs_frr, pytest.mark.release])])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
     bird, frr, routers = configurations("".join(page.read_text() for page in PAGES))

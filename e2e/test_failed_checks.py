@@ -11,13 +11,13 @@ from functools import partial
 
 import pytest
 
-from e2e.labs import lenient_lab
-from e2e.tools.faults import HostFaults
-from e2e.tools.listed_nodes import edit, mismatch, status_page
-from e2e.waiting import until
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support.faults import HostFaults
+from tests.support.labs import lenient_lab
+from tests.support.listed_nodes import edit, mismatch, status_page
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 OPTIONS = lenient_lab()
 pytestmark = [pytest.mark.discards, pytest.mark.thorough("checks must fail, one after the other")]

@@ -7,14 +7,14 @@ from contextlib import ExitStack
 import pytest
 
 from e2e.dataplane import clients
-from e2e.faults import helpers
-from e2e.labs import SITE
-from e2e.tools.commands import gale
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.commands import gale
+from tests.support.faults import HostFaults
+from tests.support.labs import SITE
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("further faults")
 

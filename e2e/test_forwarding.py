@@ -2,12 +2,12 @@
 
 import time
 
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from gale_lab.demo.demo import NOTICED_S
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = LabOptions(udp=True)  # These match e2e/faults/test_takeover.py, so that both share a lab.
 CHECKS_TIMEOUT_S = 1.0

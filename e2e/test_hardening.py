@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from e2e.faults.floating import under_flows, wait_for_holder
-from e2e.labs import UP_WITHIN_S, lenient_lab
-from e2e.tools.commands import assert_one_line_error, gale
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.floating.without_quorum import SILENT_MS
 from gale.lb.access import INSTALLATION
 from gale_lab import certificates
 from gale_lab.cluster import Lab
+from tests.support.commands import assert_one_line_error, gale
+from tests.support.floating import under_flows, wait_for_holder
+from tests.support.labs import UP_WITHIN_S, lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

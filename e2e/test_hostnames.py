@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from e2e.labs import UP_WITHIN_S, checkout_prefix, lenient_lab
 from e2e.test_member_commands import KEEPS_CONNECTION, program
-from e2e.tools.dns_server import DnsServer, needs_dnsmasq
-from e2e.tools.listed_nodes import edit
-from e2e.waiting import until
 from gale.core.dns.tracking import Reply
 from gale.net import resolver
 from gale_lab import netns
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
+from tests.support.dns_server import DnsServer, needs_dnsmasq
+from tests.support.labs import UP_WITHIN_S, lab_prefix, lenient_lab
+from tests.support.listed_nodes import edit
+from tests.support.waiting import until
 
 LAB = lenient_lab(agentless=True, nodes=2, ipv6=True)
 BOTH = (4, 6)
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.thorough("starts a lab and a DNS server"), needs_dnsma
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     """Yield a lab whose load balancers use a DNS server on node-0. It is not running yet."""
-    lab = Lab(checkout_prefix("gale-dns"))
+    lab = Lab(lab_prefix("gale-dns"))
     machine = LAB.topology(lab.prefix).instance("node-0")
     dns = DnsServer(tmp_path_factory.mktemp("dns"), machine, "--cname=alias.test,both.test,7", ttl_s=2)
     with ExitStack() as stack:

@@ -21,11 +21,11 @@ from typing import Any
 import pytest
 
 from e2e.old_certificates import issued_300_days_ago
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 NODES_PAGE = Path(__file__).parents[1] / "docs/reference/nodes.md"
 

@@ -17,8 +17,8 @@ import pytest
 
 from e2e import test_agentless, test_minimal_config
 from e2e.test_minimal_config import gale_lb, missing_routing, responding_node
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("starts gale-ctl many times; tests/rpc/test_members.py has the quick form")
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 # lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
 OPTIONS = LabOptions(load_balancers=4, members=1, nodes=2, one_arm=True, agentless=True)

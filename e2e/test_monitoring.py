@@ -17,10 +17,10 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from e2e.tools.commands import gale
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.commands import gale
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

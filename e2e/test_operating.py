@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from e2e.tools.commands import assert_one_line_error, gale
-from e2e.waiting import until
 from gale_lab.cluster import Lab
+from tests.support.commands import assert_one_line_error, gale
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("many commands and restarts")
 

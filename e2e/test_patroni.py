@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import lenient_lab
-from e2e.tools.commands import gale
-from e2e.tools.listed_nodes import edit, mismatch, serving
-from e2e.waiting import until
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
+from tests.support.commands import gale
+from tests.support.labs import lenient_lab
+from tests.support.listed_nodes import edit, mismatch, serving
+from tests.support.waiting import until
 
 OPTIONS = lenient_lab(load_balancers=1, agentless=True)
 PROGRAMS = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import lenient_lab
 from e2e.test_patroni import PROGRAMS as POSTGRESQL
 from e2e.test_patroni import SERVICES_PAGE
-from e2e.tools.commands import gale
-from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
-from e2e.waiting import until
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
+from tests.support.commands import gale
+from tests.support.labs import lenient_lab
+from tests.support.listed_nodes import edit, mismatch, serving, status_page
+from tests.support.waiting import until
 
 OPTIONS = lenient_lab(load_balancers=1, nodes=2, agentless=True)
 pytestmark = [

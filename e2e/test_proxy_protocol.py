@@ -16,14 +16,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults.floating import missing_new_holder, wait_for_holder
-from e2e.labs import lenient_lab
-from e2e.tools.commands import gale
-from e2e.tools.faults import HostFaults
-from e2e.tools.listed_nodes import edit, mismatch, phases, serving, status_page
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from tests.packet.network import namespace
+from tests.support.commands import gale
+from tests.support.faults import HostFaults
+from tests.support.floating import missing_new_holder, wait_for_holder
+from tests.support.labs import lenient_lab
+from tests.support.listed_nodes import edit, mismatch, phases, serving, status_page
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.discards,

@@ -16,11 +16,11 @@ import pytest
 from e2e.containers.base import ROOT
 from e2e.test_joining import Machine, await_voters, create_token
 from e2e.test_recovery import Server, recovery_section
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.net.certificate_files import read_certificates
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = LabOptions(load_balancers=4, members=1, nodes=1, one_arm=True, agentless=True)
 pytestmark = [pytest.mark.thorough("builds a cluster three times"), pytest.mark.discards, pytest.mark.timeout(900)]

@@ -21,12 +21,12 @@ import pytest
 
 from e2e.containers.base import ROOT
 from e2e.test_joining import Machine, await_voters, create_token
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.request_stats import sum_of
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
 pytestmark = [pytest.mark.thorough("goes through several disasters"), pytest.mark.discards, pytest.mark.timeout(900)]
@@ -278,7 +278,7 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
             await_voters(first, first, second)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_hand_written_list_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
     first, second, third = trio = machines[:3]
     address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface

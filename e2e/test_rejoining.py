@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from e2e.test_joining import OPTIONS, Machine, await_voters, create_token, machines  # noqa: F401 - for the fixtures
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [pytest.mark.thorough("starts daemons"), pytest.mark.discards, pytest.mark.timeout(600)]
 HEALTH = '\n[health]\ncommand = ["true"]\n'

@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from e2e.labs import lenient_lab
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("restarts of load balancers")
 

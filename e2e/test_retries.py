@@ -8,14 +8,14 @@ from itertools import count
 
 import pytest
 
-from e2e.faults.floating import holder, wait_for_standbys
-from e2e.tools.clients import FlowFeed, keep_flows
-from e2e.tools.faults import HostFaults
-from e2e.tools.listed_nodes import edit
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
+from tests.support.clients import FlowFeed, keep_flows
+from tests.support.faults import HostFaults
+from tests.support.floating import holder, wait_for_standbys
+from tests.support.listed_nodes import edit
+from tests.support.waiting import until
 
 OPTIONS = LabOptions(load_balancers=1, ipv6=True, checks_timeout="5s", checks_before_routing=1)
 pytestmark = [pytest.mark.thorough("several faults in a row"), pytest.mark.discards]

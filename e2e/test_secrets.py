@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import lenient_lab
-from e2e.tools.commands import gale
-from e2e.tools.listed_nodes import serving
-from e2e.waiting import until
 from gale.net.certificates import Pair, issue, write
 from gale.net.identities import Identity, Role
 from gale_lab.cluster import Lab
+from tests.support.commands import gale
+from tests.support.labs import lenient_lab
+from tests.support.listed_nodes import serving
+from tests.support.waiting import until
 from tests.unit import replay
 
 pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
@@ -163,7 +163,9 @@ def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
         ctl(lab, "support-bundle", "--file", str(tmp_path / "bundle.tar.gz"))
         addresses = (str(lab.topology.instance(name).private) for name in ("lb-0", "node-0"))
         names = ("url", "echo", "members", "command", "api", "listed", "node-0", "team", "lb.toml")
-        result = lab.run("lb-0", [sys.executable, "-m", "e2e.tools.every_output", str(tls), *addresses, *names], 300)
+        result = lab.run(
+            "lb-0", [sys.executable, "-m", "tests.support.every_output", str(tls), *addresses, *names], 300
+        )
     assert result.returncode == 0, result.stderr
     outputs |= {
         (role, name): text for role, by_name in json.loads(result.stdout).items() for name, text in by_name.items()

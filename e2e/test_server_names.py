@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
-from e2e.labs import Labs, lenient_lab
-from e2e.tools.listed_nodes import edit, mismatch, serving, status_page
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests import browser
 from tests.packet.network import namespace
-from tests.timeouts import WAIT_S
+from tests.support import browser
+from tests.support.labs import Labs, lenient_lab
+from tests.support.listed_nodes import edit, mismatch, serving, status_page
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
     pytest.mark.thorough("a lab of its own"),

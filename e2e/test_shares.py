@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
-from tests.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.waiting import until
 
 OPTIONS = LabOptions(1, 3, learning_time="5s")
 WITHIN_S = 20.0 * TIMEOUT_FACTOR

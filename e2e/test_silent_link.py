@@ -6,12 +6,12 @@ from contextlib import contextmanager
 import pytest
 
 from e2e.dataplane import clients
-from e2e.faults.floating import ctl
-from e2e.faults.helpers import holder, others
-from e2e.labs import SITE
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command, run_command
+from tests.support.floating import ctl
+from tests.support.helpers import holder, others
+from tests.support.labs import SITE
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("further faults")
 

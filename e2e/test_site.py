@@ -12,14 +12,14 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
-from e2e.faults import helpers
-from e2e.faults.floating import wait_for_standbys
-from e2e.labs import SITE
-from e2e.tools.faults import HostFaults
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.site import switch
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.faults import HostFaults
+from tests.support.floating import wait_for_standbys
+from tests.support.labs import SITE
+from tests.support.timeouts import WAIT_S
 
 OPTIONS = SITE
 CLIENTS = ("east", "west", "client")

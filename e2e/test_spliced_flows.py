@@ -8,8 +8,6 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import helpers
-from e2e.faults.floating import wait_for_standbys
 from e2e.test_flow_resets import (
     COLOCATED,
     PORT,
@@ -25,12 +23,14 @@ from e2e.test_flow_resets import (
     servers,
     set_service,
 )
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
-from tests.client_hello import client_hello
 from tests.packet.live import receive, send_both_directions
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.client_hello import client_hello
+from tests.support.faults import HostFaults
+from tests.support.floating import wait_for_standbys
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab that other tests share")
 

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.tools.commands import assert_one_line_error, gale
-from e2e.tools.handshakes import handshake
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.commands import assert_one_line_error, gale
+from tests.support.handshakes import handshake
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

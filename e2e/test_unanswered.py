@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = LabOptions(load_balancers=1, nodes=1, modes=("l4", "l2", "l3"), checks_timeout="5s")
 pytestmark = pytest.mark.thorough("each fault has to last for seconds")

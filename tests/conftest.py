@@ -10,7 +10,7 @@ import structlog
 from hypothesis import HealthCheck, settings
 
 import gale.rpc  # noqa: F401 - before any test imports grpc: it sets what grpc reads from the environment
-from tests.steady_clock import steady_clock
+from tests.support.steady_clock import steady_clock
 
 # Hypothesis must not fail a test because a busy machine is slow. `scripts/test all` selects the profile with new
 # examples.

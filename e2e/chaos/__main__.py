@@ -14,8 +14,8 @@ from e2e.chaos.faults import FAULTS
 from e2e.chaos.records import Timeline
 from e2e.chaos.run import FOLDER, Schedule, run
 from e2e.chaos.services import SERVICES
-from e2e.labs import checkout_prefix
 from gale.errors import GaleError
+from tests.support.labs import lab_prefix
 
 SETUPS = ("floating", *(field.name for field in fields(Setup)))
 
@@ -57,7 +57,7 @@ async def main(options: argparse.Namespace) -> int:
         for setup in options.setup:
             print(f"--setup {setup} --seed {seed}", flush=True)
             timeline = Timeline(partial(print, flush=True))
-            cluster = Cluster(checkout_prefix("gale-chaos"), Setup.named(setup), services, timeline)
+            cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), services, timeline)
             schedule = Schedule(seed, options.seconds, options.faults, options.rate, settle_s=options.settle)
             folder = FOLDER / f"{setup}-{seed}"
             try:

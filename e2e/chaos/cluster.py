@@ -32,7 +32,7 @@ from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.topology import PREFIX_LENGTHS, Segment, address
 from gale_lab.view import host
-from tests import released
+from tests.support import released
 
 WAIT_S = 180.0
 ASK_S = 20.0

@@ -20,10 +20,10 @@ from e2e.chaos.run import examine, serving
 from e2e.chaos.services import SERVICES
 from e2e.chaos.streams import TAG_BYTES, socket_in
 from e2e.chaos.workload import ANSWER, PROXY_SIGNATURE, REQUEST, Workload
-from e2e.labs import checkout_prefix
 from gale_lab import network
 from gale_lab.topology import Topology
-from tests.timeouts import eventually
+from tests.support.labs import lab_prefix
+from tests.support.timeouts import eventually
 
 SERVICE = {service.name: service for service in SERVICES}
 RELAY, NODE, CLIENT = "10.77.1.10", "10.77.2.100", "10.77.1.200"
@@ -42,7 +42,7 @@ PLANTED = {
 
 @pytest.fixture(scope="module")
 def prefix() -> Iterator[str]:
-    topology = Topology(checkout_prefix("gale-planted"), load_balancers=1, nodes=1)
+    topology = Topology(lab_prefix("gale-planted"), load_balancers=1, nodes=1)
     network.remove(list(topology.namespaces))
     try:
         network.build(topology)
@@ -122,7 +122,7 @@ async def test_a_faulty_relay_is_found_out(prefix: str, fault: str) -> None:
 @pytest.mark.thorough("a lab of its own")
 async def test_faults_that_are_planted_in_a_real_cluster_are_found(tmp_path: Path) -> None:
     logged = SERVICE["logged"]
-    cluster = Cluster(checkout_prefix("gale-chaos"), Setup(), [logged], Timeline())
+    cluster = Cluster(lab_prefix("gale-chaos"), Setup(), [logged], Timeline())
     async with serving(cluster, tmp_path) as workload:
 
         async def connect(*plan: Step) -> Connection:

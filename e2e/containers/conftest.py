@@ -15,7 +15,7 @@ from e2e.containers.base import CACHE_DIRECTORY, SUITES, inside, make_base
 from e2e.containers.clone import CLONE, copy_clone, copy_commit, digest
 from e2e.containers.doc_commands import GETTING_STARTED, blocks
 from e2e.containers.machines import Machine
-from tests.released import COMMITS
+from tests.support.released import COMMITS
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from e2e.containers.base import CACHE_DIRECTORY
-from e2e.waiting import until
 from gale_lab import netns
+from tests.support.waiting import until
 
 NAMESPACE = "gale-machines"
 Networks = Mapping[str, tuple[str, str]]

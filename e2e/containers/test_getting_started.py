@@ -19,9 +19,9 @@ from e2e.containers.base import make_base
 from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
 from e2e.containers.machines import Machine, alike_machines, in_network
 from e2e.old_certificates import issued_300_days_ago
-from e2e.waiting import until
 from gale.files import write_durably
 from gale.net.certificates import Pair
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}

@@ -16,7 +16,7 @@ import pytest
 
 from e2e.containers.base import ROOT, make_base
 from e2e.containers.machines import Machine, in_network, network
-from e2e.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)
 EXPOSURE_MAX = 3.0

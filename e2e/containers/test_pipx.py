@@ -11,7 +11,7 @@ import pytest
 
 from e2e.containers.base import ROOT, inside, make_base
 from e2e.containers.machines import Machine, alike_machines, in_network
-from e2e.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(3600)
 NETWORKS = {"eth0": ("private", "192.168.1")}

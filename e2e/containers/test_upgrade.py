@@ -18,11 +18,11 @@ import gale
 from e2e.containers.base import make_base
 from e2e.containers.machines import NAMESPACE, Machine, alike_machines, in_network
 from e2e.dataplane.clients import wait_for_round
-from e2e.tools.clients import FlowFeed
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.clients import server
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
+from tests.support.clients import FlowFeed
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.timeout(5400)
 NETWORKS = {"eth0": ("private", "192.168.1")}

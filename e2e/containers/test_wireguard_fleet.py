@@ -11,8 +11,8 @@ import pytest
 from e2e.containers.base import ROOT
 from e2e.containers.fleet import CHECKOUT, PLAYBOOKS, Fleet, booted
 from e2e.containers.machines import NAMESPACE, in_network
-from e2e.waiting import until
 from gale_lab import netns
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("suite", ["bookworm"], indirect=True)]
 SAMPLE = ROOT / "ansible/wireguard-hosts.ini"

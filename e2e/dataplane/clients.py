@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.tools.clients import FlowFeed, keep_flows
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from gale_lab.options import IPERF
 from gale_lab.topology import InstanceRole, endpoint
+from tests.support.clients import FlowFeed, keep_flows
+from tests.support.waiting import until
 
 STREAMS = 10
 MODES = ("l2", "l3", "l4")

@@ -5,8 +5,8 @@ from contextlib import ExitStack, contextmanager
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, endpoint_of
-from e2e.tools.clients import FlowFeed
 from gale_lab.cluster import Lab
+from tests.support.clients import FlowFeed
 
 FlowMatrix = dict[tuple[str, int], FlowFeed]
 

@@ -13,13 +13,13 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.faults.startup import start
-from e2e.labs import lenient_lab
-from e2e.tools.commands import gale
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
 from gale_lab.topology import CLIENTS_PORT
-from tests.timeouts import WAIT_S
+from tests.support.commands import gale
+from tests.support.labs import lenient_lab
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -12,13 +12,13 @@ import pytest
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, endpoint_of
 from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
-from e2e.faults import helpers
-from e2e.labs import lenient_lab
-from e2e.tools.clients import run_operators
-from e2e.tools.faults import HostFaults
-from e2e.waiting import until
 from gale_lab import netns, view
 from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.clients import run_operators
+from tests.support.faults import HostFaults
+from tests.support.labs import lenient_lab
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -18,11 +18,11 @@ from scapy.layers.l2 import Ether
 from scapy.utils import wrpcap
 
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, MODES
-from e2e.labs import lenient_lab
-from e2e.waiting import until
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.timeouts import TIMEOUT_FACTOR
+from tests.support.labs import lenient_lab
+from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.waiting import until
 
 OPTIONS = lenient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
 FILES, CALLS = 6, 3

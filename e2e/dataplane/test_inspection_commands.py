@@ -12,12 +12,12 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
-from e2e.labs import lenient_lab
-from e2e.waiting import until
 from gale.dataplane.programs.pins import Pins
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support.labs import lenient_lab
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -11,12 +11,12 @@ from itertools import cycle
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import checkout_prefix
-from e2e.tools.wireguard_lab import WireguardLab
-from e2e.tools.wiretap import wiretap
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.wireguard.peers import PREFIX6, address6
 from gale.net.wireguard_keys import public_key
+from tests.support.labs import lab_prefix
+from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.wireguard_lab import WireguardLab
+from tests.support.wiretap import wiretap
 
 MAX_PAUSE_S = 0.5
 TRANSFER, LARGE, LONG = 1_000_000, 20_000_000, 60_000_000
@@ -33,7 +33,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
-    lab = WireguardLab(checkout_prefix("gale-mesh"), tmp_path_factory.mktemp("mesh"))
+    lab = WireguardLab(lab_prefix("gale-mesh"), tmp_path_factory.mktemp("mesh"))
     try:
         lab.up()
         yield lab
@@ -148,7 +148,7 @@ def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
     assert cluster.answered_by("lb-0") == NODES
 
 
-@pytest.mark.parametrize("mtu", [1280, pytest.param(1400, marks=pytest.mark.exhaustive), 1500])
+@pytest.mark.parametrize("mtu", [1280, pytest.param(1400, marks=pytest.mark.release), 1500])
 def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -> None:
     """Neither the load balancers nor the clients know the MTU of those links."""
     try:

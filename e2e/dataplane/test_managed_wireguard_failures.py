@@ -9,9 +9,9 @@ from functools import partial
 import pytest
 
 from e2e.faults.results import Results
-from e2e.labs import checkout_prefix
-from e2e.tools.wireguard_lab import WireguardLab
-from e2e.waiting import STARTS_WITHIN_S, until
+from tests.support.labs import lab_prefix
+from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.wireguard_lab import WireguardLab
 
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
 GATEWAY = "10.77.3.254"
@@ -25,7 +25,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
-    lab = WireguardLab(checkout_prefix("gale-fail"), tmp_path_factory.mktemp("mesh"), nat=False, checks_timeout="5s")
+    lab = WireguardLab(lab_prefix("gale-fail"), tmp_path_factory.mktemp("mesh"), nat=False, checks_timeout="5s")
     try:
         lab.up()
         yield lab

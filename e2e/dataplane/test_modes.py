@@ -5,8 +5,8 @@ import pytest
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.faults.results import Results
-from e2e.labs import lenient_lab
 from gale_lab.cluster import Lab
+from tests.support.labs import lenient_lab
 
 FAR_MTU = 1300
 TRANSFER = 100_000

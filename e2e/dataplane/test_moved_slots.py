@@ -14,14 +14,14 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
-from e2e.faults import helpers
-from e2e.labs import lenient_lab
-from e2e.tools.clients import FlowFeed
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.clients import FlowFeed
+from tests.support.faults import HostFaults
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

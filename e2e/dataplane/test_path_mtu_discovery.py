@@ -4,8 +4,8 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
-from e2e.labs import lenient_lab
 from gale_lab.cluster import Lab
+from tests.support.labs import lenient_lab
 
 CARRIED, TUNNEL = 1400, 20
 TRANSFER = 100_000

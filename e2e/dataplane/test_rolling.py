@@ -3,12 +3,12 @@
 import pytest
 
 from e2e.dataplane.clients import MATRIX, endpoint_of, nodes
-from e2e.faults import helpers
-from e2e.labs import lenient_lab
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.node.drain import NO_NEW_FLOWS
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

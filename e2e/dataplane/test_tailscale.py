@@ -9,10 +9,10 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
-from e2e.labs import lenient_lab
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.topology import OPERATOR_HOST, Segment, address
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = lenient_lab(wireguard=True)
 LBS = ("lb-0", "lb-1", "lb-2")

@@ -10,13 +10,12 @@ import pytest
 import gale
 from e2e.dataplane.clients import MATRIX, endpoint_of, flows, nodes
 from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
-from e2e.faults import helpers
 from e2e.faults.startup import start
-from e2e.labs import UP_WITHIN_S, Labs, checkout_prefix, lenient_lab
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.clients.feed import StatusFeed, python
 from gale_lab.cluster import Lab
-from tests import released
+from tests.support import helpers, released
+from tests.support.labs import UP_WITHIN_S, Labs, lab_prefix, lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("compiles the releases")
 
@@ -39,7 +38,7 @@ def released_lab(
 ) -> Iterator[Lab]:
     """Yield a lab whose programs are those of a release. Each runs the current version after its next start."""
     labs.discard()
-    lab = Lab(checkout_prefix("gale-e2e-up"))
+    lab = Lab(lab_prefix("gale-e2e-up"))
     try:
         with monkeypatch.context() as patched:
             patched.setenv("PYTHONPATH", release)
@@ -109,7 +108,7 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
 @pytest.mark.parametrize(
     ("release", "released_lab", "version", "hook"),
     [
-        pytest.param("0.3.0", FLOATING, "0.3.0", "auto", marks=pytest.mark.exhaustive),
+        pytest.param("0.3.0", FLOATING, "0.3.0", "auto", marks=pytest.mark.release),
         ("0.4.0", FLOATING, "0.4.0", "xdp"),
     ],
     indirect=["release", "released_lab"],

@@ -1,4 +1,4 @@
-"""Follows docs/UPGRADING.md under traffic, from every release and with every kind of cluster (e2e/tools/upgrade.py)."""
+"""Follows docs/UPGRADING.md under traffic, from every release and with every kind of cluster (tests/support/upgrade.py)."""
 
 import shutil
 import subprocess
@@ -12,18 +12,18 @@ import pytest
 from e2e.chaos.bgp import start_bgp
 from e2e.dataplane import clients
 from e2e.dataplane.test_upgrade import FLOATING, FLOWS, assert_flows_intact, release, released_lab  # noqa: F401
-from e2e.labs import checkout_prefix, lenient_lab
 from e2e.test_joining import OPTIONS as EMPTY_MACHINES
 from e2e.test_joining import Machine, await_voters, create_token, machines  # noqa: F401 - for the fixture
-from e2e.tools.upgrade import Upgrade
-from e2e.tools.wireguard_lab import PORT, WireguardLab
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
+from tests.support.labs import lab_prefix, lenient_lab
+from tests.support.upgrade import Upgrade
+from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.wireguard_lab import PORT, WireguardLab
 
-pytestmark = [pytest.mark.thorough("compiles the releases"), pytest.mark.exhaustive, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.thorough("compiles the releases"), pytest.mark.release, pytest.mark.timeout(1_200)]
 
 PREVIOUS = "0.5.0"
 VIRTUAL = lenient_lab(nodes=2, modes=("l4", "l2"), virtual=True)
@@ -127,7 +127,7 @@ def test_a_cluster_from_cluster_init(
 @needs("nft")
 def test_a_cluster_in_gales_wireguard_network(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     """The nodes are behind a NAT. Nothing floats, so no request may fail, not even on a new connection."""
-    lab = WireguardLab(checkout_prefix("gale-up-wg"), tmp_path, checks_timeout="3s")
+    lab = WireguardLab(lab_prefix("gale-up-wg"), tmp_path, checks_timeout="3s")
     addresses = {lb.name: f"10.99.0.{number}" for number, lb in enumerate(lab.topology.lbs, 1)}
     plan = partial(TrafficPlan, tuple(endpoint(lb, PORT) for lb in lab.topology.lbs), 4, 10, 0.2, 1_200)
 

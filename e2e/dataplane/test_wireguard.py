@@ -7,12 +7,12 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
-from e2e.labs import lenient_lab
-from e2e.tools.wiretap import wiretap
-from e2e.waiting import until
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
+from tests.support.labs import lenient_lab
+from tests.support.waiting import until
+from tests.support.wiretap import wiretap
 
 OPTIONS = lenient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
 MATRIX = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]

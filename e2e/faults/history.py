@@ -3,7 +3,7 @@
 import bisect
 from collections.abc import Sequence
 
-from e2e.tools.operators import OperatorCall
+from tests.support.operators import OperatorCall
 
 
 def linearizable(calls: Sequence[OperatorCall], node: str) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from e2e.faults.results import LATEST, Row
-from e2e.tools.about import RESULTS
+from tests.support.about import RESULTS
 
 HEAD = """\
 # Faults

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from e2e.tools.about import ROOT, about
+from tests.support.about import ROOT, about
 
 LATEST = ROOT / "build/faults"
 """This folder has one file for each test, with the rows of its latest run."""

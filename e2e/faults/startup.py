@@ -1,7 +1,7 @@
 """Starts gale-lb in a lab and waits until it forwards."""
 
-from e2e.waiting import until
 from gale_lab.cluster import Lab
+from tests.support.waiting import until
 
 READY_WITHIN_S = 60.0
 

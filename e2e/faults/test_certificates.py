@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools.handshakes import handshake
-from e2e.waiting import until
 from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates, view
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.processes import namespace_command
+from tests.support import helpers
+from tests.support.handshakes import handshake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

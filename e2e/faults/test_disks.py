@@ -9,16 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.history import linearizable
 from e2e.faults.results import Results
-from e2e.tools import disks
-from e2e.tools.clients import run_operators
-from e2e.tools.faults import HostFaults
-from e2e.tools.operators import OperatorCall
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import view
 from gale_lab.cluster import Lab
+from tests.support import disks, helpers
+from tests.support.clients import run_operators
+from tests.support.faults import HostFaults
+from tests.support.operators import OperatorCall
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -10,8 +10,11 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import helpers
-from e2e.faults.floating import (
+from e2e.faults.results import Results
+from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.faults import HostFaults
+from tests.support.floating import (
     FailoverLoad,
     ctl,
     holder,
@@ -20,11 +23,8 @@ from e2e.faults.floating import (
     under_flows,
     wait_for_holder,
 )
-from e2e.faults.results import Results
-from e2e.labs import SITE
-from e2e.tools.faults import HostFaults
-from e2e.waiting import until
-from gale_lab.cluster import Lab
+from tests.support.labs import SITE
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("a lab of its own")
 

@@ -14,17 +14,17 @@ import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import endpoint_of
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.labs import lenient_lab
-from e2e.tools.clients import FlowFeed, keep_flows
-from e2e.tools.flows import Broken
-from e2e.waiting import until
 from gale_lab import netns
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
 from gale_lab.options import server_arguments
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.clients import FlowFeed, keep_flows
+from tests.support.flows import Broken
+from tests.support.labs import lenient_lab
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

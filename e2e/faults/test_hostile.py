@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools.clients import OperatorFeed, run_operators
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.clients import OperatorFeed, run_operators
+from tests.support.faults import HostFaults
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -5,11 +5,11 @@ Clients must be served again afterwards, and /readyz must report the current sta
 
 import pytest
 
-from e2e.waiting import until
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import CLIENTS_PORT, address, endpoint
+from tests.support.waiting import until
 
 OPTIONS = LabOptions(load_balancers=1, nodes=1)
 LB = "lb-0"

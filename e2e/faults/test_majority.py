@@ -5,15 +5,15 @@ from collections import Counter
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
+from tests.support import helpers
+from tests.support.faults import HostFaults
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

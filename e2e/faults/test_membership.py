@@ -6,15 +6,15 @@ from functools import partial
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.labs import lenient_lab
-from e2e.tools.clients import run_operators
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import api_server, endpoint
+from tests.support import helpers
+from tests.support.clients import run_operators
+from tests.support.labs import lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

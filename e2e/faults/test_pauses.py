@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools.clients import run_operators
-from e2e.tools.faults import HostFaults
-from e2e.waiting import until
 from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.clients import run_operators
+from tests.support.faults import HostFaults
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

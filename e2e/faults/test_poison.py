@@ -6,14 +6,14 @@ import time
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results, as_text
-from e2e.tools.clients import run_operators
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.clients import run_operators
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -5,15 +5,14 @@ from typing import Any
 
 import pytest
 
-from e2e.faults import helpers
 from e2e.faults.results import Results
-from e2e.tools import disks
-from e2e.tools.clients import run_operators
-from e2e.tools.faults import HostFaults
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support import disks, helpers
+from tests.support.clients import run_operators
+from tests.support.faults import HostFaults
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("repeated faults under load")
 

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 import gale
-from e2e.faults import helpers
 from e2e.faults.results import Results
 from e2e.faults.startup import start
-from e2e.tools.clients import keep_flows
-from e2e.waiting import until
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.clients import keep_flows
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 OPTIONS = LabOptions(udp=True)
 LB = "lb-0"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from e2e.hosts.hosts import Inventory
-from e2e.waiting import until
+from tests.support.waiting import until
 
 HEALTHY_WITHIN_S = 120.0
 

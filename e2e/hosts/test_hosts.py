@@ -15,7 +15,7 @@ import pytest
 
 from e2e.hosts.conftest import HEALTHY_WITHIN_S
 from e2e.hosts.hosts import Host, Inventory
-from e2e.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(1800)
 ROOT = Path(__file__).parents[2]

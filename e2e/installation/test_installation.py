@@ -17,11 +17,11 @@ import pytest
 
 from e2e.installation.machine import ROOT, Machine, machine_without_bcc
 from e2e.kernel.verifier_guest import Build
-from e2e.waiting import until
 from gale.dataplane.programs.builds import all_builds
 from gale.linux.bpf import shipped
 from gale.linux.bpf.compiler import ARCHITECTURES
 from tests.packet.builds import NAMES, builds, shipped_builds
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough("builds and installs packages"), pytest.mark.timeout(1500)]
 
@@ -131,7 +131,7 @@ def test_the_wheel_forwards_in_a_plain_virtual_environment(venv: Path, machine: 
     assert_forwards(machine, venv / "bin")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("pipx"), reason="needs pipx: apt-get install pipx")
 def test_pipx_builds_from_a_git_url_and_forwards(
     clone: Path, work: Path, locked_versions: dict[str, str], machine: Machine

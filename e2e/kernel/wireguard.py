@@ -8,10 +8,10 @@ from pathlib import Path
 
 from e2e.kernel import __main__ as vm
 from e2e.kernel.precompile import compile_for_guest
-from e2e.tools import forks
-from e2e.tools.wireguard_lab import WireguardLab
 from gale.config import load_lb
 from gale.net.wireguard_keys import new_private_key, public_key
+from tests.support import forks
+from tests.support.wireguard_lab import WireguardLab
 
 TESTS = ["e2e/dataplane/test_managed_wireguard.py", "-k", "serve_clients or during_transfers or expelled"]
 PYTEST = ["-m", "pytest", "-c", "/dev/null", "--rootdir", ".", "-W", "ignore", "-p", "no:cacheprovider", "-v", "-x"]

@@ -15,7 +15,6 @@ import grpc
 
 from e2e.containers.doc_commands import blocks
 from e2e.kubernetes.control_plane import API_FLOATING, API_SERVER, CONTROL, NODES, PAUSE_S, ROOT, ControlPlane, Json
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 from gale_lab import netns
@@ -23,7 +22,8 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
 from gale_lab.topology import Instance, InstanceRole, Topology
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 PAGE = ROOT / "docs/KUBERNETES.md"
 LBS = ("lb-0", "lb-1", "lb-2")

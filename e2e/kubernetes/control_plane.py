@@ -13,10 +13,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 ROOT = Path(__file__).parents[2]
 BIN = ROOT / "build/kubernetes/bin"

@@ -27,8 +27,6 @@ from e2e.kubernetes.cluster import (
     wait_for,
 )
 from e2e.kubernetes.control_plane import API, API_FLOATING, CONTROL, NODES, PAUSE_S, not_installed
-from e2e.labs import checkout_prefix
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
@@ -37,7 +35,9 @@ from gale.kubernetes.translate import ServiceLedger
 from gale.rpc.client import Server, operator_link
 from gale_lab import netns, processes
 from gale_lab.faults import Faults
-from tests.timeouts import WAIT_S
+from tests.support.labs import lab_prefix
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
     pytest.mark.thorough("starts Kubernetes"),
@@ -51,7 +51,7 @@ ROLE = "/apis/rbac.authorization.k8s.io/v1/clusterroles/gale"
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
-    with running_cluster(checkout_prefix("gale-k8s")) as cluster:
+    with running_cluster(lab_prefix("gale-k8s")) as cluster:
         yield cluster
 
 

@@ -11,10 +11,10 @@ from typing import BinaryIO
 
 from e2e.parity import server
 from e2e.parity.server import ENDED, HEADER_PORT, PLAIN_PORT, WORKS, require
-from e2e.tools.listed_nodes import serving
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import processes
 from gale_lab.cluster import Lab
+from tests.support.listed_nodes import serving
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 POSTGRESQL = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
 DATABASE_PORT, REDIS_PORT = 5432, 6379

@@ -13,7 +13,7 @@ from typing import BinaryIO
 from e2e.parity.backends import FILE_BYTES, Backend, Database, query, start_session
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, NEW_SOURCE, REFUSED, SOME_FAIL, UNANSWERED, Outcome
 from e2e.parity.server import ENDED, ENDED_LATE, PAUSE_S, WORKS, block, happens, require
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 ANSWER_S = 3.0
 WRONG_ADDRESS = "wrong client address"

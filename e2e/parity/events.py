@@ -16,9 +16,9 @@ from e2e.parity.outcomes import FIRST, SPARE
 from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAProxy
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import GALE, PEER, POLL_S, PRODUCTS, Trial
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import processes
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 Event = Callable[[Trial], None]
 FOREVER_S = 3_600

@@ -9,13 +9,13 @@ import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from e2e.labs import UP_WITHIN_S
 from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
-from e2e.tools.listed_nodes import edit
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import processes
 from gale_lab.cluster import Lab
+from tests.support.labs import UP_WITHIN_S
+from tests.support.listed_nodes import edit
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 PEER_MACHINE = "lb-3"
 """The lab has this machine beside gale's three, with the same two networks and without gale-lb."""

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from e2e.labs import UP_WITHIN_S, checkout_prefix, lenient_lab
 from e2e.parity.backends import POSTGRESQL, Backend, Database
 from e2e.parity.outcomes import SPARE, documented_rows
 from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, STREAM_MODULE, Gale
 from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
-from e2e.tools.dns_server import DnsServer, needs_dnsmasq
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.processes import run_command
+from tests.support.dns_server import DnsServer, needs_dnsmasq
+from tests.support.labs import UP_WITHIN_S, lab_prefix, lenient_lab
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 LAB = lenient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
 REPORT = Path(__file__).parents[2] / "build/parity"
@@ -42,7 +42,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def stage() -> Iterator[Stage]:
-    lab = Lab(checkout_prefix("gale-parity"))
+    lab = Lab(lab_prefix("gale-parity"))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)

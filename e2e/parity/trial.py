@@ -12,12 +12,12 @@ from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, FinishSignal
 from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
 from e2e.parity.products import DATABASE, HEADER, PLAIN, SERVER_NAME, Allocation, Gale, HAProxy, NginxStream, Settings
 from e2e.parity.server import ENDED, WORKS
-from e2e.tools.dns_server import DnsServer
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale_lab.cluster import Lab
 from gale_lab.processes import run_command
-from tests.client_hello import client_hello
-from tests.timeouts import WAIT_S
+from tests.support.client_hello import client_hello
+from tests.support.dns_server import DnsServer
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 PEER, GALE = PRODUCTS = ("peer", "gale")
 MACHINE = "node-0"

@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from e2e.parity.backends import POSTGRESQL
-from e2e.waiting import STARTS_WITHIN_S, until
-from tests.timeouts import WAIT_S, is_readable
+from tests.support.timeouts import WAIT_S, is_readable
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 CONDA = Path(__file__).parents[2] / "build/servers"
 ADDRESS = "10.79.0.1"  # MySQL never blocks a loopback address, so the checks must come from another one.

@@ -15,16 +15,16 @@ from re import search
 
 import pytest
 
-from e2e.labs import checkout_prefix
 from e2e.parity.backends import POSTGRESQL
 from e2e.servers.programs import ADDRESS, CONDA, MariaDB, MySQL, PgBouncer, Postfix, PostgreSQL, Redis, Server
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.checks.causes import REFUSED, cause_of, shows_life
 from gale.core.services.check import Check
 from gale.core.services.keys import from_table
 from gale.net.probe import probe
 from gale_lab import netns, processes
-from tests.timeouts import WAIT_S
+from tests.support.labs import lab_prefix
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("real servers start, and are checked thousands of times")
 
@@ -242,7 +242,7 @@ SHORT_RUNS = [
 
 @pytest.fixture
 def namespace() -> Iterator[str]:
-    name = checkout_prefix("gale-servers")
+    name = lab_prefix("gale-servers")
     netns.remove(name)
     netns.create(name)
     try:
@@ -255,7 +255,7 @@ def namespace() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("name", "count"), [*SHORT_RUNS, *(pytest.param(name, 300, marks=pytest.mark.exhaustive) for name in SERVERS)]
+    ("name", "count"), [*SHORT_RUNS, *(pytest.param(name, 300, marks=pytest.mark.release) for name in SERVERS)]
 )
 def test_checks_do_no_harm_and_know_a_live_server(name: str, count: int, namespace: str) -> None:
     scenario, kind, program = SERVERS[name]

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from tests.machine import no_bpf, no_namespaces
 from tests.packet.balancer import Balancer
 from tests.packet.decap import Node
 from tests.packet.dsr import DsrBalancer
 from tests.packet.live import started
 from tests.packet.network import Network, network
+from tests.support.machine import no_bpf, no_namespaces
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -9,7 +9,7 @@ from gale.core.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, eventually, namespace
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 WEB, WEB_ON_NODES, DNS, DNS_ON_NODES, SLOTS = 80, 8080, 53, 5353, 64
 SERVICES = ("web", "dns")

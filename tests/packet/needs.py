@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.machine import no_namespaces
+from tests.support.machine import no_namespaces
 
 NAMESPACES = pytest.mark.skipif(bool(no_namespaces()), reason=no_namespaces())
 ETHTOOL = pytest.mark.skipif(not shutil.which("ethtool"), reason="needs ethtool")

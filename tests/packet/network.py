@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic, sleep
 
-from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
+from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 CLIENT, PUBLIC = "198.51.100.7", "198.51.100.1"
 PRIVATE, NODE = "10.0.0.1", "10.0.0.11"

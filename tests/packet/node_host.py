@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.packet.network import namespace, run
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 LB, LB6, CLIENT, CLIENT6, UNKNOWN_HOST = "10.0.0.2", "fd00::2", "10.0.0.7", "fd00::7", "10.0.0.9"
 MAC_CLIENT = "02:00:00:00:00:07"

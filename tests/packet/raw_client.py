@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, TCP, frame, segment
 from tests.packet.network import CLIENT, CLIENT6, Network, namespace, run
 from tests.packet.oracle.proxy import NUMBERS, Segment
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 PORTS = range(20_000, 21_000)
 _ALL_PROTOCOLS = socket.htons(3)

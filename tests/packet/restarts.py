@@ -19,7 +19,7 @@ from tests.packet.live import (
     started,
 )
 from tests.packet.network import PUBLIC, Network
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 class OpenConnections:

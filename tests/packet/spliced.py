@@ -15,7 +15,7 @@ from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption,
 from tests.packet import live
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.oracle.proxy import header
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 TLS = 443
 BINARY = ListenerOption.PROXY_PROTOCOL

@@ -10,7 +10,7 @@ from gale.dataplane.address import plain
 from gale.dataplane.packets import PROTOCOL_UDP, frame
 from tests.packet.live import DNS, started
 from tests.packet.network import CLIENT, NODE, PUBLIC, Network, namespace
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 BROADCAST, PRIORITY_TAG = b"\xff" * 6, b"\x81\x00\x00\x00"
 

@@ -16,13 +16,13 @@ from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.announcer import active_addresses
 from gale.dataplane.settings import Listener
-from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
 from tests.packet.test_floating_live import assert_alive, connections
 from tests.packet.two_balancers import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, mac_of, resolve_mac, start, switched
-from tests.timeouts import WAIT_S
+from tests.support.loop_turns import run_job
+from tests.support.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 

@@ -15,7 +15,7 @@ from gale.linux.host.reconcile import HostState, reconcile
 from tests.packet import needs
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace
 from tests.packet.two_balancers import FLOATING, mac_of
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 

@@ -18,7 +18,7 @@ from tests.packet.live import reachable, send_both_directions, started
 from tests.packet.network import CLIENT as CLIENT_HOST
 from tests.packet.network import PUBLIC, Network, eventually, namespace
 from tests.packet.packets import BUILDERS, CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder, builder_id, six
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("many networks")
 

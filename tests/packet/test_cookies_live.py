@@ -19,7 +19,7 @@ from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace
 from tests.packet.oracle.parse import ACK, RST
 from tests.packet.oracle.proxy import header
 from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 PROXIED = replace(
     SETTINGS,

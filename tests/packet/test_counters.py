@@ -9,8 +9,8 @@ import pytest
 from gale.dataplane.counters import STEP, counters, verdicts
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import Traffic
-from tests.loop_turns import end_slices_at_once, turns
 from tests.packet.balancer import NAMES, Balancer
+from tests.support.loop_turns import end_slices_at_once, turns
 
 pytestmark = pytest.mark.thorough("large tables")
 

@@ -16,7 +16,7 @@ from gale.linux.bpf.compiler import source
 from gale.linux.netlink.attach import attach_filter, attach_xdp
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, namespace, network
 from tests.packet.oracle import ones_complement_sum
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 VIP, VIP6 = "192.0.2.80", "2001:db8:5::80"
 PORT, SEGMENT = 80, 1300

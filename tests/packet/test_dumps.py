@@ -13,7 +13,7 @@ from gale.linux.netlink.client import NetlinkSocket
 from gale.node.prepare.survey import survey
 from tests.packet import needs
 from tests.packet.network import Network, namespace, network, run
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 HEADER = struct.Struct("=IHHII")
 DONE, INTERRUPTED = 3, 0x10

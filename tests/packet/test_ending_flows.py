@@ -21,14 +21,14 @@ from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
-from tests.fakes import ManualClock
-from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.floating import FLOATING, SyncingBalancer
 from tests.packet.live import SETTINGS, add_node, reachable, remove_node, started
 from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, namespace, network, run
 from tests.packet.test_flows import connections
-from tests.timeouts import eventually
+from tests.support.fakes import ManualClock
+from tests.support.loop_turns import run_job
+from tests.support.timeouts import eventually
 
 pytestmark = [pytest.mark.thorough("a network of its own"), needs.NAMESPACES, needs.ETHTOOL]
 

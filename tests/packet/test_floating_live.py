@@ -22,7 +22,6 @@ from gale.linux.bpf import jiffies
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
-from tests import timeouts
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
@@ -43,7 +42,8 @@ from tests.packet.two_balancers import (
     start,
     switched,
 )
-from tests.timeouts import WAIT_S
+from tests.support import timeouts
+from tests.support.timeouts import WAIT_S
 
 TCP_REPAIR = 19
 

@@ -16,12 +16,12 @@ from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
-from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, SyncingBalancer, flow_admin
 from tests.packet.network import Network, namespace
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
+from tests.support.loop_turns import run_job
 
 UDP4 = FrameBuilder(4, "udp")
 OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")

@@ -24,7 +24,6 @@ from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
-from tests.loop_turns import end_slices_at_once, turns
 from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS, SIDES, WEB, WEB_ON_NODES, add_node, datagrams, remove_node
 from tests.packet.network import (
@@ -36,7 +35,8 @@ from tests.packet.network import (
     eventually,
     namespace,
 )
-from tests.timeouts import WAIT_S
+from tests.support.loop_turns import end_slices_at_once, turns
+from tests.support.timeouts import WAIT_S
 
 Ends = tuple[socket.socket, socket.socket]
 

@@ -17,7 +17,7 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS, SPLICING_MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
-from tests.sampling import first_of, sampled
+from tests.support.sampling import first_of, sampled
 
 WITHIN_S = 3_600
 """The timeout is long because these tests run at a low priority, beside others."""

@@ -50,7 +50,7 @@ CHROMIUM = samples()["chromium-156-name-last"]
 SECRET = b"\xee" * 8
 
 thorough = pytest.mark.thorough("thousands of connections")
-SPLIT_MARKS = {"openssl-3.0": [], "chromium-156-name-early": [thorough, pytest.mark.exhaustive]}
+SPLIT_MARKS = {"openssl-3.0": [], "chromium-156-name-early": [thorough, pytest.mark.release]}
 
 
 class Site:

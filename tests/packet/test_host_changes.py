@@ -16,10 +16,10 @@ from gale.dataplane.settings import Listener
 from gale.linux.host.interfaces import ClsactQdisc
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.host.sysctls import Sysctl, read_sysctl
-from tests import released
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.support import released
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(400)]
 

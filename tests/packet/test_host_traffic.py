@@ -46,7 +46,7 @@ from tests.packet.network import (
     one_arm,
     run,
 )
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf")]
 DATA = bytes(range(256)) * 400

@@ -38,7 +38,7 @@ from tests.packet.network import (
     network,
     one_arm,
 )
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 MEGABYTES = 4
 MTU = 1500

@@ -10,7 +10,6 @@ import pytest
 from gale.core.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
-from tests.loop_turns import run_job
 from tests.packet import needs
 from tests.packet.live import (
     SETTINGS4,
@@ -24,7 +23,8 @@ from tests.packet.live import (
     remove_node,
 )
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
-from tests.timeouts import WAIT_S
+from tests.support.loop_turns import run_job
+from tests.support.timeouts import WAIT_S
 
 MAC = "02:00:00:00:00:99"
 _MACS = itertools.count(1)

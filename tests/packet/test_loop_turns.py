@@ -25,11 +25,11 @@ from gale.dataplane.settings import Listener
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice, MirrorToken
-from tests.loop_turns import longest_turn_s, run_job
 from tests.packet import needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded
 from tests.packet.network import CLIENT, Network, namespace
 from tests.packet.two_balancers import FOR_EVER_MS
+from tests.support.loop_turns import longest_turn_s, run_job
 
 pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
 

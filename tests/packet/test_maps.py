@@ -15,9 +15,9 @@ from gale.dataplane.maps import Maps, read_nodes
 from gale.dataplane.slot_moves import FlaggedSlotTable
 from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
-from tests.fakes import after
 from tests.packet.balancer import SETTINGS, SLOTS, Balancer
 from tests.packet.packets import NODE_A, NODE_B
+from tests.support.fakes import after
 
 ALL_OF = {number: struct.pack("=H", number) * SLOTS for number in (1, 2)}
 NODE_A6 = "fd00::a"

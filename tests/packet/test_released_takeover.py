@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import released
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import Network
 from tests.packet.restarts import OpenConnections
+from tests.support import released
 
 pytestmark = [
     pytest.mark.thorough("compiles the released build"),

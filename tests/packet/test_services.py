@@ -23,7 +23,7 @@ from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
 from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.restarts import WITHIN_S, OpenConnections, until
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 

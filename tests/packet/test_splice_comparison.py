@@ -164,7 +164,7 @@ def test_a_sample_of_settings(site: Site, case: Case) -> None:
     assert not difference(site, case)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("start", range(SAMPLE, len(MATRIX), BATCH))
 def test_all_other_settings(site: Site, start: int) -> None:

@@ -30,7 +30,7 @@ from tests.packet.spliced import (
     statistic,
     sysctl,
 )
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 DATA = random.Random(1).randbytes(400_000)
 SECOND, SECOND6 = "10.0.0.12", "fd00::12"

@@ -20,7 +20,6 @@ from gale.dataplane.settings import DataplaneSettings, Splicing
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
-from tests import timeouts
 from tests.packet import needs
 from tests.packet.live import (
     SETTINGS,
@@ -51,7 +50,8 @@ from tests.packet.two_balancers import (
     settled,
     switched,
 )
-from tests.timeouts import WAIT_S, is_readable
+from tests.support import timeouts
+from tests.support.timeouts import WAIT_S, is_readable
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
 

@@ -49,7 +49,7 @@ from tests.packet.restarts import start_of
 from tests.packet.spliced import ADDRESSES, Site, statistic
 from tests.packet.test_decap_live import VIP, VIP6, fill
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
-from tests.timeouts import WAIT_S, is_readable
+from tests.support.timeouts import WAIT_S, is_readable
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 

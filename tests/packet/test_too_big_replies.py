@@ -11,7 +11,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB, WEB_ON_NODES, receive, verdicts_since
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 CARRIED = 1400
 """This is the public interface's MTU. The client assumes 1500."""

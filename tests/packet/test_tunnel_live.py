@@ -29,7 +29,7 @@ from tests.packet.network import (
     namespace,
 )
 from tests.packet.tun import NAME, Tunnel, tunnel
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
 SIZE, SECRET = 1 << 20, b"of a client"

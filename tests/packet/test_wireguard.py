@@ -22,7 +22,7 @@ from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
 from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 NAME, PORT, DATA = "gale0", 51820, b"through the tunnel"
 HERE, THERE = "10.99.0.1", "10.99.0.2"

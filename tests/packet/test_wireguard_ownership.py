@@ -16,7 +16,7 @@ from gale.net.wireguard_keys import make_key, new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
 from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 NAME, OWN, OTHER = "gale0", "10.99.0.1", "10.99.0.2"
 OTHER_KEY = new_private_key()

@@ -7,7 +7,7 @@ from typing import Any
 
 from gale.raft.append_entries import PeerProgress, accepts_reply, incoming_append, outgoing
 from gale.raft.journal_format import Entry
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 @dataclass

@@ -18,7 +18,7 @@ from gale.lb.replica_monitor import ReplicaMonitor
 from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
 from tests.raft.trio import announce, passed, trio
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 
 async def test_a_proposal_of_any_replica_reaches_all_three(tmp_path: Path) -> None:

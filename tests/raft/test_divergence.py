@@ -17,7 +17,7 @@ from gale.core.outcome import Applied
 from gale.core.steps import at_once
 from gale.raft import comparison, consensus, disk, recovery, replica, transport
 from tests.raft.trio import Trio, announce, passed, trio
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 @pytest.fixture(autouse=True)

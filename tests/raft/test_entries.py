@@ -20,7 +20,7 @@ from gale.raft.journal import Journal
 from gale.raft.replica import COMMAND, Replica
 from gale.raft.transport import FRAME_MAX
 from tests.raft.trio import announce, trio
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 from tests.unit.strategies import commands, observations
 
 LENGTHS = st.integers(0, 2 * ENTRY_MAX)

@@ -15,7 +15,7 @@ from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from tests.raft.trio import Trio, announce, passed
 from tests.rpc.certificates import Folder
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 class Growing(Trio):

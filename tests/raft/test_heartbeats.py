@@ -14,7 +14,7 @@ from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, decode_datagram, enc
 from gale.raft.transport import Peer, PeerTransport, _is_stalled
 from gale.raft.udp import Datagrams
 from tests.raft.trio import Trio, announce, free_addresses, passed, trio
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 KEY_A, KEY_B = b"h" * KEY_BYTES, b"i" * KEY_BYTES
 HEARTBEATS = (

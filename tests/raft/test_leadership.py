@@ -13,7 +13,7 @@ from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
 from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 async def filled(cluster: Trio) -> str:

@@ -15,7 +15,7 @@ from gale.core.shared_config import FloatingAddress
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from tests.raft.trio import SHARED, CutStreams, Trio, announce, trio
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 NAME = "203.0.113.10"
 CLOCK = SystemClock()

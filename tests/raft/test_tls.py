@@ -15,7 +15,7 @@ from gale.net.tls import Credentials
 from tests.raft.trio import Trio, announce, passed, trio
 from tests.raft.wire import closed, framed
 from tests.rpc.certificates import Folder
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 @pytest.fixture

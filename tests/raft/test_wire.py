@@ -27,7 +27,7 @@ from gale.raft.transport import FRAME_MAX
 from gale.rpc.v1 import raft_pb2 as pb
 from tests.raft.trio import Trio, announce, trio
 from tests.raft.wire import closed, framed
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 class Gadget:

@@ -4,7 +4,7 @@ import asyncio
 import struct
 from contextlib import suppress
 
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 def framed(body: bytes) -> bytes:

@@ -34,8 +34,8 @@ from gale.rpc.management.wireguard import WireGuardControl
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
-from tests.fakes import MemoryConsensus, MemoryDataplane
-from tests.timeouts import WAIT_S
+from tests.support.fakes import MemoryConsensus, MemoryDataplane
+from tests.support.timeouts import WAIT_S
 
 SHARED = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
 ADDRESS = "127.0.0.1:9090"

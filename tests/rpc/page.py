@@ -23,10 +23,10 @@ from gale.types import Counters, Flow, Traffic
 from gale.web.http import Request, Response
 from gale.web.server import create_listeners, start_listeners
 from gale.web.site import Site
-from tests.browser import Page, chromium
 from tests.raft.trio import free_addresses
 from tests.rpc.box import Box, load_balancer
-from tests.timeouts import eventually
+from tests.support.browser import Page, chromium
+from tests.support.timeouts import eventually
 
 ME, SECOND, THIRD = (f"192.168.1.{last}:9090" for last in (2, 3, 4))
 WEB, DNS = Service("web", 80, 8080, mode="l4"), Service("dns", 53, 53, protocols=("udp",), mode="l3")

@@ -28,7 +28,7 @@ from gale.web.exposition import Family
 from tests.rpc.box import load_balancer, node
 from tests.rpc.floating import FLOATING, PUBLIC
 from tests.rpc.web import shown
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 PROGRAMS = ("ctl", "lb", "node", "kubernetes", "lab")
 PROTOCOLS = ("api", "node", "raft", "state", "backup", "clients", "config", "flows", "orders", "tokens", "wireguard")

@@ -13,7 +13,7 @@ from gale.core.commands import Announce, Assign
 from gale.rpc.management import addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 @pytest.fixture

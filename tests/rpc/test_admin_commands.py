@@ -21,7 +21,7 @@ from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 OTHER = "127.0.0.1:9091"
 

@@ -17,7 +17,7 @@ from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.box import load_balancer
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 SAMPLE = load_lb(Path(__file__).parents[2] / "cmd/lb.toml")
 SHOP = """

@@ -23,7 +23,7 @@ from gale.rpc.management.pages import PAGE_BYTES, paginate, truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 from tests.rpc.box import Box, load_balancer
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 
 @pytest.fixture(autouse=True)

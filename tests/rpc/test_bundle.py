@@ -15,7 +15,7 @@ from gale.net.certificates import make_ca
 from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, ctl, load_balancer, node
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 ASKED = {"status.json", "counters.json", "configuration.json", "services.json", "events.json"}
 FOUND = {"versions.json", "README.txt", "interfaces.txt", "journal.txt"}

@@ -23,7 +23,7 @@ from gale.core.log_limits import ENTRY_MAX
 from gale.lb.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
 from tests.rpc.box import SHARED, load_balancer
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(0x1000, 0x1000 + 700)]
 

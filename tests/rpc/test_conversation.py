@@ -29,9 +29,9 @@ from gale.rpc.node_service import REASON_MAX, NodeApi, node_info
 from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
-from tests.fakes import MemoryConsensus, MemoryDataplane
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
-from tests.timeouts import WAIT_S, eventually
+from tests.support.fakes import MemoryConsensus, MemoryDataplane
+from tests.support.timeouts import WAIT_S, eventually
 
 RARELY = replace(SHARED, health=HealthPolicy(1, 60_000))
 """With this configuration checks are 20 seconds apart, so a quicker report cannot have waited for the next one."""

@@ -8,7 +8,7 @@ import pytest
 
 from bench.node_simulator import CheckCounts, CheckStream, Node, address_of
 from gale.node.session import CHECKS_PER_ANSWER
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 FIRST, NODES = 200, 400
 KILOBYTES_MAX = 46

@@ -26,7 +26,7 @@ from gale.errors import NoAnswerError
 from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
 from tests.rpc.box import Box, ctl, load_balancer, node
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 HOME = b"\x1b[H"
 

@@ -18,9 +18,9 @@ from gale.rpc.management.dataplane import explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Explanation, FlowEntry, Header, PacketQuery, Traffic
-from tests.fakes import MemoryDataplane
 from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer, node
-from tests.timeouts import WAIT_S, eventually
+from tests.support.fakes import MemoryDataplane
+from tests.support.timeouts import WAIT_S, eventually
 
 MIDDLE = PacketQuery("192.0.2.1", 40_000, "203.0.113.10", 8080)
 FIRST = replace(MIDDLE, opening=True)

@@ -19,7 +19,7 @@ from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
 from tests.rpc.test_members import TEN_LINES, A, B, C, _quiet, box, ctl, passes  # noqa: F401  two are fixtures
 from tests.rpc.test_wireguard import FakeWireGuard
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 # ruff: noqa: F811  The tests take the imported fixture.
 

@@ -15,7 +15,7 @@ from gale.rpc.client import ask
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM, ctl
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 PATIENT = ("--timeout", str(WAIT_S))
 

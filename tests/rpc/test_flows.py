@@ -17,7 +17,7 @@ from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
 from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 FLOW = Flow("198.51.100.7", 40_000, "tcp", "default", "203.0.113.10", 80, 1, 40_001, "established", 2.5)
 ORPHAN = replace(FLOW, client_port=40_002, node=None, state="opening")

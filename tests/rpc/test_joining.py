@@ -27,7 +27,7 @@ from gale.net.joining import JoinRequest, RenewalRequest, Reply, Token, ask, pin
 from gale.net.tls import Credentials
 from gale.node.renewal import renew_if_due
 from tests.rpc.box import Box, ctl, load_balancer
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 LB, WEB = Identity(Role.LOAD_BALANCER, "127.0.0.1"), Identity(Role.NODE, "web-1")
 HOUR_MS = 3_600_000

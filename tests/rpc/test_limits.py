@@ -14,7 +14,7 @@ from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, NODE_LIMITS, Limits
 from gale.rpc.client import Server, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
 from tests.rpc.certificates import HeartbeatReceiver, echo, serving
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 FLOOD_S = 3.0
 

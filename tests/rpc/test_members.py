@@ -28,7 +28,7 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Explanation, Flow, Header, PacketQuery
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.test_top import OWN_TERMINAL, Terminal
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 A, B, C = "10.0.0.5", "10.0.0.6", "10.0.0.7"
 TEN_LINES = SharedConfig(

@@ -21,7 +21,7 @@ from gale.lb.backups import StateBackups
 from gale.lb.first_restore import FirstRestore
 from gale.lb.founding import START_BACKUP
 from tests.rpc.box import ADDRESS, Box, ctl, load_balancer
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 OLD, NEW = "192.0.2.50", "198.51.100.50"
 ORIGIN = Origin(1, ADDRESS, gale.__version__)

@@ -28,7 +28,7 @@ from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
 from tests.rpc.certificates import Folder, serving
 from tests.rpc.test_joining import WEB, Cluster, ago, cluster  # noqa: F401 - `cluster` is a fixture
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 OWN_SETTINGS = '\n# The shop needs this.\n[health]\nhttp = "http://127.0.0.1:81/up"\n'
 ROUTING = "web-1: routing at 1 of 1 load balancers"

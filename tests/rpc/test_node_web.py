@@ -21,7 +21,7 @@ from gale.web.server import create_listeners, start_listeners
 from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
 from tests.rpc.web import Shown
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 AWAY = "127.0.0.1:1"
 """Nothing listens on this address."""

@@ -14,12 +14,12 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.web.http import Request, Response
 from gale.web.page_data import NODES_MAX, NodeFilter, PageData, Snapshot
 from gale.web.site import Site
-from tests.browser import CHROMIUM
 from tests.rpc.certificates import Folder
 from tests.rpc.page import HOSTILE, ME, OPERATOR, SECOND, THIRD, cluster, connect, forward, many_services, shown, text
 from tests.rpc.web import OTHER
 from tests.rpc.web import shown as web
-from tests.timeouts import eventually
+from tests.support.browser import CHROMIUM
+from tests.support.timeouts import eventually
 from tests.unit.statuses import many_nodes
 
 AT_ANY_SPEED = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}

@@ -10,7 +10,7 @@ from gale.net.listener import TLS_HANDSHAKE
 from gale.net.rate_limit import API_LIMITS
 from gale.rpc.relay import Relay
 from tests.raft.trio import free_addresses
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 
 @pytest.mark.parametrize(("first", "without_tls"), [(b"P", {"127.0.0.1"}), (TLS_HANDSHAKE, set())])

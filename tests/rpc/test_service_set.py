@@ -12,7 +12,7 @@ from gale.core.services.service import Service, read_service
 from gale.core.state import NodeInfo
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.test_members import A, C, _quiet, box, ctl, passes  # noqa: F401  two are fixtures
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 # ruff: noqa: F811  The tests take the imported fixture.
 

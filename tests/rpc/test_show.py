@@ -23,7 +23,7 @@ from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Traffic
 from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 DNS = Service("dns", 53, 53, ("203.0.113.53", "2001:db8::53"), ("tcp", "udp"), "l3", "ipv6")
 TWO = replace(SHARED, health=HealthPolicy(3, 60_000), services=(*SHARED.services, DNS))

@@ -20,8 +20,8 @@ from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, load_balancer, node
 from tests.rpc.floating import FLOATING, PUBLIC
 from tests.rpc.surface import COMMANDS
-from tests.terminal import on_terminal
-from tests.timeouts import eventually
+from tests.support.terminal import on_terminal
+from tests.support.timeouts import eventually
 
 LONG_NAME = "database-replica-3.frankfurt.internal.example.com"
 CLIENT = "2001:db8:1234:5678:9abc:def0:1234:5678"

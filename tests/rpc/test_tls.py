@@ -19,7 +19,7 @@ from gale.rpc.auth import _forbidden
 from gale.rpc.client import Server, fetch_local_status, node_link, open_channel
 from gale.rpc.v1 import node_pb2
 from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")

@@ -20,7 +20,7 @@ from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import Phase
 from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 OWN_TERMINAL = (
     "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"

@@ -24,7 +24,7 @@ from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
 from tests.rpc.certificates import Folder
 from tests.rpc.web import OTHER, Shown, shown
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 
 @pytest.fixture

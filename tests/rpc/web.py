@@ -11,7 +11,7 @@ from gale.web.server import create_listeners, resolve_web_addresses, start_liste
 from gale.web.site import Site
 from tests.raft.trio import free_addresses
 from tests.rpc.box import Box
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 OTHER = "127.0.0.2"
 """This address acts as the private one. gale does not treat it as its loopback address."""

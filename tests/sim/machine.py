@@ -25,11 +25,11 @@ from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
 from gale.raft.replica import Replica
 from gale.types import ConsensusStatus
-from tests.fakes import MemoryDataplane
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.holders import Holders
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
+from tests.support.fakes import MemoryDataplane
 
 if TYPE_CHECKING:
     from tests.sim.health import Servers

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.sampling import sampled
 from tests.sim.mutants import MUTANTS
 from tests.sim.run import command, run_many
+from tests.support.sampling import sampled
 
 pytestmark = pytest.mark.thorough("many runs")
 
@@ -17,7 +17,7 @@ ONE_FOR_EACH_SETTING = list({repr(mutant.setting): name for name, mutant in MUTA
 
 def parameters(names: Collection[str]) -> list[object]:
     """Return a sample of the names. Runs with disasters are long, so all of those are marked `exhaustive`."""
-    long = [pytest.param(name, marks=pytest.mark.exhaustive) for name in names if MUTANTS[name].setting.disasters]
+    long = [pytest.param(name, marks=pytest.mark.release) for name in names if MUTANTS[name].setting.disasters]
     return sampled(name for name in names if not MUTANTS[name].setting.disasters) + long
 
 

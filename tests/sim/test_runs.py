@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from tests.sampling import first_of, first_seeds
 from tests.sim.run import command, run_many
+from tests.support.sampling import first_of, first_seeds
 
 RUNS = 25
 FIXED, FRESH = 12, 4

@@ -27,7 +27,7 @@ from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
-from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
 SOURCES = OwnSources("10.0.0.1", "fd00::1")

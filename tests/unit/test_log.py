@@ -15,8 +15,8 @@ from gale.core.state import NodeInfo, Transition
 from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog
 from gale.log import LINES_MAX, LogRateLimiter
-from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
-from tests.timeouts import WAIT_S
+from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.support.timeouts import WAIT_S
 
 ME = "127.0.0.1:9090"
 SAY = """

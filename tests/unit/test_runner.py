@@ -13,8 +13,8 @@ from gale.rpc.management.dataplane import counters_message
 from gale.rpc.management.status import cluster_status, local_status
 from gale.runner import Job, Progress, WaitingSteps, in_slices, run_slice, run_steps
 from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic
-from tests.loop_turns import end_slices_at_once, turns
-from tests.timeouts import eventually
+from tests.support.loop_turns import end_slices_at_once, turns
+from tests.support.timeouts import eventually
 
 NODES = 10_000
 ME = "10.0.0.1:9090"

@@ -9,10 +9,10 @@ from bench.contestants import Target
 from bench.load_generators import CpuSample
 from bench.records import Records, rounded, spread
 from bench.scenarios import scenarios
-from e2e.tools.flows import Broken
 from gale.dataplane.packets import checksum
 from gale.errors import HostError
 from gale_lab.clients.request_stats import Failure, RequestCounts
+from tests.support.flows import Broken
 
 STAT = """\
 cpu  200 20 300 4000 50 6 70 8 0 0

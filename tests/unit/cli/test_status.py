@@ -7,7 +7,7 @@ from gale.cli.status_tables import status_screen
 from gale.core.status.events import describe_event
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
-from tests.terminal import on_terminal
+from tests.support.terminal import on_terminal
 
 A, B, C = (f"192.168.100.{last}:9090" for last in (101, 102, 103))
 VIP = "192.168.100.150"

@@ -8,7 +8,7 @@ from rich.table import Table
 from gale.cli.output import CommandResult, print_result
 from gale.cli.tables import explanation_table
 from gale.cli.terminal import render_text
-from tests.terminal import on_terminal
+from tests.support.terminal import on_terminal
 
 ADDRESSES = [f"192.168.1.{last}:9090" for last in (2, 3, 4)]
 MAC = "ca:d6:9a:cd:cf:78"

@@ -16,7 +16,7 @@ from gale.core.outcome import Applied
 from gale.core.plan import plan
 from gale.core.state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
 from gale.core.view import View
-from tests.fakes import after
+from tests.support.fakes import after
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, announcements, commands, proposed, put
 
 logs = st.lists(commands, max_size=30)

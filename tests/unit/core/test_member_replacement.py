@@ -3,7 +3,7 @@
 import pytest
 
 from gale.core.view import NO_NODE, View
-from tests.fakes import after
+from tests.support.fakes import after
 from tests.unit.check_rig import WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
 

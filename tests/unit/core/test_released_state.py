@@ -18,7 +18,7 @@ from gale.core.state import NodeInfo
 from gale.core.steps import at_once
 from gale.lb.access import is_upgraded
 from gale.lb.loaded_files import LoadedFiles
-from tests.released import COMMITS, unpack
+from tests.support.released import COMMITS, unpack
 from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed
 

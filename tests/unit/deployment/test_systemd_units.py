@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 ROOT = Path(__file__).parents[3]
 UNITS = ("gale-lb", "gale-node", "gale-kubernetes", "gale-wireguard@")

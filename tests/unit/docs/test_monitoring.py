@@ -18,7 +18,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from gale.web import kubernetes_site, metrics, node_metrics
 from gale.web.exposition import Family
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 MONITORING = Path(__file__).parents[3] / "monitoring"
 ALERTS = MONITORING / "gale-alerts.yml"

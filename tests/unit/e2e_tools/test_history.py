@@ -6,7 +6,7 @@ import random
 import pytest
 
 from e2e.faults.history import linearizable
-from e2e.tools.operators import OperatorCall
+from tests.support.operators import OperatorCall
 
 
 def call(

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.kernel.__main__ import module_name, modules_in_order
 from e2e.kernel.initramfs import END, archive
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 def test_every_entry_is_aligned_to_four_bytes_and_has_its_sizes() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from gale.core.services.check import TCP
 from gale.net.probe import probe
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 from tests.unit.importing import checks, planned
 
 pytestmark = [

@@ -17,8 +17,8 @@ from gale.core.services.service import Service
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
-from tests.client_hello import client_hello
-from tests.timeouts import WAIT_S
+from tests.support.client_hello import client_hello
+from tests.support.timeouts import WAIT_S
 from tests.unit.importing import lost, members, planned
 
 WAITS = "tcp-request inspect-delay 5s\n tcp-request content accept if { req.ssl_hello_type 1 }"

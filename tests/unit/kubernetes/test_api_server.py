@@ -22,7 +22,7 @@ from gale.kubernetes.api_server import BusyError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.loop import KubernetesLoop, ServerRotation
 from gale.web.kubernetes_site import KubernetesSite
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 SECRET = "hunter2hunter2"
 PLUGIN = {"apiVersion": "client.authentication.k8s.io/v1", "command": "sh"}

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from e2e.tools import disks, losses
-from e2e.tools.wrk import WrkResult, parse
 from gale.errors import LabError
 from gale_lab import mounts, netns, network, switch_ports
 from gale_lab.options import LabOptions
@@ -17,6 +15,8 @@ from gale_lab.processes import Process
 from gale_lab.store import LabRecord
 from gale_lab.topology import Instance, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
+from tests.support import disks, losses
+from tests.support.wrk import WrkResult, parse
 
 PREFIX = f"gale-f{os.getpid()}"  # Several test runs may share a machine.
 

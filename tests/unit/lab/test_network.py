@@ -22,7 +22,7 @@ from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
 from gale_lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 pytestmark = NAMESPACES
 

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from e2e.tools import flows
-from e2e.tools.flows import Round
 from gale_lab.clients.request_stats import Sample
 from gale_lab.clients.traffic import parse
-from tests.timeouts import WAIT_S
+from tests.support import flows
+from tests.support.flows import Round
+from tests.support.timeouts import WAIT_S
 
 
 @contextmanager

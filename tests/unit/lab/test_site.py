@@ -10,7 +10,6 @@ from ipaddress import ip_address
 
 import pytest
 
-from e2e.waiting import until
 from gale.errors import LabError
 from gale_lab import netns, network
 from gale_lab.cluster import Lab
@@ -19,7 +18,8 @@ from gale_lab.site import prober, switch
 from gale_lab.site.build import build_site
 from gale_lab.store import LabRecord
 from tests.packet.needs import NAMESPACES
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 pytestmark = NAMESPACES
 

@@ -17,7 +17,7 @@ from gale.core.steps import Steps
 from gale.dataplane.address import packed
 from gale.lb.connection_log import journal, recorder, segments
 from gale.lb.connection_log.recorder import DIRECTORY, ConnectionLog
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 SAMPLE = Path(__file__).parents[1] / "samples/connections-format-1.log"
 EPOCH_MS = 1_700_000_000_000  # The kernel's clock of these records began at this time.

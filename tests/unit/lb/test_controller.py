@@ -25,7 +25,7 @@ from gale.lb.operations import Operations
 from gale.lb.reconciler import WRITES_MAX
 from gale.lb.unhandled_errors import QUIET_MS, UnhandledErrors
 from gale.types import Counters, Flow, Traffic
-from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
 SHARED = SharedConfig(HealthPolicy(3, 3_000, 1, 10_000), (Service("default", 8080, 80),))

@@ -10,7 +10,7 @@ from gale.core.state import ClusterState, Floating
 from gale.errors import DataplaneError
 from gale.lb.drain_counts import PAUSE_MIN_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
-from tests.fakes import ManualClock, MemoryFlows
+from tests.support.fakes import ManualClock, MemoryFlows
 from tests.unit.states import DB, WEB, applied, node, routing
 
 

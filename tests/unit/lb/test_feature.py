@@ -9,7 +9,7 @@ from gale.core.conditions import problems_by_code
 from gale.core.state import ClusterState
 from gale.errors import HostError
 from gale.lb.feature import Feature
-from tests.fakes import ManualClock
+from tests.support.fakes import ManualClock
 
 
 class Monitor(Feature):

@@ -21,8 +21,8 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.reconciler import INTERFACE_FAULT
 from gale.types import MirrorToken
-from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
-from tests.timeouts import WAIT_S
+from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
+from tests.support.timeouts import WAIT_S
 
 ME, OTHER = "10.0.0.1:9090", "10.0.0.2:9090"
 ONE, TWO = FloatingAddress(("203.0.113.10",), ("10.0.0.110",)), FloatingAddress(("203.0.113.11",), ("10.0.0.111",))

@@ -7,7 +7,7 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.lb.least_connections import ConnectionRecount
-from tests.fakes import ManualClock
+from tests.support.fakes import ManualClock
 
 WEB, MOVED = {0: b"\1\0\2\0"}, {0: b"\2\0\2\0"}
 

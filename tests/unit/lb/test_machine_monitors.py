@@ -15,7 +15,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.machine import monitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
-from tests.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
 NO_HAIRPIN = "no hairpin, so l4 serves only clients on eth0 and nodes on other machines: no veth"

@@ -13,7 +13,7 @@ from gale.lb import open_connections
 from gale.lb.open_connections import OpenConnectionCounter, by_name
 from gale.runner import run_steps
 from gale.types import FlowChoice, FlowCounts, OpenConnections
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 from tests.unit.statuses import SHARED, node, seen
 
 

@@ -11,7 +11,7 @@ from gale.core.conditions import warning_texts
 from gale.core.state import ClusterState
 from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.node.wireguard import NodeWireGuard
-from tests.timeouts import eventually
+from tests.support.timeouts import eventually
 
 NO_FILES = OSError(errno.EMFILE, "Too many open files")
 

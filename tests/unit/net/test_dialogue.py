@@ -18,7 +18,7 @@ from gale.core.services.check_steps import Step, pattern
 from gale.core.services.keys import from_table
 from gale.net import dialogue
 from gale.net.probe import probe
-from tests.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S, eventually
 
 ECHO, ENDLESS = b"echo", b"endless"
 PING = {"send": "PING\n"}

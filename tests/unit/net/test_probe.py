@@ -14,7 +14,7 @@ from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, from_table, to_table
 from gale.net.probe import Result, _verifying_context, probe
 from gale.node.prober import Prober
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 async def problem(check: Check, timeout_s: float) -> str | None:

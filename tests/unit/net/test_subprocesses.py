@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from gale.net.subprocesses import first_line
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 REPORTS_PRIORITY = """
 import os, time

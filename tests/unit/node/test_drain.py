@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.node.drain import NO_NEW_FLOWS, wait_until_drained
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 A, B, C = "10.0.0.1:7070", "10.0.0.2:7070", "10.0.0.3:7070"
 

@@ -11,7 +11,7 @@ from gale.linux.host.plan import HostChange
 from gale.node.prepare import preparer
 from gale.node.prepare.preparer import PreparationLoop, Preparer, Readiness
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 L2 = LoadBalancerConfig((OfferedService("web", ("203.0.113.80",), "l2"),), ("10.0.0.2",))
 OTHER = LoadBalancerConfig((OfferedService("web", ("203.0.113.81",), "l2"),), ("10.0.0.3",))

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from gale.node import weight_command
 from gale.node.weight_command import WeightCommand, weight_of
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from gale.web import metrics, node_metrics
 from gale.web.exposition import STEP, Family, exposition
 from gale.web.metrics import MetricsInput, collect_metrics
-from tests.loop_turns import end_slices_at_once, turns
+from tests.support.loop_turns import end_slices_at_once, turns
 from tests.unit.statuses import A, B, C, many_nodes, seen
 
 ROOT = Path(__file__).parents[3]

@@ -18,7 +18,7 @@ from gale.core.state import ClusterState, Phase
 from gale.errors import ConfigError
 from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 from tests.unit.strategies import put
 
 FILE = """

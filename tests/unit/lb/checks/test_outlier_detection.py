@@ -17,8 +17,8 @@ from gale.dataplane.settings import Listener
 from gale.lb.checks import outlier_detection
 from gale.lb.checks.outlier_detection import POLL_MS, OutlierDetection
 from gale.net.probe import Result
-from tests.fakes import ManualClock
-from tests.timeouts import eventually
+from tests.support.fakes import ManualClock
+from tests.support.timeouts import eventually
 from tests.unit.lb.test_controller import WEB, Box
 
 OWN_ADDRESS = "10.0.0.1"

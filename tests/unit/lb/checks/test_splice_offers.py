@@ -10,8 +10,8 @@ from gale.core.view import Addresses, View
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.settings import Splicing
 from gale.lb.checks import splice_offers
-from tests.fakes import ManualClock
-from tests.timeouts import eventually
+from tests.support.fakes import ManualClock
+from tests.support.timeouts import eventually
 
 USUAL = TcpOptions(1460, 64_240, sack=True, timestamps=True, scaling=True)
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from tests.timeouts import TIMEOUT_FACTOR, WAIT_S
+from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 STARTS_WITHIN_S = 60.0
 """A program gets this long from its start to its first reply.

@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 from pathlib import Path
 
-from e2e.tools import disks, losses
 from gale.errors import LabError
 from gale_lab import switch_ports
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.processes import namespace_command, run_command
 from gale_lab.topology import API_PORT
+from tests.support import disks, losses
 
 
 class HostFaults(Faults):

@@ -16,14 +16,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from e2e.tools.clients import OperatorFeed, run_operators, run_wrk
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.codec import raft_messages
 from gale_lab import netns, view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import api_server
-from tests.timeouts import WAIT_S
+from tests.support.clients import OperatorFeed, run_operators, run_wrk
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 RAFT_PORT = 9090
 ATTACKS = Path(__file__).with_name("attacks.py")

@@ -12,10 +12,10 @@ from typing import Any
 from unittest.mock import patch
 
 import gale
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.core.host_port import host_of
 from gale.core.versions import FLOATING_SINCE, RESTORE_SINCE, parse_version
 from gale_lab.clients.feed import python
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from e2e.tools import flows, operators
-from e2e.tools.wrk import CONNECTIONS, Wrk
 from gale_lab.clients.feed import Feed
 from gale_lab.cluster import Lab
 from gale_lab.topology import API_PORT, api_server
+from tests.support import flows, operators
+from tests.support.wrk import CONNECTIONS, Wrk
 
 
 class OperatorFeed(Feed):

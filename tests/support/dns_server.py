@@ -14,7 +14,7 @@ import pytest
 
 from gale_lab.processes import namespace_command
 from gale_lab.topology import Instance
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 DNSMASQ = shutil.which("dnsmasq") or shutil.which("/usr/sbin/dnsmasq")
 needs_dnsmasq = pytest.mark.skipif(not DNSMASQ, reason="apt-get install dnsmasq-base")

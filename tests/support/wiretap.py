@@ -5,9 +5,9 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
-from e2e.waiting import until
 from gale_lab import netns
 from gale_lab.topology import Topology
+from tests.support.waiting import until
 
 _SO_RCVBUFFORCE, _BUFFER = 33, 1 << 26  # The option's number comes from asm-generic/socket.h.
 

@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 
-from e2e.faults import helpers
-from e2e.tools.arp import ArpReplies, sending_arp_requests
-from e2e.tools.clients import FlowFeed, keep_flows
-from e2e.tools.flows import ANSWER_TIMEOUT_S
-from e2e.waiting import until
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
-from tests.timeouts import WAIT_S
+from tests.support import helpers
+from tests.support.arp import ArpReplies, sending_arp_requests
+from tests.support.clients import FlowFeed, keep_flows
+from tests.support.flows import ANSWER_TIMEOUT_S
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 RATE = 50  # This many new connections are opened per second.
 

@@ -1,29 +1,58 @@
 """Lets consecutive tests share a lab when they need the same options."""
 
 import logging
-import zlib
-from functools import partial
-from pathlib import Path
+import socket
+from contextlib import suppress
+from functools import cache, partial
 
-from e2e.faults import helpers
-from e2e.waiting import until
 from gale.errors import LabError
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
-from tests.timeouts import TIMEOUT_FACTOR
+from tests.support import helpers
+from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.waiting import until
 
 log = logging.getLogger(__name__)
 UP_WITHIN_S = 60.0 * TIMEOUT_FACTOR
 REPAIRED_WITHIN_S = 15.0
 lenient_lab = partial(LabOptions, checks_timeout="3s", checks_before_routing=1)
 """These options suit tests that are not about health checks. A node that waits for the CPU does not fail."""
-SITE = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), udp=True, floating=True, site=True)
+ALL_MODES = ("l4", "l2", "l3")
+
+CLUSTER = LabOptions(udp=True)
+"""Three load balancers serve three agents at their own addresses. Health checks are as strict as gale's defaults."""
+SITE = lenient_lab(nodes=2, modes=ALL_MODES, udp=True, floating=True, site=True)
+"""Three load balancers share a floating address in every mode, behind routers and firewalls."""
+VIRTUAL = lenient_lab(modes=ALL_MODES, udp=True, virtual=True, site=True, drain_timeout="15s")
+"""Three load balancers serve every mode, each at a virtual address of its own."""
+SINGLE = lenient_lab(load_balancers=1, modes=ALL_MODES, udp=True, iperf=True, far_mtu=1300, site=True)
+"""One load balancer serves every mode, also for a client behind a link with a small MTU."""
+ROUTED = lenient_lab(modes=ALL_MODES, routed=True)
+"""Three load balancers all forward for one address, as with BGP and ECMP."""
+LISTED = lenient_lab(agentless=True, floating=True, ipv6=True, tls=True)
+"""This is the recommended cluster: a floating address, TLS, and listed servers that run no agent."""
+COLOCATED = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
+"""Three load balancers with one interface and a floating address also run the servers."""
+BARE = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
+"""The machines lb-1 to lb-4 are empty, so that tests can set them up as a user would."""
 
 
-def checkout_prefix(name: str) -> str:
-    """Return a lab prefix that is unique to this checkout, because another one may run tests on the same machine."""
-    return f"{name}-{zlib.crc32(bytes(Path(__file__))):08x}"
+def lab_prefix(name: str) -> str:
+    """Return a lab prefix that no other test run on this machine uses at present."""
+    return f"{name}-run{_run_number()}"
+
+
+@cache
+def _run_number() -> int:
+    """Claim the lowest free number until this process ends. The next run thus removes the labs of a killed one."""
+    claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    for number in range(100):
+        with suppress(OSError):
+            claim.bind(f"\0gale-test-run-{number}")
+            claim.detach()
+            return number
+    raise LabError("100 test runs are using labs on this machine: wait until one has ended")
 
 
 class Labs:

@@ -16,7 +16,7 @@ from gale_lab import netns, processes
 from gale_lab.processes import Process
 
 WANTED = "GALE_E2E_FORKS"
-"""This environment variable makes e2e/tools/wireguard_lab.py use forks."""
+"""This environment variable makes tests/support/wireguard_lab.py use forks."""
 IMPORTED = ("gale.lb.load_balancer", "gale.node.agent", "gale_lab.clients.server", "gale.rpc.client")
 POLL_S = 0.02
 

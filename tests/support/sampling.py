@@ -11,14 +11,12 @@ def sampled(names: Iterable[str]) -> list[object]:
 
     The choice depends only on the name, so a new mutant does not change which others run.
     """
-    return [
-        pytest.param(name, marks=[pytest.mark.exhaustive] if zlib.crc32(name.encode()) % 4 else []) for name in names
-    ]
+    return [pytest.param(name, marks=[pytest.mark.release] if zlib.crc32(name.encode()) % 4 else []) for name in names]
 
 
 def first_of(batches: int) -> list[object]:
     """Return the numbers of this many batches as test parameters, and mark all but the first `exhaustive`."""
-    return [pytest.param(number, marks=[pytest.mark.exhaustive] if number else []) for number in range(batches)]
+    return [pytest.param(number, marks=[pytest.mark.release] if number else []) for number in range(batches)]
 
 
 def first_seeds(seeds: range, count: int) -> list[object]:
@@ -26,5 +24,5 @@ def first_seeds(seeds: range, count: int) -> list[object]:
     many = pytest.mark.thorough("many seeds")
     return [
         pytest.param(seeds[:count], marks=many, id="first"),
-        pytest.param(seeds[count:], marks=[many, pytest.mark.exhaustive], id="others"),
+        pytest.param(seeds[count:], marks=[many, pytest.mark.release], id="others"),
     ]

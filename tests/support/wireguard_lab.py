@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from e2e.tools import download, forks
-from e2e.waiting import STARTS_WITHIN_S, until
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale_lab import netns, network, pins, processes
 from gale_lab.clients.feed import python
 from gale_lab.processes import Process
 from gale_lab.topology import Instance, NetworkLayout, Topology, endpoint
+from tests.support import download, forks
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 PORT = 8080
 INTERFACE = "gale0"

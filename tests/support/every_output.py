@@ -1,7 +1,7 @@
 """Calls every RPC and every HTTP route of a lab's load balancer in every role, and prints the answers as JSON.
 
 It finds the RPCs in the protobuf descriptors and the routes in the server's list, so it includes new ones by itself.
-Run it on a load balancer: python -m e2e.tools.every_output CERTIFICATES ADDRESS NODE_ADDRESS NAME...
+Run it on a load balancer: python -m tests.support.every_output CERTIFICATES ADDRESS NODE_ADDRESS NAME...
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from gale.rpc.v1 import api_pb2, node_pb2
 from gale.web.site import COMMAND_PATH
-from tests.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S
 
 CERTIFICATES = {"operator": "operator", "lb": "lb-0", "reader": "reader", "node": "node-0"}
 PORTS = {api_pb2: 5555, node_pb2: 7070}

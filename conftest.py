@@ -1,0 +1,10 @@
+"""Loads the pytest plugins that tests/ and e2e/ share."""
+
+import os
+import sys
+
+# Many container images set this variable, and each of the tests' hundreds of programs would then compile gale again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
+pytest_plugins = ["tests.support.evidence", "tests.support.watchdog"]

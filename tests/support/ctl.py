@@ -1,0 +1,91 @@
+"""Runs gale-ctl for tests and benchmarks.
+
+    ctl = Ctl.of(lab)
+    ctl("node drain", name)
+    ctl.json("address list")[0]["holder"]
+    ctl("node drain nobody", code=1)
+
+Starting Python costs more CPU time than most commands, so gale-ctl normally runs inside the test's process. Ask for a
+real process if the command looks at its own machine, if the connection's user or certificate matters, or if several
+commands must run at the same time.
+"""
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+import threading
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from click.testing import CliRunner
+
+from gale.cli.ctl import main
+from gale_lab.cluster import Lab
+from tests.support.timeouts import WAIT_S
+
+PROGRAM = (sys.executable, "-m", "gale.cli.ctl")
+ExitCodes = int | Container[int] | None
+"""This is the exit code that a test expects, or several of them. None accepts every code."""
+
+_ONE_AT_A_TIME = threading.Lock()  # click's runner replaces the standard streams of the whole process.
+
+
+@dataclass(frozen=True)
+class Ctl:
+    """A Ctl runs gale-ctl against one load balancer.
+
+    `server` is the value of --server, unless a command has its own. With `program`, each command is a process that
+    this command line starts, with `environment` added to its variables.
+    """
+
+    server: str = ""
+    program: Sequence[str] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+    timeout_s: float = 2 * WAIT_S
+
+    @classmethod
+    def of(cls, lab: Lab, name: str = "lb-0", *, process: bool = False) -> "Ctl":
+        """Return gale-ctl for a load balancer of a lab. Its Unix socket can be reached from outside the namespace."""
+        if process:
+            return cls(program=lab.command(name, PROGRAM), environment=lab.environment)
+        return cls(f"unix:{lab.store.state(name)}.sock")
+
+    def run(self, line: str, *words: object, code: ExitCodes = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Run a command and check its exit code. `line` is split as by a shell, and `words` are added unchanged."""
+        arguments = [*shlex.split(line), *map(str, words)]
+        if self.server and "--server" not in arguments:
+            arguments += ["--server", self.server]
+        done = self._as_process(arguments, stdin) if self.program else _in_this_process(arguments, stdin)
+        is_expected = code is None or done.returncode in ((code,) if isinstance(code, int) else code)
+        assert is_expected, f"gale-ctl {shlex.join(arguments)}: exit code {done.returncode}: {done.stdout}{done.stderr}"
+        return done
+
+    def __call__(self, line: str, *words: object, code: ExitCodes = 0, stdin: str = "") -> str:
+        """Run a command, and return its output followed by its error output."""
+        done = self.run(line, *words, code=code, stdin=stdin)
+        return done.stdout + done.stderr
+
+    def json(self, line: str, *words: object, code: ExitCodes = 0) -> Any:
+        """Run a command with `-o json`, and return its result, or None if it has printed none."""
+        output = self.run(line, *words, "-o", "json", code=code).stdout
+        return json.loads(output) if output else None
+
+    def _as_process(self, arguments: Sequence[str], stdin: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [*self.program, *arguments],
+            input=stdin,
+            env={**os.environ, **self.environment},
+            capture_output=True,
+            text=True,
+            timeout=self.timeout_s,
+            check=False,
+        )
+
+
+def _in_this_process(arguments: Sequence[str], stdin: str) -> subprocess.CompletedProcess[str]:
+    with _ONE_AT_A_TIME:
+        result = CliRunner().invoke(main, arguments, stdin, catch_exceptions=False, prog_name="gale-ctl")
+    return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
