@@ -3,8 +3,7 @@
 Building a lab takes seconds, so tests that ask for the same options share one.
 """
 
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Generator, Iterator
 
 import pytest
 
@@ -13,18 +12,11 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from tests.support import machine
 from tests.support.faults import HostFaults
-from tests.support.labs import Labs, lab_prefix
+from tests.support.labs import CLUSTER, Labs, lab_prefix
 
 RESULTS = pytest.StashKey[Results]()
+HAS_FAILED = pytest.StashKey[bool]()
 LONG_TIMEOUT_S = 1_800
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("gale")
-    group.addoption("--faults", choices=["short", "long"], default="short", help="which form of the fault tests to run")
-    group.addoption("--containers", action="store_true", help="also run e2e/containers, which boots containers")
-    group.addoption("--monitoring", action="store_true", help="also run e2e/test_monitoring.py with Prometheus")
-    group.addoption("--inventory", metavar="FILE", help="also run e2e/hosts on the machines of this Ansible inventory")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -49,13 +41,25 @@ def labs() -> Iterator[Labs]:
 
 @pytest.fixture
 def lab(labs: Labs, request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """Yield a healthy lab with the test's options. The lab is removed afterwards if the test is marked `discards`."""
+    """Yield a healthy lab with the test's options. It is not used again if the test fails or is marked `discards`."""
+    if request.config.stash.get(HAS_FAILED, False):
+        request.config.stash[HAS_FAILED] = False
+        labs.discard()
     lab = labs.get_healthy(options_of(request.node))
     labs.is_healthy = False
     yield lab
     labs.is_healthy = request.node.get_closest_marker("leaves_healthy") is not None
     if request.node.get_closest_marker("discards"):
         labs.discard()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Note a failure in any phase of a test, including one that another plugin has found in the logs."""
+    report = yield
+    if report.failed and uses_lab(item):
+        item.config.stash[HAS_FAILED] = True
+    return report
 
 
 @pytest.fixture
@@ -79,7 +83,7 @@ def long(pytestconfig: pytest.Config) -> bool:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Group the tests by the lab that they need, and leave out the long-form tests in a short run.
+    """Group the tests by the lab that they need.
 
     Within a group, the tests that discard the lab come last. The order is otherwise unchanged.
     """
@@ -90,13 +94,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("--faults") == "long":
         for item in lab_items:
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
-    else:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long_form")])
-        items[:] = [item for item in items if not item.get_closest_marker("long_form")]
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return True if collection_path.name == "test_monitoring.py" and not config.getoption("--monitoring") else None
 
 
 def uses_lab(item: pytest.Item) -> bool:
@@ -104,9 +101,9 @@ def uses_lab(item: pytest.Item) -> bool:
 
 
 def options_of(item: pytest.Item) -> LabOptions:
-    """Return the options from a test's `lab` mark, or else the OPTIONS of its module, or else the defaults."""
+    """Return the options from a test's `lab` mark, or else the OPTIONS of its module, or else CLUSTER."""
     mark = item.get_closest_marker("lab")
-    options: LabOptions = mark.args[0] if mark else getattr(getattr(item, "module", None), "OPTIONS", LabOptions())
+    options: LabOptions = mark.args[0] if mark else getattr(getattr(item, "module", None), "OPTIONS", CLUSTER)
     return options
 
 

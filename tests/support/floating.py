@@ -1,13 +1,11 @@
 """Finds the holder of a lab's floating address, and measures what clients notice during a failover."""
 
-import json
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
+from typing import Any
 
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale_lab.clients.feed import TrafficFeed
@@ -15,19 +13,23 @@ from gale_lab.cluster import Lab
 from tests.support import helpers
 from tests.support.arp import ArpReplies, sending_arp_requests
 from tests.support.clients import FlowFeed, keep_flows
+from tests.support.ctl import Ctl
 from tests.support.flows import ANSWER_TIMEOUT_S
-from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
+POLL_S = 0.1
 RATE = 50  # This many new connections are opened per second.
 
 
 def ctl(lab: Lab, name: str, *words: str) -> object:
     """Run gale-ctl on a load balancer, and return its JSON output, or None if it printed nothing."""
-    command = lab.command(name, [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    result = subprocess.run(command, env=lab.environment, capture_output=True, text=True, timeout=WAIT_S, check=False)
-    assert result.returncode in (0, 1, 3), result.stderr
-    return json.loads(result.stdout) if result.stdout else None
+    return Ctl.of(lab, name).json("", *words, code=(0, 1, 3))
+
+
+def _addresses(lab: Lab, name: str) -> list[Any]:
+    """Return the floating addresses as a load balancer lists them, or nothing if it does not answer in time."""
+    addresses = Ctl.of(lab, name).json("address list --timeout 3", code=(0, 1, 3))
+    return addresses if isinstance(addresses, list) else []
 
 
 def holder(lab: Lab, asked: str | None = None) -> str:
@@ -35,8 +37,8 @@ def holder(lab: Lab, asked: str | None = None) -> str:
 
     `asked` is the load balancer to query. By default it is the last one that is running.
     """
-    addresses = ctl(lab, asked or helpers.others(lab)[-1], "address", "list")
-    if not isinstance(addresses, list) or not addresses[0]["holder"]:
+    addresses = _addresses(lab, asked or helpers.others(lab)[-1])
+    if not addresses or not addresses[0]["holder"]:
         return ""
     return helpers.name_of(lab, addresses[0]["holder"].rpartition(":")[0])
 
@@ -81,8 +83,8 @@ def wait_for_standbys(lab: Lab) -> None:
 
     def missing() -> str | None:
         running = helpers.others(lab)
-        addresses = ctl(lab, running[-1], "address", "list")
-        if not isinstance(addresses, list):
+        addresses = _addresses(lab, running[-1])
+        if not addresses:
             return "an answer"
         for address in addresses:
             joined = [
@@ -92,7 +94,7 @@ def wait_for_standbys(lab: Lab) -> None:
                 return f"standbys for {address['address']}, which has {address['replication']}"
         return None
 
-    until(missing, within_s=30)
+    until(missing, within_s=30, pause_s=POLL_S)
 
 
 def missing_new_holder(lab: Lab, name: str) -> str | None:
@@ -102,12 +104,11 @@ def missing_new_holder(lab: Lab, name: str) -> str | None:
 
 def wait_for_holder(lab: Lab) -> str:
     """Return the holder, once the other load balancers stand by for it."""
-    until(lambda: None if holder(lab) else "a holder", within_s=20)
+    until(lambda: None if holder(lab) else "a holder", within_s=20, pause_s=POLL_S)
     wait_for_standbys(lab)
     return holder(lab)
 
 
 def is_leader(lab: Lab, name: str) -> bool:
-    status = ctl(lab, name, "cluster", "status")
-    assert isinstance(status, dict)
+    status = Ctl.of(lab, name).json("cluster status", code=(0, 1))
     return bool(helpers.name_of(lab, status["leader"].rpartition(":")[0]) == name)

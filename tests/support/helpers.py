@@ -10,9 +10,8 @@ import socket
 import statistics
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,8 @@ from gale_lab import netns, view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import api_server
-from tests.support.clients import OperatorFeed, run_operators, run_wrk
+from tests.support.clients import OperatorFeed, run_wrk
+from tests.support.ctl import Ctl
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -92,15 +92,17 @@ def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: flo
 def holder(lab: Lab, other_than: str = "") -> str:
     """Wait until a load balancer holds the floating address, and return its name."""
     names = {lb.private: lb.name for lb in lab.topology.lbs if lb.name != other_than}
-    with lab.watch() as watch:
-        seen = []
+    seen = []
 
-        def missing() -> str | None:
-            seen.append(view.holder(list(watch.latest.values())))
-            return None if seen[-1] in names else "a holder"
+    def missing() -> str | None:
+        replies = [Ctl.of(lab, name).json("cluster status --timeout 3", code=None) for name in others(lab, other_than)]
+        statuses = [reply for reply in replies if reply and "applied_index" in reply]
+        newest = max(statuses, key=lambda status: status["applied_index"], default={"load_balancers": []})
+        seen[:] = [view.host(lb["address"]) for lb in newest["load_balancers"] if lb["addresses"]]
+        return None if seen and seen[0] in names else "a holder"
 
-        until(missing, within_s=20)
-    return names[seen[-1]]
+    until(missing, within_s=20, pause_s=0.1)
+    return names[seen[0]]
 
 
 def metric(lab: Lab, name: str, series: str) -> float:
@@ -197,11 +199,8 @@ def undrain(lab: Lab, watch: StatusFeed) -> None:
     until(lambda: None if len(watch.latest) == len(lab.servers) else "every view", within_s=10)
     statuses = [report.status for report in watch.latest.values() if report.status]
     drained = {node["id"] for status in statuses for node in status["nodes"] if node["drained"]}
-    with ExitStack() as stack:
-        for calls in [
-            stack.enter_context(run_operators(lab, [node], kinds=["undrain"], interval_s=0.1)) for node in drained
-        ]:
-            until(partial(missing_commit, calls), within_s=10)
+    for node in sorted(drained):
+        Ctl.of(lab, others(lab)[0])("node undrain", node, "--timeout", WAIT_S)
 
 
 def missing_commit(calls: OperatorFeed, began_s: float = 0.0) -> str | None:
