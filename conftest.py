@@ -7,4 +7,4 @@ import sys
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-pytest_plugins = ["tests.support.evidence", "tests.support.watchdog"]
+pytest_plugins = ["tests.support.evidence", "tests.support.suites", "tests.support.watchdog"]

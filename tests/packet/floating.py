@@ -52,3 +52,15 @@ def flow_admin(balancer: SyncingBalancer) -> Iterator[FlowAdmin]:
         yield admin
     finally:
         admin.ender.close()
+
+
+OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
+"""These are the settings of a second load balancer, whose listeners have different numbers."""
+
+
+def source_of(builder: FrameBuilder) -> str:
+    return SOURCE if builder.version == 4 else SOURCE6
+
+
+def adopt(balancer: SyncingBalancer, parts: list[SharedFlows]) -> list[int]:
+    return [balancer.sharing.adopt(part) for part in parts]

@@ -1,15 +1,20 @@
 """Provide helpers for tests that replace a data plane while connections through it stay open."""
 
 import asyncio
+import os
+import signal
 import socket
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.manager import DataplaneManager
+from gale.dataplane.programs.pins import PreviousInstance
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.bpf.syscall import map_info
 from tests.packet.live import (
     DNS,
     DNS_ON_NODES,
@@ -18,7 +23,7 @@ from tests.packet.live import (
     WEB_ON_NODES,
     started,
 )
-from tests.packet.network import PUBLIC, Network
+from tests.packet.network import PUBLIC, Network, namespace
 from tests.support.timeouts import WAIT_S
 
 
@@ -93,3 +98,49 @@ async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> N
             except DataplaneError:
                 pass
             await asyncio.sleep(0.02)
+
+
+@contextmanager
+def continuous_traffic(net: Network, stack: ExitStack) -> Iterator[None]:
+    """Send TCP and UDP in both directions without a pause. A single lost datagram fails the test."""
+    connections, failures, rounds = OpenConnections(net, stack), list[BaseException](), 0
+    running = threading.Event()
+    running.set()
+
+    def send_traffic() -> None:
+        nonlocal rounds
+        try:
+            while running.is_set():
+                connections.assert_alive()
+                rounds += 1
+        except BaseException as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=send_traffic)
+    thread.start()
+    try:
+        yield
+    finally:
+        running.clear()
+        thread.join()
+    assert not failures, failures
+    assert rounds > 10
+
+
+def ids(maps: "PreviousInstance | HotRestart", *names: str) -> list[int]:
+    held = maps.maps if isinstance(maps, PreviousInstance) else maps.program.maps
+    return [map_info(held[name].fd).id for name in names]
+
+
+def killed_at(net: Network, start: HotRestart, steps: int) -> None:
+    """Perform the first steps of a start in a child process, and kill it."""
+    child = os.fork()
+    if child == 0:
+        try:
+            with namespace(net.balancer):
+                for step in start.steps()[:steps]:
+                    step()
+            os.kill(os.getpid(), signal.SIGKILL)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL

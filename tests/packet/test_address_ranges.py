@@ -19,8 +19,19 @@ from gale.dataplane.settings import Listener
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
-from tests.packet.test_floating_live import assert_alive, connections
-from tests.packet.two_balancers import FIRST, FOR_EVER_MS, SOURCE, SOURCE6, Pair, mac_of, resolve_mac, start, switched
+from tests.packet.two_balancers import (
+    FIRST,
+    FOR_EVER_MS,
+    SOURCE,
+    SOURCE6,
+    Pair,
+    assert_alive,
+    connections,
+    mac_of,
+    resolve_mac,
+    start,
+    switched,
+)
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import WAIT_S
 

@@ -11,15 +11,14 @@ from scapy.layers.inet6 import IPv6
 from scapy.packet import Packet
 
 from gale.dataplane.address import packed
-from gale.dataplane.programs.program import Program, load_source
+from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.compiler import source
 from gale.linux.netlink.attach import attach_filter, attach_xdp
+from tests.packet.decap_live import PORT, SEGMENT, VIP, VIP6, fill
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, namespace, network
 from tests.packet.oracle import ones_complement_sum
 from tests.support.timeouts import WAIT_S
 
-VIP, VIP6 = "192.0.2.80", "2001:db8:5::80"
-PORT, SEGMENT = 80, 1300
 SOL_PACKET, PACKET_VNET_HEADER = 263, 15
 VNET_HEADER, NEEDS_CHECKSUM = 10, 1
 ETH_P_ALL = 3
@@ -39,15 +38,6 @@ def net(bpf: None) -> Iterator[Network]:
             attach_xdp("eth0", program.fds["gale_decap"], "gale_decap")
             attach_filter("eth0", program.fds["gale_clamp"], "gale_clamp", "egress")
         yield net
-
-
-def fill(program: Program) -> None:
-    for name, addresses, value in (
-        ("load_balancers", (PRIVATE, PRIVATE6), 1),
-        ("own_addresses", (NODE, NODE6), 1),
-        ("segments", (VIP, VIP6), SEGMENT),
-    ):
-        program.maps[name].update_many({packed(address): struct.pack("=I", value) for address in addresses})
 
 
 @pytest.mark.parametrize("offload", ["on", "off"])

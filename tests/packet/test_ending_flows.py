@@ -1,7 +1,6 @@
 """Test ending flows with real sockets: between a change and the scan that follows it, and behind firewalls."""
 
 import asyncio
-import select
 import shutil
 import socket
 import time
@@ -25,7 +24,7 @@ from tests.packet import needs
 from tests.packet.floating import FLOATING, SyncingBalancer
 from tests.packet.live import SETTINGS, add_node, reachable, remove_node, started
 from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, namespace, network, run
-from tests.packet.test_flows import connections
+from tests.packet.sockets import assert_reset, connections
 from tests.support.fakes import ManualClock
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import eventually
@@ -61,16 +60,6 @@ async def dataplane(attached: tuple[Network, BpfDataplane]) -> AsyncIterator[Bpf
         dataplane.flows.ender.counts.clear()
         yield dataplane
         dataplane.flows.ender.close()
-
-
-async def assert_reset(*ends: socket.socket) -> None:
-    readable = select.poll()
-    for end in ends:
-        readable.register(end, select.POLLIN)
-    await eventually(lambda: len(readable.poll(0)) == len(ends))
-    for end in ends:
-        with pytest.raises(ConnectionResetError):
-            end.recv(1)
 
 
 def assert_open(client: socket.socket, node: socket.socket) -> None:

@@ -34,9 +34,12 @@ from tests.packet.two_balancers import (
     SOURCE,
     SOURCE6,
     Pair,
+    assert_alive,
+    connections,
     in_ms,
     mac_of,
     mirror_between,
+    moves,
     resolve_mac,
     settled,
     start,
@@ -83,35 +86,6 @@ def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
 @pytest.fixture
 def second(both: tuple[BpfDataplane, BpfDataplane]) -> BpfDataplane:
     return both[1]
-
-
-def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
-    """Move the address from the first load balancer to the second, and let that one announce it a few times."""
-
-    async def move() -> None:
-        first.serve_address(0, 0)
-        second.serve_address(0, FOR_EVER_MS)
-        await asyncio.sleep(0.15)
-
-    asyncio.run(move())
-
-
-def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hello") -> None:
-    for sender, receiver in ((client, node), (node, client)):
-        sender.sendall(word)
-        assert receiver.recv(100) == word
-
-
-def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING) -> list[tuple[socket.socket, ...]]:
-    pairs = []
-    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
-    for _ in range(many):
-        client = stack.enter_context(pair.first.connect(WEB, address=address))
-        node, (seen, *_) = listening.accept()
-        node.settimeout(WAIT_S)
-        assert seen == (SOURCE6 if ":" in address else SOURCE)
-        pairs.append((client, stack.enter_context(node)))
-    return pairs
 
 
 @pytest.mark.parametrize(

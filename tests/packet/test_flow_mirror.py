@@ -19,10 +19,9 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from tests.packet import needs
 from tests.packet.balancer import clear_globals
-from tests.packet.floating import FLOATING, SOURCE, TCP4, TCP6, SyncingBalancer
+from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, TCP6, SyncingBalancer, adopt, source_of
 from tests.packet.network import namespace, namespaces, run
 from tests.packet.packets import NODE_B, SECOND_VIP, SPORT, FrameBuilder
-from tests.packet.test_flow_sync import OTHERS, adopt, source_of
 
 pytestmark = needs.NAMESPACES
 

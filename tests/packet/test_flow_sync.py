@@ -18,14 +18,22 @@ from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
 from tests.packet import needs
 from tests.packet.balancer import NUMBERS, Balancer
-from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, SyncingBalancer, flow_admin
+from tests.packet.floating import (
+    FLOATING,
+    OTHERS,
+    SOURCE,
+    TCP4,
+    TCP6,
+    SyncingBalancer,
+    adopt,
+    flow_admin,
+    source_of,
+)
 from tests.packet.network import Network, namespace
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
 from tests.support.loop_turns import run_job
 
 UDP4 = FrameBuilder(4, "udp")
-OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")
-"""These are the settings of a second load balancer, whose listeners have different numbers."""
 
 every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
@@ -45,19 +53,11 @@ def pair(programs: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBala
     return programs
 
 
-def source_of(builder: FrameBuilder) -> str:
-    return SOURCE if builder.version == 4 else SOURCE6
-
-
 def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
     reply = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
     assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
     assert balancer.private(reply).verdict == "returned"
     assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
-
-
-def adopt(balancer: SyncingBalancer, parts: list[SharedFlows]) -> list[int]:
-    return [balancer.sharing.adopt(part) for part in parts]
 
 
 @every_builder

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from ipaddress import ip_network
 from typing import Any
@@ -25,7 +24,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
 from tests.packet import needs
-from tests.packet.live import DNS, SETTINGS, SIDES, WEB, WEB_ON_NODES, add_node, datagrams, remove_node
+from tests.packet.live import DNS, SETTINGS, WEB, add_node, datagrams, remove_node
 from tests.packet.network import (
     CLIENT,
     CLIENT6,
@@ -35,10 +34,9 @@ from tests.packet.network import (
     eventually,
     namespace,
 )
+from tests.packet.sockets import connections
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import WAIT_S
-
-Ends = tuple[socket.socket, socket.socket]
 
 ENTRIES_PER_STEP = 1_024  # At most this many entries are read in one step.
 ENTRIES, EVERY_SO_MANY = 1 << 20, 16
@@ -62,23 +60,6 @@ def dataplane(net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
         add_node(shared)
         asyncio.run(shared.flows.kill(EVERY))
         yield shared
-
-
-@contextmanager
-def connections(net: Network, many: int = 1, service: str = PUBLIC) -> Iterator[list[Ends]]:
-    """Open connections that both ends have seen established, and yield the client's and the node's socket of each."""
-    with ExitStack() as stack:
-        listening = stack.enter_context(net.listen(WEB_ON_NODES, address=SIDES[service][0]))
-        pairs = []
-        for _ in range(many):
-            client = stack.enter_context(net.connect(WEB, address=service))
-            node = stack.enter_context(listening.accept()[0])
-            node.sendall(b"x")
-            assert client.recv(1) == b"x"
-            client.settimeout(WAIT_S)
-            node.settimeout(WAIT_S)
-            pairs.append((client, node))
-        yield pairs
 
 
 def listed(dataplane: BpfDataplane, choice: FlowChoice = EVERY, most: int = 100) -> list[Flow]:

@@ -15,9 +15,15 @@ from gale.linux.netlink import attach, ethtool
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, loaded, reachable, started
 from tests.packet.network import PUBLIC, Network, eventually, namespace, run
-from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of
-from tests.packet.test_released_takeover import continuous_traffic
-from tests.packet.test_takeover import ids, killed_at
+from tests.packet.restarts import (
+    OpenConnections,
+    assert_new_connections_work,
+    continuous_traffic,
+    ids,
+    killed_at,
+    restarted,
+    start_of,
+)
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
 

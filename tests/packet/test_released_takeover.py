@@ -2,9 +2,7 @@
 
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +11,7 @@ import pytest
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import Network
-from tests.packet.restarts import OpenConnections
+from tests.packet.restarts import continuous_traffic
 from tests.support import released
 
 pytestmark = [
@@ -30,33 +28,6 @@ from tests.packet.network import Network
 started(Network(*sys.argv[1:]), SETTINGS4)
 os._exit(0)
 """
-
-
-@contextmanager
-def continuous_traffic(net: Network, stack: ExitStack) -> Iterator[None]:
-    """Send TCP and UDP in both directions without a pause. A single lost datagram fails the test."""
-    connections, failures, rounds = OpenConnections(net, stack), list[BaseException](), 0
-    running = threading.Event()
-    running.set()
-
-    def send_traffic() -> None:
-        nonlocal rounds
-        try:
-            while running.is_set():
-                connections.assert_alive()
-                rounds += 1
-        except BaseException as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=send_traffic)
-    thread.start()
-    try:
-        yield
-    finally:
-        running.clear()
-        thread.join()
-    assert not failures, failures
-    assert rounds > 10
 
 
 @pytest.mark.parametrize("version", released.COMMITS)

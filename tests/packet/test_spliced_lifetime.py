@@ -11,7 +11,6 @@ from functools import partial
 
 import pytest
 
-from bench.honest_clients import SERVER_NAME, client_hello
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
@@ -34,10 +33,8 @@ from tests.packet.live import (
 )
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.restarts import restarted
-from tests.packet.spliced import client_hello as hello_for
-from tests.packet.spliced import firewall
-from tests.packet.test_ending_flows import assert_reset
-from tests.packet.test_floating_live import moves
+from tests.packet.sockets import assert_reset
+from tests.packet.spliced import client_hello, firewall
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -47,6 +44,7 @@ from tests.packet.two_balancers import (
     SECOND_PRIVATE6,
     Pair,
     mirror_between,
+    moves,
     settled,
     switched,
 )
@@ -55,6 +53,8 @@ from tests.support.timeouts import WAIT_S, is_readable
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
 
+SERVER_NAME = "shop.example.com"
+HELLO = client_hello(SERVER_NAME)
 NAMED_PORT, OTHER_ON_NODES = 443, 8443
 OTHER_NODE = "10.0.0.12"
 DATA = bytes(range(256)) * 200
@@ -92,10 +92,10 @@ def connect(net: Network, stack: ExitStack, addresses: tuple[str, ...], ports: t
         with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
             for port in ports:
                 client = stack.enter_context(net.connect(port, address=address))
-                client.sendall(client_hello())
+                client.sendall(HELLO)
                 node = stack.enter_context(listening.accept()[0])
                 node.settimeout(WAIT_S)
-                assert receive(node, len(client_hello())) == client_hello()
+                assert receive(node, len(HELLO)) == HELLO
                 node.sendall(b"answer")
                 assert client.recv(9) == b"answer"
                 connections.append((client, node))
@@ -298,7 +298,7 @@ def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_h
 ) -> None:
     """The address moves while a node's handshake is incomplete. It is back when that node repeats its SYN/ACK."""
     pair, first, second = held
-    port, request = (WEB, b"request") if service == "web" else (NAMED_PORT, client_hello())
+    port, request = (WEB, b"request") if service == "web" else (NAMED_PORT, HELLO)
     mirror_between(first, second, is_mirrored)
     stack.callback(pair.first.ip, pair.first.node, "address", "delete", f"{OTHER_NODE}/24", "dev", "eth0")
     pair.first.ip(pair.first.node, "address", "add", f"{OTHER_NODE}/24", "dev", "eth0")
@@ -332,7 +332,7 @@ def test_a_port_that_was_reused_for_another_name_survives_a_failover(
     pair, first, second = held
     assert second.sharing
     port = 0
-    for hello, target in ((hello_for("other.example"), OTHER_ON_NODES), (client_hello(), WEB_ON_NODES)):
+    for hello, target in ((client_hello("other.example"), OTHER_ON_NODES), (HELLO, WEB_ON_NODES)):
         stack.close()
         with namespace(pair.first.client):
             client = socket.create_connection((FLOATING, NAMED_PORT), WAIT_S, ("", port))

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ from gale.dataplane.host.setup import detach
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
-from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.dataplane.slot_moves import age
 from gale.errors import DataplaneError
@@ -33,7 +31,7 @@ from tests.packet import needs
 from tests.packet.attached import detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
-from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of
+from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
 
 BOTH_VERSIONS = SETTINGS
 IPV4 = replace(SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address))
@@ -60,25 +58,6 @@ def find_previous(net: Network) -> PreviousInstance:
         old = Pins("public").find()
     assert old is not None
     return old
-
-
-def ids(maps: "PreviousInstance | HotRestart", *names: str) -> list[int]:
-    held = maps.maps if isinstance(maps, PreviousInstance) else maps.program.maps
-    return [map_info(held[name].fd).id for name in names]
-
-
-def killed_at(net: Network, start: HotRestart, steps: int) -> None:
-    """Perform the first steps of a start in a child process, and kill it."""
-    child = os.fork()
-    if child == 0:
-        try:
-            with namespace(net.balancer):
-                for step in start.steps()[:steps]:
-                    step()
-            os.kill(os.getpid(), signal.SIGKILL)
-        finally:
-            os._exit(1)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
 
 
 # Restarts

@@ -29,6 +29,7 @@ from gale.dataplane.settings import Listener, ListenerOption
 from gale.linux.bpf.compiler import source
 from gale.linux.netlink.attach import attach_filter, attach_xdp
 from tests.packet import live, needs, spliced, two_balancers
+from tests.packet.decap_live import VIP, VIP6, fill
 from tests.packet.live import DNS, DNS_ON_NODES, WEB_ON_NODES, receive, send_both_directions, verdicts_since
 from tests.packet.network import (
     CLIENT,
@@ -47,7 +48,6 @@ from tests.packet.network import (
 from tests.packet.oracle.proxy import header
 from tests.packet.restarts import start_of
 from tests.packet.spliced import ADDRESSES, Site, statistic
-from tests.packet.test_decap_live import VIP, VIP6, fill
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
 from tests.support.timeouts import WAIT_S, is_readable
 

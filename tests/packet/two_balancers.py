@@ -5,10 +5,11 @@
 The address 198.51.100.50 floats together with the SNAT address 10.0.0.50, and so do their IPv6 counterparts.
 """
 
+import asyncio
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
@@ -31,6 +32,7 @@ from tests.packet.network import (
     namespace,
     namespaces,
 )
+from tests.support.timeouts import WAIT_S
 
 FLOATING, FLOATING6 = "198.51.100.50", "2001:db8:1::50"
 SOURCE, SOURCE6 = "10.0.0.50", "fd00::50"
@@ -138,3 +140,32 @@ def settled(pair: Pair, holder: Network) -> None:
     """Wait until the client and the node resolve the floating addresses to the holder."""
     for host, address, interface in ((pair.first.client, FLOATING, "public"), (pair.first.node, SOURCE, "private")):
         eventually(lambda: resolve_mac(holder, host, address) == mac_of(holder, interface))  # noqa: B023
+
+
+def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
+    """Move the address from the first load balancer to the second, and let that one announce it a few times."""
+
+    async def move() -> None:
+        first.serve_address(0, 0)
+        second.serve_address(0, FOR_EVER_MS)
+        await asyncio.sleep(0.15)
+
+    asyncio.run(move())
+
+
+def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hello") -> None:
+    for sender, receiver in ((client, node), (node, client)):
+        sender.sendall(word)
+        assert receiver.recv(100) == word
+
+
+def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING) -> list[tuple[socket.socket, ...]]:
+    pairs = []
+    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
+    for _ in range(many):
+        client = stack.enter_context(pair.first.connect(WEB, address=address))
+        node, (seen, *_) = listening.accept()
+        node.settimeout(WAIT_S)
+        assert seen == (SOURCE6 if ":" in address else SOURCE)
+        pairs.append((client, stack.enter_context(node)))
+    return pairs
