@@ -19,6 +19,7 @@ from gale import __version__
 from gale.cli.errors import OneLineGroup, debug_option, one_line_errors
 from gale.cli.lab_screen import LiveScreen, PlainScreen
 from gale.errors import LabError
+from gale.linux.bpf.syscall import require_bpf
 from gale_lab.cluster import InstanceStatus, Lab
 from gale_lab.demo.demo import CLIENT, WATCHED_S, Demo, Figure
 from gale_lab.faults import Faults
@@ -28,6 +29,7 @@ from gale_lab.topology import MTU
 
 PREFIX = "gale"
 ROUTES_WITHIN_S = 180.0
+PROGRESS_EVERY_S = 15.0
 DEMO_TRAFFIC_S = 86_400.0
 
 
@@ -415,6 +417,7 @@ def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
     The demo replaces any existing lab with its own. First a node fails, and then the load balancer that clients are
     connected to. Both come back, and at the end the lab is removed.
     """
+    require_bpf()
     ending = StopSignals()
     with lab.store.demo():
         if lab.down():
@@ -434,12 +437,20 @@ def play(lab: Lab, once: bool, watched_s: float, ending: StopSignals) -> list[Fi
     """Build the demo's lab and play its rounds. Return the figures for the final report."""
     console = Console()
     live = console.is_terminal and not console.is_dumb_terminal and "NO_COLOR" not in os.environ
-    start_s = time.monotonic()
+    start_s = reported_s = time.monotonic()
+
+    def while_starting() -> None:
+        nonlocal reported_s
+        ending.check()
+        if time.monotonic() - reported_s > PROGRESS_EVERY_S:
+            reported_s = time.monotonic()
+            screen.say("Still starting. The first start compiles the BPF programs, which can take a minute.")
+
     with LiveScreen(console) if live else PlainScreen() as screen:
         options = LabOptions(floating=True, far_mtu=MTU)
         screen.say(f"Starting gale in namespaces: {options.load_balancers} load balancers, {options.nodes} nodes.")
         lab.up(options)
-        lab.wait_routing(ROUTES_WITHIN_S, ending.check)
+        lab.wait_routing(ROUTES_WITHIN_S, while_starting)
         screen.say(f"All nodes get traffic, {time.monotonic() - start_s:.1f} s after the start.")
         with (
             lab.watch() as watch,
