@@ -26,19 +26,18 @@ from gale.rpc.client import Server, ask
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 from gale_lab import processes
-from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.topology import PREFIX_LENGTHS, Segment, address
 from gale_lab.view import host
 from tests.support import released
+from tests.support.ctl import PROGRAM, Ctl
 
 WAIT_S = 180.0
 ASK_S = 20.0
 ROUND_TRIP_S = 0.05
 LEARNING_S = 60
-PREVIOUS_RELEASE = "0.5.0"
 CLIENT_HOSTS = range(201, 209)
 CLIENT_SETTINGS = ["net.ipv4.ip_local_port_range=20000 22999"]
 """The client's addresses share few ports, so that they compete for the same source ports as on a busy service."""
@@ -130,7 +129,7 @@ class Cluster:
     def _unpack_release(self) -> dict[str, str]:
         """Return the environment in which the lab runs the previous release."""
         folder = Path(self._release.name)
-        released.unpack(folder, PREVIOUS_RELEASE)
+        released.unpack(folder, released.PREVIOUS)
         return {"PYTHONPATH": str(folder)}
 
     def prepare_network(self) -> None:
@@ -200,14 +199,11 @@ class Cluster:
         return to_dict(await ask(self._server(name), method, request, ASK_S))
 
     async def ctl(self, *words: str) -> None:
-        """Run gale-ctl until it succeeds, which it cannot during an election."""
-        command = python("gale.cli.ctl", "--server", self._server().address, *words)
-
-        async def failure() -> str | None:
-            result = await asyncio.to_thread(self.lab.run, "client", command, WAIT_S)
-            return f"gale-ctl {' '.join(words)}: {result.stderr.strip()}" if result.returncode else None
-
-        await until(failure, 60)
+        """Run gale-ctl, which itself waits for the end of an election. Raises LabError if it fails."""
+        ctl = Ctl(self._server().address, PROGRAM)  # In this process, it would delay the clients and servers.
+        result = await asyncio.to_thread(ctl.run, "", *words, "--timeout", 60, code=None)
+        if result.returncode:
+            raise LabError(f"gale-ctl {' '.join(words)}: {result.stderr.strip()}")
 
     async def move(self, floating: str, to: str) -> None:
         """Move an address. Raises GaleError if the cluster refuses."""

@@ -25,6 +25,8 @@ from gale_lab.topology import Topology
 from tests.support.labs import lab_prefix
 from tests.support.timeouts import eventually
 
+pytestmark = pytest.mark.release
+
 SERVICE = {service.name: service for service in SERVICES}
 RELAY, NODE, CLIENT = "10.77.1.10", "10.77.2.100", "10.77.1.200"
 PLANTED = {
@@ -119,7 +121,6 @@ async def test_a_faulty_relay_is_found_out(prefix: str, fault: str) -> None:
             await workload.close()
 
 
-@pytest.mark.thorough("a lab of its own")
 async def test_faults_that_are_planted_in_a_real_cluster_are_found(tmp_path: Path) -> None:
     logged = SERVICE["logged"]
     cluster = Cluster(lab_prefix("gale-chaos"), Setup(), [logged], Timeline())

@@ -23,9 +23,10 @@ needs_bird = pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is no
 @pytest.mark.parametrize(
     ("setup", "faults"),
     [
-        ("floating", "kill pause power_twice fail_back cut_public edit"),
-        ("tc+tls+distant", "move_then_power restart node_death"),
-        pytest.param("bgp", "power kill", marks=needs_bird),
+        ("floating", "power kill fail_back"),
+        pytest.param("floating", "kill pause power_twice fail_back cut_public edit", marks=pytest.mark.release),
+        pytest.param("tc+tls+distant", "move_then_power restart node_death", marks=pytest.mark.release),
+        pytest.param("bgp", "power kill", marks=[needs_bird, pytest.mark.release]),
         pytest.param("upgrade", "power", marks=pytest.mark.release),
         pytest.param("bgp+upgrade", "power", marks=[needs_bird, pytest.mark.release]),
     ],

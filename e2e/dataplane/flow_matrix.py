@@ -1,24 +1,29 @@
 """Keeps flows open in every combination of mode and IP version. Each combination is one cell of the matrix."""
 
+import itertools
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, endpoint_of
 from gale_lab.cluster import Lab
-from tests.support.clients import FlowFeed
+from tests.support import clients
+from tests.support.clients import MATRIX, FlowFeed, endpoint_of
 
 FlowMatrix = dict[tuple[str, int], FlowFeed]
+FIRST_PORTS = itertools.cycle(range(10_000, 20_000, 100))
+"""The flows avoid the ports of earlier requests. A node would not reset a moved flow that it has in TIME-WAIT."""
 
 
 @contextmanager
 def open_flow_matrix(lab: Lab, lb: str = "lb-0", count: int = 30, protocol: str = "tcp") -> Iterator[FlowMatrix]:
     """Open flows in every mode with both IP versions, all at the same time."""
+    (link,) = lab.topology.usual_client.links
+    cells = FlowMatrix()
     with ExitStack() as stack:
-        yield {
-            cell: stack.enter_context(clients.flows(lab, endpoint_of(lab, *cell, lb), count, protocol))
-            for cell in MATRIX
-        }
+        for mode, version in MATRIX:
+            target, sources = endpoint_of(lab, mode, version, lb), [link.address(version)]
+            flows = clients.flows(lab, target, count, protocol, sources=sources, first_port=next(FIRST_PORTS))
+            cells[mode, version] = stack.enter_context(flows)
+        yield cells
 
 
 def wait_for_round(cells: FlowMatrix, since_s: float) -> None:
@@ -31,3 +36,10 @@ def assert_no_misrouting(cells: FlowMatrix) -> None:
     for cell, kept in cells.items():
         assert kept.last is not None
         assert (kept.last.crossed, kept.last.moved) == (0, 0), cell
+
+
+def assert_flows_intact(*groups: FlowMatrix) -> None:
+    for cells in groups:
+        assert_no_misrouting(cells)
+        for cell, kept in cells.items():
+            assert not kept.broken, (cell, kept.broken)

@@ -11,19 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.faults.startup import start
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
 from gale_lab.topology import CLIENTS_PORT
-from tests.support.commands import gale
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.ctl import Ctl
+from tests.support.labs import SINGLE
+from tests.support.startup import start
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
-
-OPTIONS = lenient_lab(load_balancers=1, nodes=1, modes=("l4", "l2", "l3"), ipv6=True, virtual=True)
+OPTIONS = SINGLE
 CLIENT = ("10.77.1.200", "fd77:1::200")
 ALL = len(clients.MATRIX)
 FAIL2BAN = {
@@ -46,18 +44,21 @@ action = gale[gale_ctl="{python} -m gale.cli.ctl", options="--server 127.0.0.1:5
 }
 
 
-def ctl(lab: Lab, *words: str) -> str:
-    return (result := gale(lab, "lb-0", "ctl", *words)).stdout + result.stderr
-
-
 def answered(lab: Lab) -> int:
     """Send one request in each mode and IP version, and return how many got a response."""
     urls = [f"http://{clients.endpoint_of(lab, *cell)}/" for cell in clients.MATRIX]
-    return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *urls]).stdout.count("node-0")
+    return lab.run("client", ["curl", "-sgZ", "--parallel-immediate", "-m", "0.5", *urls]).stdout.count("node-")
 
 
 def until_answered(lab: Lab, count: int) -> None:
     until(lambda: None if (now := answered(lab)) == count else f"{now} answer, not {count}", STARTS_WITHIN_S)
+
+
+def connections_on_nodes(lab: Lab) -> set[str]:
+    """Return both ends of each connection that a node has open for the l4 service."""
+    command = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
+    lines = [line for node in clients.nodes(lab) for line in lab.run(node, command).stdout.splitlines()]
+    return {" ".join(line.split()[2:]) for line in lines}
 
 
 def restart(lab: Lab) -> None:
@@ -65,23 +66,26 @@ def restart(lab: Lab) -> None:
     start(lab, "lb-0")
 
 
+@pytest.mark.thorough("restarts gale-lb")
 def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
     until_answered(lab, ALL)
     endpoint = clients.endpoint_of(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
+    earlier = connections_on_nodes(lab)
     with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(endpoint, WAIT_S)) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
         assert connection.recv(1_000)
-        on_node = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
-        assert lab.run("node-0", on_node).stdout
-        assert "2 networks: banned" in ctl(lab, "client", "ban", *CLIENT)
+        own = connections_on_nodes(lab) - earlier
+        assert own
+        assert "2 networks: banned" in Ctl.of(lab)("client ban", *CLIENT)
         until_answered(lab, 0)
-        until(lambda: lab.run("node-0", on_node).stdout or None, STARTS_WITHIN_S)
+        until(lambda: ", ".join(own & connections_on_nodes(lab)) or None, STARTS_WITHIN_S)
     restart(lab)
     assert answered(lab) == 0
-    ctl(lab, "client", "unban", *CLIENT)
+    Ctl.of(lab)("client unban", *CLIENT)
     until_answered(lab, ALL)
 
 
+@pytest.mark.release
 def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
     file = lab.store.config("lb-0")
     first = file.read_text()
@@ -91,7 +95,7 @@ def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
         os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
         until_answered(lab, count)
 
-    with clients.flows(lab, clients.endpoint_of(lab, "l4", 4), 5) as kept:
+    with clients.flows(lab, clients.endpoint_of(lab, "l4", 4), 5, client="client") as kept:
         reload('allow = ["10.77.1.0/24"]', ALL // 2)
         restart(lab)
         until_answered(lab, ALL // 2)
@@ -99,8 +103,10 @@ def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
     assert not kept.broken
     reload(f"deny = {json.dumps(CLIENT)}", 0)
     reload("", ALL)
+    file.write_text(first)
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("fail2ban-server"), reason="needs fail2ban")
 def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("f2b")  # This path is short enough for a Unix socket.
@@ -109,17 +115,17 @@ def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
         (folder / name).write_text(text.format(folder=folder, python=sys.executable, now=int(time.time())))
 
     def owners() -> list[str]:
-        return [ban["owner"] for ban in json.loads(ctl(lab, "client", "list", "-o", "json"))["bans"]]
+        return [ban["owner"] for ban in Ctl.of(lab).json("client list")["bans"]]
 
     command = ["fail2ban-server", "-c", str(folder), "-f", "start"]
     server = processes.spawn(lab.topology.lbs[0].namespace, command, folder / "said")
     try:
         until(lambda: None if "jail login" in lab.log("lb-0") else (folder / "said").read_text() + ".", WAIT_S)
         until_answered(lab, ALL // 2)
-        (ban,) = json.loads(ctl(lab, "client", "list", "-o", "json"))["bans"]
+        (ban,) = Ctl.of(lab).json("client list")["bans"]
         assert (ban["why"], bool(ban["until"])) == ("fail2ban, jail login", True)
         assert ban["owner"].startswith("fail2ban/")
-        ctl(lab, "client", "ban", CLIENT[0], "--owner", "another jail")
+        Ctl.of(lab)("client ban", CLIENT[0], "--owner", "another jail")
         fail2ban = ["fail2ban-client", "-c", str(folder)]
         for lifting in (["unban", CLIENT[0]], ["stop", "login"]):  # The second command runs actionflush.
             lab.run("lb-0", [*fail2ban, "set", "login", "banip", CLIENT[0]])
@@ -127,7 +133,7 @@ def test_fail2ban(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> None:
             lab.run("lb-0", [*fail2ban, *lifting])
             until(lambda: None if owners() == ["another jail"] else f"the owners are {owners()}", WAIT_S)
         until_answered(lab, ALL // 2)
-        ctl(lab, "client", "unban", CLIENT[0])
+        Ctl.of(lab)("client unban", CLIENT[0])
         until_answered(lab, ALL)
     finally:
         processes.kill([server])

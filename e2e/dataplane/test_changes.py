@@ -5,35 +5,25 @@ The node of each flow is known, so the tests can tell the flows that may break f
 
 import time
 from functools import partial
-from pathlib import Path
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, endpoint_of
 from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
-from gale_lab import netns, view
+from gale_lab import view
 from gale_lab.cluster import Lab
-from tests.support import helpers
-from tests.support.clients import run_operators
+from tests.support import clients, helpers
+from tests.support.clients import MATRIX, endpoint_of
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.labs import lenient_lab
+from tests.support.labs import VIRTUAL
+from tests.support.reconfigure import reconfigured
+from tests.support.startup import start
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
-
-
-OPTIONS = lenient_lab(modes=("l4", "l2", "l3"), ipv6=True, udp=True, virtual=True, site=True)
+OPTIONS = VIRTUAL
 LEARNING_S = 3.2  # This is slightly longer than LabOptions.learning_time.
 REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # The programs are compiled while the test's load is running.
-
-
-@pytest.fixture(autouse=True)
-def without_time_wait(lab: Lab) -> None:
-    """A node would not reset a moved flow if it had the same ports in TIME-WAIT from an earlier test's request."""
-    for node in lab.topology.node_instances:
-        netns.inside(node.namespace, lambda: Path("/proc/sys/net/ipv4/tcp_max_tw_buckets").write_text("0"))
 
 
 def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
@@ -41,6 +31,7 @@ def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
     return {cell: kept.rounds[0].nodes.get(node, 0) for cell, kept in cells.items()}
 
 
+@pytest.mark.thorough("keeps flows open in every mode")
 def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults: HostFaults) -> None:
     """The node's machine is cut off and sends nothing, so the resets must come from the load balancers."""
     with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:
@@ -59,9 +50,10 @@ def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults
     assert_no_misrouting(cells)
 
 
+@pytest.mark.thorough("keeps flows open in every mode")
 def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
     """One node is added, and one is drained and undrained. Existing flows stay, and new ones follow the changes."""
-    with lab.watch(0.05) as watch:
+    with reconfigured(lab, drain_timeout="0s"), lab.watch(0.05) as watch:
         lab.stop("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
         with (
@@ -70,8 +62,7 @@ def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
         ):
             lab.start("node-1")
             until(lambda: helpers.missing_routing(lab, watch), STARTED_WITHIN_S)
-            with run_operators(lab, ["node-2"], kinds=["drain"], interval_s=0.1) as calls:
-                until(lambda: helpers.missing_commit(calls), within_s=10)
+            Ctl.of(lab)("node drain node-2")
             until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-2"), within_s=10)
             for mode, version in MATRIX:
                 answered = clients.curl(lab, endpoint_of(lab, mode, version), 30)
@@ -91,6 +82,7 @@ def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
     assert traffic.final.total.ok > 200
 
 
+@pytest.mark.release
 def test_a_dead_load_balancer_breaks_no_flow_through_others_nor_any_stateless_one(lab: Lab, faults: HostFaults) -> None:
     """The dead load balancer's address moves to another one, as it would with a router or VRRP.
 
@@ -115,6 +107,7 @@ def test_a_dead_load_balancer_breaks_no_flow_through_others_nor_any_stateless_on
     assert_no_misrouting(through_another)
 
 
+@pytest.mark.release
 def test_a_restart_under_load_breaks_no_flow_and_fails_no_request(lab: Lab, long: bool) -> None:
     target = [endpoint_of(lab, *cell) for cell in MATRIX]
     with (
@@ -124,8 +117,8 @@ def test_a_restart_under_load_breaks_no_flow_and_fails_no_request(lab: Lab, long
         lab.traffic(target, rate=50) as traffic,
     ):
         lab.kill("lb-0")
-        time.sleep(0.5)
-        lab.start("lb-0")
+        wait_for_round(cells, time.monotonic())
+        start(lab, "lb-0")
         until(lambda: helpers.missing_routing(lab, watch), STARTED_WITHIN_S)
         for _ in range(10 if long else 0):
             lab.stop("lb-0")

@@ -5,7 +5,6 @@ import shutil
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -17,14 +16,17 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.l2 import Ether
 from scapy.utils import wrpcap
 
-from e2e.dataplane.clients import MATRIX, MATRIX_IDS, MODES
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import MATRIX, MATRIX_IDS, MODES
+from tests.support.ctl import Ctl
+from tests.support.labs import VIRTUAL
+from tests.support.reconfigure import reconfigured, reload, without_firewalls
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import until
 
-OPTIONS = lenient_lab(1, modes=MODES, ipv6=True, learning_time="4s")
+OPTIONS = VIRTUAL
 FILES, CALLS = 6, 3
 READY_WITHIN_S = 20.0 * TIMEOUT_FACTOR
 PACKETS, SAMPLES = 50, 160
@@ -53,7 +55,7 @@ pasv_max_port={last}
 pasv_address={address}
 """
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = pytest.mark.release
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
@@ -74,36 +76,39 @@ def address(lab: Lab, version: int) -> str:
 
 
 @pytest.fixture
-def serving(lab: Lab) -> Lab:
-    """Add the services to the lab. They come into force with a restart, in which the map of listeners grows."""
-    file = lab.store.config("lb-0")
-    if "ftp-l4" not in file.read_text():
-        more = ""
+def serving(lab: Lab, mode: str) -> Iterator[Lab]:
+    """Give the lab a service for FTP and one for SIP in the test's mode."""
+    file, served = lab.store.config("lb-0"), '", "'.join(address(lab, version) for version in (4, 6))
+    with without_firewalls(lab), reconfigured(lab):
         for name, protocol in (("ftp", "tcp"), ("sip", "udp")):
-            for mode in MODES:
-                port, first, last = ports(name, mode)
-                served = '", "'.join(address(lab, version) for version in (4, 6))
-                more += SERVICE.format(
-                    name=name, mode=mode, protocol=protocol, port=port, first=first, last=last, addresses=served
-                )
-        file.write_text(file.read_text() + more)
-        lab.stop("lb-0")
-        lab.start("lb-0")
-    until(lambda: missing(lab), READY_WITHIN_S)
-    return lab
+            port, first, last = ports(name, mode)
+            table = SERVICE.format(
+                name=name, mode=mode, protocol=protocol, port=port, first=first, last=last, addresses=served
+            )
+            file.write_text(file.read_text() + table)
+        reload(lab, "lb-0")
+        until(lambda: missing_members(lab), READY_WITHIN_S, pause_s=0.1)
+        yield lab
 
 
-def missing(lab: Lab) -> str | None:
-    """Count the members that have slots. Between two tests no server listens, so some may be ejected."""
-    listed = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "service", "list", "-o", "json"]).stdout
-    return None if listed.count('"routing": 3,') == 3 * len(MODES) else listed or "no answer"
+def missing_members(lab: Lab) -> str | None:
+    """Return None once all three nodes have slots in the lab's own services and in the two new ones."""
+    listed = Ctl.of(lab)("service list -o json", code=None)
+    return None if listed.count('"routing": 3,') == len(MODES) + 2 else listed
+
+
+def missing_listener(lab: Lab, port: int) -> str | None:
+    command = ["ss", "-Hltun", "sport", str(port)]
+    silent = [node for node in clients.nodes(lab) if not lab.run(node, command).stdout]
+    return f"nothing listens at port {port} of {silent}" if silent else None
 
 
 @contextmanager
-def on_nodes(lab: Lab, commands: dict[str, Sequence[str]]) -> Iterator[None]:
-    """Run one program on each node until the block ends."""
+def on_nodes(lab: Lab, commands: dict[str, Sequence[str]], port: int) -> Iterator[None]:
+    """Run one program on each node during the block, which begins once all listen at the port."""
     running = [subprocess.Popen(lab.command(node, command)) for node, command in commands.items()]
     try:
+        until(lambda: missing_listener(lab, port), READY_WITHIN_S, pause_s=0.1)
         yield
     finally:
         for process in running:
@@ -134,7 +139,7 @@ def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int
         commands[node.name] = ["vsftpd", str(file)]
     target = f"[{address(serving, 6)}]" if version == 6 else address(serving, 4)
     curl = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{target}:{port}/name"] * FILES]
-    with on_nodes(serving, commands):
+    with on_nodes(serving, commands, port):
         until(lambda: serving.run("client", curl).stderr or None, READY_WITHIN_S)
         for extra in ([], ["--disable-epsv"] if version == 4 else []):
             result = serving.run("client", [*curl, *extra])
@@ -219,7 +224,7 @@ def test_sip_with_rtp(serving: Lab, folder: Path, mode: str, version: int) -> No
     once = ["sipp", "-sf", str(call), "-i", str(client), target, "-m", "1", "-nostdin", "-timeout", "20s"]
     echoes = Echoes(serving)
     try:
-        with on_nodes(serving, commands):
+        with on_nodes(serving, commands, port):
             until(lambda: None if not serving.run("client", once).returncode else "a call", READY_WITHIN_S)
             echoes.count()
             for _ in range(CALLS):

@@ -3,29 +3,27 @@
 import itertools
 import json
 import math
-import subprocess
-import sys
+import time
 from collections import Counter
 from typing import Any
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from gale.dataplane.programs.pins import Pins
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
+from tests.support.ctl import Ctl
+from tests.support.labs import SINGLE
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
-
-
-OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=1300, site=True)
+OPTIONS = SINGLE
 REQUESTS = 30
 PORTS = itertools.count(600)
 """These client ports lie below the kernel's ephemeral range. A used port is not free again for a minute."""
+QUIET_S = 0.5  # This is longer than a delayed ACK takes.
 SETTLED_WITHIN_S = 10
 LEARNT_WITHIN_S = 30  # This covers LabOptions.learning_time and the compilation for the first `explain`.
 UNUSED = 999  # This entry of the map `nodes` is not in use.
@@ -33,16 +31,9 @@ UNUSED = 999  # This entry of the map `nodes` is not in use.
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
-def ctl(lab: Lab, *words: str) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json", "--timeout", str(WAIT_S)]
-    return lab.run("lb-0", command, timeout_s=2 * WAIT_S)
-
-
 def ask_lb(lab: Lab, *words: str) -> dict[str, Any]:
     """Run a gale-ctl query, and return lb-0's part of the reply."""
-    result = ctl(lab, *words)
-    assert result.returncode == 0, result.stderr
-    (answer,) = json.loads(result.stdout)["load_balancers"]
+    (answer,) = Ctl.of(lab).json("", *words, "--timeout", WAIT_S)["load_balancers"]
     assert answer["error"] == ""
     return dict(answer)
 
@@ -65,6 +56,7 @@ def settled(lab: Lab) -> dict[str, Any]:
     readings = [ask_lb(lab, "counters", "--interval", "0")]
 
     def moving() -> str | None:
+        time.sleep(QUIET_S)
         readings.append(ask_lb(lab, "counters", "--interval", "0"))
         return None if readings[-1]["services"] == readings[-2]["services"] else "the counters to stand still"
 
@@ -87,10 +79,11 @@ def explained(lab: Lab, client: str, target: str) -> dict[str, Any]:
         answers.append(ask_lb(lab, "explain", client, target))
         return "a slot that has learnt" if answers[-1]["verdict"] == "stayed" else None
 
-    until(learning, LEARNT_WITHIN_S)
+    until(learning, LEARNT_WITHIN_S, pause_s=0.2)
     return answers[-1]
 
 
+@pytest.mark.release
 @pytest.mark.leaves_healthy
 @cells
 def test_explain_predicts_real_packets_and_changes_no_state(lab: Lab, mode: str, version: int) -> None:
@@ -118,6 +111,7 @@ def test_explain_predicts_real_packets_and_changes_no_state(lab: Lab, mode: str,
     assert request(lab, target, port) == first["node"]
 
 
+@pytest.mark.release
 @pytest.mark.leaves_healthy
 @pytest.mark.parametrize("version", [4, 6])
 def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) -> None:
@@ -137,6 +131,7 @@ def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) ->
         assert headers["tcp"]["destination_port"] == str(port)
 
 
+@pytest.mark.release
 @pytest.mark.leaves_healthy
 def test_the_metrics_count_open_connections(lab: Lab) -> None:
     """Flows that earlier tests have left may end at any time, so the metrics are compared with `flows count`."""
@@ -172,12 +167,14 @@ def local_port(lab: Lab, target: str) -> int:
     return int(line.split()[2].rpartition(":")[2])
 
 
+@pytest.mark.release
 @pytest.mark.leaves_healthy
 def test_a_packet_for_no_service_is_explained_as_such(lab: Lab) -> None:
     reply = ask_lb(lab, "explain", "192.0.2.1:1000", "192.0.2.2:80")
     assert (reply["verdict"], reply["action"], reply["service"], reply["headers"]) == ("no_service", "pass", "", [])
 
 
+@pytest.mark.thorough("needs a lab")
 @pytest.mark.leaves_healthy
 @cells
 def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: int) -> None:
@@ -205,16 +202,17 @@ def test_requests_are_counted_by_service_and_node(lab: Lab, mode: str, version: 
             return f"packets out: {grown}"
         return None
 
-    until(counted, within_s=5)
+    until(counted, within_s=5, pause_s=0.1)
 
 
+@pytest.mark.thorough("needs a lab")
 def test_an_outside_change_to_a_map_is_found_and_repaired(lab: Lab) -> None:
     """A load balancer also verifies its maps once a minute, so it may repair the change before the command sees it."""
     assert ask_lb(lab, "dataplane", "verify")["differences"] == []
     for _ in range(2):
         before = len(lab.log("lb-0"))
         netns.inside(lab.topology.instance("lb-0").namespace, write_an_unused_node)
-        result = ctl(lab, "dataplane", "verify")
+        result = Ctl.of(lab).run("dataplane verify -o json --timeout", WAIT_S, code=(0, 1))
         (reply,) = json.loads(result.stdout)["load_balancers"]
         if reply["differences"]:
             break
@@ -232,6 +230,7 @@ def write_an_unused_node() -> None:
     nodes.update(UNUSED, bytes([1]) * nodes.value_size)
 
 
+@pytest.mark.thorough("needs a lab")
 def test_a_program_that_somebody_detached_is_attached_again(lab: Lab) -> None:
     """The kernel notifies gale-lb of the change, so no command is needed."""
     before = len(lab.log("lb-0"))

@@ -25,7 +25,7 @@ TUNNEL_PREFIXES = bytes((10, 99)), PREFIX6.packed[:12]
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
     pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables"),
 ]
@@ -43,7 +43,7 @@ def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wireguar
 
 @pytest.fixture
 def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
     return wireguard_lab
 
 
@@ -67,7 +67,7 @@ def restart_nodes(wireguard_lab: WireguardLab) -> None:
     )
     for node in NODES:
         wireguard_lab.start(node)
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
 
 
 def missing_peer_count(wireguard_lab: WireguardLab, lb: str, peers: int) -> str | None:
@@ -109,10 +109,10 @@ def test_an_invitation_is_worthless_once_the_node_has_joined(cluster: WireguardL
 
 
 def test_tunnels_are_shown_on_load_balancers_and_on_nodes(cluster: WireguardLab) -> None:
-    parts = json.loads(cluster.ctl("lb-1", "wireguard", "status", "-o", "json"))
-    own = cluster.ctl("node-0", "wireguard", "status", "--config", str(cluster.directory / "node-0.toml"), "-o", "json")
+    parts = cluster.ctl("lb-1").json("wireguard status")
+    own = cluster.ctl("node-0", process=True).json("wireguard status --config", cluster.directory / "node-0.toml")
     balancers = {f"10.99.0.{number}" for number in (1, 2, 3)}
-    shown = {part["address"]: {peer["name"] for peer in part["peers"]} for part in [*parts, *json.loads(own)]}
+    shown = {part["address"]: {peer["name"] for peer in part["peers"]} for part in [*parts, *own]}
     assert shown == {f"{ip}:9090": balancers - {ip} | NODES for ip in balancers} | {"node-0": balancers}
     assert all(peer["received_bytes"] and peer["sent_bytes"] for part in parts for peer in part["peers"])
 
@@ -123,7 +123,7 @@ def test_keys_change_during_transfers_in_both_directions(cluster: WireguardLab, 
         upload = thread.submit(cluster.upload, "lb-0", LONG)
         download.wait_for_progress()
         for node in cycle(sorted(NODES)):  # Each transfer may be on either node.
-            assert "has the new key" in cluster.ctl("lb-1", "node", "rekey", node)
+            assert "has the new key" in cluster.ctl("lb-1")("node rekey", node)
             if upload.done() or download.progress()[0] == LONG:
                 break
             changes += 1
@@ -142,13 +142,13 @@ def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
         cluster.kill("lb-0")
         download.wait_for_progress()
         cluster.start("lb-0")
-        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
         download.wait_for_progress()
         restart_nodes(cluster)
     assert cluster.answered_by("lb-0") == NODES
 
 
-@pytest.mark.parametrize("mtu", [1280, pytest.param(1400, marks=pytest.mark.release), 1500])
+@pytest.mark.parametrize("mtu", [1280, 1400, 1500])
 def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -> None:
     """Neither the load balancers nor the clients know the MTU of those links."""
     try:
@@ -176,38 +176,32 @@ def test_a_path_that_drops_large_packets_is_reported(cluster: WireguardLab) -> N
     try:
         cluster.kill("lb-0")
         cluster.start("lb-0")  # It probes the paths when it starts.
-        until(lambda: missing_mtu_warning(cluster), within_s=30)
+        until(lambda: missing_mtu_warning(cluster), within_s=30, pause_s=0.2)
     finally:
         assert cluster.run("router", ["nft", "delete table ip holes"])[0] == 0
-    assert "only small packets arrive" in cluster.ctl("lb-0", "node", "show", "node-0")
+    assert "only small packets arrive" in cluster.ctl("lb-0")("node show", "node-0")
 
 
 def missing_mtu_warning(wireguard_lab: WireguardLab) -> str | None:
     """Return None once lb-0 reports that only small packets reach node-0."""
-    code, output, errors = wireguard_lab.run(
-        "lb-0", wireguard_lab.program("ctl", "node", "show", "node-0", "-o", "json")
-    )
-    if code:
-        return errors
-    parts = {part["address"]: part for part in json.loads(output)["load_balancers"]}
+    shown = wireguard_lab.ctl("lb-0").run("node show node-0 -o json", code=None)
+    if shown.returncode:
+        return shown.stderr
+    parts = {part["address"]: part for part in json.loads(shown.stdout)["load_balancers"]}
     return None if any(path["small_only"] for path in parts["10.99.0.1:9090"]["reached"]) else "node show names nothing"
 
 
 def test_nodes_may_not_give_commands(cluster: WireguardLab) -> None:
-    for server in ("10.99.0.1:5555",):
-        code, _, errors = cluster.run("node-0", cluster.program("ctl", "node", "expel", "node-1", "--server", server))
-        assert code == 1
-        assert "run gale-ctl on a load balancer" in errors
-        code, output, _ = cluster.run("node-0", cluster.program("ctl", "node", "list", "--server", server))
-        assert code == 0
-        assert "node-1" in output
+    ctl = cluster.ctl("node-0", process=True)
+    assert "run gale-ctl on a load balancer" in ctl.run("node expel node-1 --server 10.99.0.1:5555", code=1).stderr
+    assert "node-1" in ctl.run("node list --server 10.99.0.1:5555").stdout
 
 
 def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_again(cluster: WireguardLab) -> None:
     with cluster.download("lb-0") as download:
         download.wait_for_progress()
         for node in sorted(NODES):
-            cluster.ctl("lb-1", "node", "expel", node)
+            cluster.ctl("lb-1")("node expel", node)
         until(partial(missing_peer_count, cluster, "lb-0", peers=2), within_s=10)
         # Data that had passed the tunnel already may still be on its way to the client.
         assert any(download.is_stalled(for_s=2) for _ in range(2))
@@ -216,5 +210,5 @@ def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_aga
         cluster.kill(node)
         cluster.invite(node)
         cluster.start(node)
-    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
     assert cluster.answered_by("lb-2") == NODES

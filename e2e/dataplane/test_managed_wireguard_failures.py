@@ -1,6 +1,5 @@
 """Tests gale's WireGuard network when nodes change addresses, the quorum is lost, or a load balancer loses state."""
 
-import json
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +17,7 @@ GATEWAY = "10.77.3.254"
 LONG = 60_000_000
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
 ]
 
@@ -35,7 +34,7 @@ def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wireguar
 
 @pytest.fixture
 def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S)
+    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
     return wireguard_lab
 
 
@@ -51,13 +50,13 @@ def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | N
 
 def remaining_quorum(wireguard_lab: WireguardLab, lb: str) -> str | None:
     """Return None once a load balancer knows that it has no quorum."""
-    _, output, _ = wireguard_lab.run(lb, wireguard_lab.program("ctl", "cluster", "status", "-o", "json"))
-    return None if json.loads(output).get("quorum") is False else f"{lb} reports {output}"
+    status = wireguard_lab.ctl(lb).json("cluster status", code=None)
+    return None if status.get("quorum") is False else f"{lb} reports {status}"
 
 
 def count_failures(wireguard_lab: WireguardLab) -> int:
     """Count how often the cluster's events mention a failed node."""
-    return wireguard_lab.ctl("lb-0", "events", "--last", "0", "-o", "json").count('"failed"')
+    return wireguard_lab.ctl("lb-0")("events --last 0 -o json").count('"failed"')
 
 
 def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) -> None:
@@ -93,15 +92,15 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
         # A leader that has not noticed the loss yet accepts an entry, and commits it when the others are back.
         until(lambda: remaining_quorum(cluster, "lb-0"), within_s=5)
         for words in (["invite", "node-9"], ["expel", "node-0"], ["rekey", "node-0"]):
-            code, output, errors = cluster.run("lb-0", cluster.program("ctl", "node", *words, "--timeout", "4"))
-            assert (code, output) == (1, "")
-            assert "there is no leader" in errors or "there is no quorum" in errors
+            refused = cluster.ctl("lb-0").run("node", *words, "--timeout", 4, code=1)
+            assert not refused.stdout
+            assert "there is no leader" in refused.stderr or "there is no quorum" in refused.stderr
         assert cluster.peers("lb-0") == before
         assert cluster.answered_by("lb-0") == NODES
         download.wait_for_progress()
         for lb in LBS[1:]:
             cluster.start(lb)
-        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
         assert cluster.peers("lb-0") == before, "what was refused is not done later"
         download.wait_for_progress()
 
@@ -125,11 +124,11 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
         cluster.kill(name)
         assert cluster.answered_by("lb-0") == NODES
         cluster.start(name)
-        until(lambda: cluster.missing(*NODES, at=others), STARTS_WITHIN_S)
+        until(lambda: cluster.missing(*NODES, at=others), STARTS_WITHIN_S, pause_s=0.2)
     cluster.start(lost)
-    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S)
+    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
     # The log lists the nodes a moment before they are peers of the interface. Only readiness promises tunnels.
-    until(lambda: unready(cluster, lost), STARTS_WITHIN_S)
+    until(lambda: unready(cluster, lost), STARTS_WITHIN_S, pause_s=0.2)
     assert cluster.peers(lost).keys() | {new} == cluster.peers("lb-0").keys() | {cluster.key("lb-0")}
     assert cluster.answered_by(lost) == NODES
 
@@ -139,8 +138,8 @@ def test_a_load_balancer_is_rebooted(cluster: WireguardLab) -> None:
     cluster.kill("lb-2")
     assert cluster.run("lb-2", ["ip", "link", "del", "gale0"])[0] == 0
     cluster.start("lb-2")
-    until(lambda: unready(cluster, "lb-2"), STARTS_WITHIN_S)
-    tunnels = cluster.ctl("lb-2", "wireguard", "status", "-o", "json")
+    until(lambda: unready(cluster, "lb-2"), STARTS_WITHIN_S, pause_s=0.2)
+    tunnels = cluster.ctl("lb-2")("wireguard status -o json")
     assert '"handshake_age_s": null' not in tunnels
     assert cluster.answered_by("lb-2") == NODES
 

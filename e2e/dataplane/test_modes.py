@@ -2,27 +2,29 @@
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from e2e.faults.results import Results
 from gale_lab.cluster import Lab
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
+from tests.support.labs import SINGLE
 
-FAR_MTU = 1300
+FAR_MTU = SINGLE.far_mtu
 TRANSFER = 100_000
 MIN_BITS_PER_S = 20e6
-OPTIONS = lenient_lab(1, modes=("l4", "l2", "l3"), ipv6=True, udp=True, iperf=True, far_mtu=FAR_MTU, site=True)
+OPTIONS = SINGLE
 
-pytestmark = [pytest.mark.thorough("e2e/test_site.py has every mode too"), pytest.mark.leaves_healthy]
+pytestmark = pytest.mark.leaves_healthy
 
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
+@pytest.mark.thorough("needs a lab")
 @cells
 def test_a_hundred_requests_are_answered_by_all_nodes(lab: Lab, mode: str, version: int) -> None:
     assert set(clients.curl(lab, endpoint_of(lab, mode, version), 100)) == clients.nodes(lab)
 
 
+@pytest.mark.release
 @cells
 def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, mode: str, version: int) -> None:
     speed = clients.iperf(lab, mode, version, seconds=10 if long else 1)
@@ -35,6 +37,7 @@ def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, 
     )
 
 
+@pytest.mark.thorough("needs a lab")
 @cells
 def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
     with clients.flows(lab, endpoint_of(lab, mode, version), 50, "udp") as kept:
@@ -45,6 +48,7 @@ def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
     assert set(kept.last.nodes) == clients.nodes(lab)
 
 
+@pytest.mark.thorough("needs a lab")
 @cells
 def test_a_transfer_through_a_link_with_a_small_mtu_completes(
     lab: Lab, results: Results, long: bool, mode: str, version: int

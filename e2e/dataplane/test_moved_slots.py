@@ -7,31 +7,37 @@ their previous node, and newer ones belong to the slot's new owner.
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import endpoint_of
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from tests.support import helpers
-from tests.support.clients import FlowFeed
+from tests.support import clients, helpers
+from tests.support.clients import FlowFeed, endpoint_of
 from tests.support.faults import HostFaults
-from tests.support.labs import lenient_lab
+from tests.support.floating import wait_for_standbys
+from tests.support.labs import ROUTED, SITE
+from tests.support.reconfigure import reconfigure
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = [pytest.mark.release, pytest.mark.discards]
 
 LEARNING_S = 20.0
-OPTIONS = lenient_lab(modes=("l2", "l3"), floating=True, site=True, learning_time=f"{LEARNING_S:g}s")
-ROUTED = replace(OPTIONS, floating=False, routed=True)
+OPTIONS = SITE
+DIRECT_MODES = ("l2", "l3")
 REMOVED_WITHIN_S = 10.0
 FLOWS = 60
 REPLICATED_S = 3.0
 """This is long enough for the load balancers to replicate what they have learned, even on a busy machine."""
+
+
+@pytest.fixture(autouse=True)
+def slow_learning(lab: Lab) -> None:
+    """This restarts every load balancer, so undoing it would take as long as building a new lab."""
+    reconfigure(lab, learning_time=f"{LEARNING_S:g}s")
+    wait_for_standbys(lab)
 
 
 @contextmanager
@@ -42,7 +48,7 @@ def flows_around_a_move(lab: Lab, watch: StatusFeed) -> Iterator[list[FlowFeed]]
     with ExitStack() as stack:
 
         def opened() -> list[FlowFeed]:
-            return [stack.enter_context(clients.flows(lab, endpoint_of(lab, mode, 4), FLOWS)) for mode in OPTIONS.modes]
+            return [stack.enter_context(clients.flows(lab, endpoint_of(lab, mode, 4), FLOWS)) for mode in DIRECT_MODES]
 
         before_move = opened()
         lab.start("node-1")
@@ -92,5 +98,5 @@ def test_pinned_connections_survive_when_a_router_sends_them_to_another_load_bal
         for other in others:
             assert_flows_survive(kept, time.monotonic() + REPLICATED_S)
             route = lab.topology.virtual_route(first, other, 4)
-            lab.run("router-0", ["ip", "route", "replace", route.network, "via", route.gateway])
+            lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway])
             assert_flows_survive(kept, time.monotonic() + 0.2)

@@ -2,18 +2,18 @@
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import endpoint_of
+from e2e.dataplane.topologies import SUBNETS
 from gale_lab.cluster import Lab
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import endpoint_of
 
 CARRIED, TUNNEL = 1400, 20
 TRANSFER = 100_000
 
-pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.leaves_healthy]
+pytestmark = [pytest.mark.release, pytest.mark.leaves_healthy]
 
 
-@pytest.mark.lab(lenient_lab(1, 2, modes=("l3", "l4"), ipv6=True, subnets=True))
+@pytest.mark.lab(SUBNETS)
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(("mode", "fits"), [("l3", CARRIED - TUNNEL), ("l4", CARRIED)])
 def test_clients_learn_the_path_mtu(lab: Lab, mode: str, fits: int, version: int) -> None:

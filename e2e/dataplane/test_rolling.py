@@ -2,22 +2,18 @@
 
 import pytest
 
-from e2e.dataplane.clients import MATRIX, endpoint_of, nodes
 from gale.node.drain import NO_NEW_FLOWS
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
 from tests.support import helpers
-from tests.support.labs import lenient_lab
+from tests.support.clients import MATRIX, endpoint_of, nodes
+from tests.support.labs import VIRTUAL
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = pytest.mark.release
 
 
-OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, site=True, drain_timeout="15s")
-"""This test needs its own lab, because a node would wait for flows that other tests broke.
-
-Such flows count as open for a minute. The lab has no UDP either, because UDP flows end only by a timeout.
-"""
+OPTIONS = VIRTUAL
 
 
 def node_state(watch: StatusFeed, lab: Lab, name: str) -> tuple[str, int]:
@@ -39,8 +35,12 @@ def responding_nodes(traffic: TrafficFeed) -> set[str]:
     return {node for tally in traffic.totals.values() for node in tally.nodes}
 
 
+@pytest.mark.unused_lab
 def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(lab: Lab) -> None:
-    """The load has both new connections and persistent ones, which last until the server closes them."""
+    """The load has both new connections and persistent ones, which last until the server closes them.
+
+    A node would also wait for the UDP flows and the broken connections of other tests, which end only by a timeout.
+    """
     with (
         lab.watch(interval_s=0.05) as watch,
         lab.traffic([endpoint_of(lab, *cell) for cell in MATRIX], rate=40) as single,

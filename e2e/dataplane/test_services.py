@@ -1,23 +1,22 @@
 """Tests that one edited file and one reload change all load balancers, without disturbing other services."""
 
-import json
-import os
-import signal
 import time
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.faults.startup import start
 from gale_lab.cluster import Lab
 from gale_lab.topology import NODE_HTTP_PORT
-from tests.support.commands import gale
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.ctl import Ctl
+from tests.support.labs import CLUSTER, VIRTUAL
+from tests.support.reconfigure import reconfigure, reconfigured, without_firewalls
+from tests.support.reconfigure import reload as reload_file
+from tests.support.startup import start
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
+pytestmark = pytest.mark.release
 
-OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2"), virtual=True)
+OPTIONS = VIRTUAL
 SHOP = f"""
 [[service]]
 name = "shop"
@@ -59,45 +58,59 @@ def until_served(lab: Lab, *endpoints: str, served: bool = True) -> None:
     def missing() -> str | None:
         lab.check_running()
         for endpoint in endpoints:
-            words = [
-                "curl",
-                "--silent",
-                "--fail-early",
-                "--max-time",
-                "1",
-                "--header",
-                "Connection: close",
-                f"http://{endpoint}/[1-20]",
-            ]
-            if (lab.run("client", words).returncode == 0) != served:
+            if (clients.missing_answer(lab, endpoint, 20) is None) != served:
                 return f"{endpoint} is served: {served}"
         return None
 
     until(missing, STARTS_WITHIN_S)
 
 
+def count_replacements(lab: Lab) -> int:
+    return sum(lab.log(lb.name).count("new programs") for lb in lab.topology.lbs)
+
+
+@pytest.mark.lab(CLUSTER)
+def test_a_service_that_cannot_work_is_reported_and_disturbs_no_other(lab: Lab) -> None:
+    file, replacements = lab.store.config("lb-0"), count_replacements(lab)
+
+    def missing_report() -> str | None:
+        words = "service six: 2001:db8::80 in mode l4 needs an IPv6 address"
+        status = Ctl.of(lab, "lb-1").json("cluster status", code=(0, 1))
+        return None if all(words in str(lb) for lb in status["load_balancers"]) else words
+
+    with lab.traffic(rate=10) as traffic, clients.flows(lab, lab.topology.endpoints[1], 10) as old:
+        with reconfigured(lab):
+            file.write_text(file.read_text() + IMPOSSIBLE + SHOP)
+            reload_file(lab, "lb-0")
+            until_served(lab, *(f"{lb.public}:7000" for lb in lab.topology.lbs))
+            until(missing_report, STARTS_WITHIN_S, pause_s=0.1)
+            assert count_replacements(lab) == replacements
+        clients.wait_for_round(old, time.monotonic())
+    assert not old.broken
+    assert traffic.final.total.failed == 0
+
+
+@pytest.mark.discards
 def test_services_and_floating_addresses_come_and_go(lab: Lab) -> None:
+    reconfigure(lab, modes=("l4", "l2"))  # The nodes must set up their tunnels when the service in l3 is added.
     file, names = lab.store.config("lb-0"), [lb.name for lb in lab.topology.lbs]
     first, shop = file.read_text(), [f"{lb.public}:7000" for lb in lab.topology.lbs]
 
     def reload(*tables: str) -> None:
         file.write_text(first + "".join(tables))
-        os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
+        reload_file(lab, "lb-0")
 
-    def until_status_contains(words: str) -> None:
-        def missing() -> str | None:
-            status = json.loads(gale(lab, "lb-1", "ctl", "cluster", "status", "-o", "json").stdout)
-            return None if all(words in str(lb) for lb in status["load_balancers"]) else words
-
-        until(missing, STARTS_WITHIN_S)
-
-    untouched = [clients.endpoint_of(lab, mode, 4, name) for mode in OPTIONS.modes for name in names]
-    with lab.traffic(untouched, rate=10) as traffic, clients.flows(lab, untouched[1], 10) as old:
-        reload(IMPOSSIBLE, SHOP)
+    untouched = [clients.endpoint_of(lab, mode, 4, name) for mode in lab.options.modes for name in names]
+    replacements = count_replacements(lab)
+    with (
+        without_firewalls(lab),
+        lab.traffic(untouched, rate=10) as traffic,
+        clients.flows(lab, untouched[1], 10) as old,
+    ):
+        reload(SHOP)
         until_served(lab, *shop)
         assert clients.curl(lab, shop[2], 10) == {"node-1": 10}
-        until_status_contains("service six: 2001:db8::80 in mode l4 needs an IPv6 address")
-        assert not any("new programs" in lab.log(name) for name in names)
+        assert count_replacements(lab) == replacements
 
         reload(SHOP, FLOATING)
         until_served(lab, "10.77.1.61:7001", "10.77.1.65:7001")

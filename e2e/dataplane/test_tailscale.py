@@ -7,14 +7,14 @@ import shutil
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import endpoint_of
+from e2e.dataplane.topologies import WIREGUARD
 from gale_lab.cluster import Lab
 from gale_lab.topology import OPERATOR_HOST, Segment, address
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import endpoint_of
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = lenient_lab(wireguard=True)
+OPTIONS = WIREGUARD
 LBS = ("lb-0", "lb-1", "lb-2")
 RULES = """\
 ip rule add priority 5210 fwmark 0x80000/0xff0000 lookup main
@@ -30,7 +30,7 @@ add rule ip tailscale forward ip saddr 10.77.2.0/24 oifname "private" drop
 """
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.discards,
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
     pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables"),

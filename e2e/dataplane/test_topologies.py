@@ -1,29 +1,42 @@
 """Tests two other topologies: one interface for both sides, and nodes behind a router."""
 
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
+from e2e.dataplane.topologies import ONE_ARM, SUBNETS
 from e2e.faults.results import Results
+from gale_lab import netns, network
 from gale_lab.cluster import Lab
-from tests.support.labs import lenient_lab
+from gale_lab.processes import run_command
+from tests.support import clients
+from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
+from tests.support.labs import BARE
+from tests.support.reconfigure import reconfigured
+from tests.support.waiting import until
 
 NODES_MTU = 1300
 TRANSFER = 100_000
-ONE_ARM = lenient_lab(1, 2, modes=("l2", "l3", "l4"), ipv6=True, udp=True, one_arm=True, virtual=True, site=True)
-SUBNETS = lenient_lab(
-    1,
-    modes=("l3", "l4"),
-    tunnel="ipv6",
-    ipv6=True,
-    udp=True,
-    subnets=True,
-    virtual=True,
-    site=True,
-    nodes_mtu=NODES_MTU,
-)
 
-pytestmark = [pytest.mark.thorough("labs of its own"), pytest.mark.leaves_healthy]
+pytestmark = [pytest.mark.release, pytest.mark.leaves_healthy]
+
+
+@pytest.fixture
+def small_links(lab: Lab) -> Iterator[None]:
+    """Lower the MTU between the router and the nodes, which still announce the usual segment size."""
+
+    def set_mtu(mtu: int) -> None:
+        topology = replace(lab.options, nodes_mtu=mtu).topology(lab.prefix)
+        run_command(lab.command("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)]))
+        for node in topology.node_instances:
+            run_command(lab.command(node.name, ["ip", "link", "set", "private", "mtu", str(mtu)]))
+            netns.inside(node.namespace, partial(network.set_routes, list(topology.routes(node))))
+
+    set_mtu(NODES_MTU)
+    yield
+    set_mtu(lab.options.nodes_mtu)
 
 
 def assert_forwards(lab: Lab, mode: str, version: int) -> None:
@@ -45,12 +58,16 @@ def test_one_arm(lab: Lab, mode: str, version: int) -> None:
 
 
 @pytest.mark.lab(SUBNETS)
+@pytest.mark.usefixtures("small_links")
 @pytest.mark.parametrize("version", [4, 6])
 def test_l3_reaches_nodes_behind_a_router_with_either_version_inside_ipv6(lab: Lab, version: int) -> None:
-    assert_forwards(lab, "l3", version)
+    with reconfigured(lab, tunnel="ipv6"):
+        until(lambda: clients.missing_answer(lab, endpoint_of(lab, "l3", version), 30), within_s=10)
+        assert_forwards(lab, "l3", version)
 
 
 @pytest.mark.lab(SUBNETS)
+@pytest.mark.usefixtures("small_links")
 @pytest.mark.parametrize("version", [4, 6])
 def test_l4_relays_icmp_errors_from_a_router_to_the_client(lab: Lab, results: Results, version: int) -> None:
     """The nodes announce a segment size that their own link cannot carry, so only ICMP makes uploads fit."""
@@ -66,6 +83,6 @@ def test_l4_relays_icmp_errors_from_a_router_to_the_client(lab: Lab, results: Re
     )
 
 
-@pytest.mark.lab(lenient_lab(1, 2, one_arm=True))
+@pytest.mark.lab(BARE)
 def test_a_node_on_one_arm_can_be_a_client(lab: Lab) -> None:
     assert set(clients.curl(lab, endpoint_of(lab, "l4", 4), 40, "node-0")) == clients.nodes(lab)

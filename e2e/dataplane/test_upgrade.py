@@ -1,52 +1,27 @@
 """Upgrades machines from each release one at a time, and downgrades one again, under load."""
 
-import os
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 import gale
-from e2e.dataplane.clients import MATRIX, endpoint_of, flows, nodes
-from e2e.dataplane.flow_matrix import FlowMatrix, assert_no_misrouting, open_flow_matrix, wait_for_round
-from e2e.faults.startup import start
+from e2e.dataplane.flow_matrix import (
+    assert_flows_intact,
+    open_flow_matrix,
+    wait_for_round,
+)
 from gale_lab.clients.feed import StatusFeed, python
 from gale_lab.cluster import Lab
-from tests.support import helpers, released
-from tests.support.labs import UP_WITHIN_S, Labs, lab_prefix, lenient_lab
+from tests.support import clients, helpers, released
+from tests.support.clients import MATRIX, endpoint_of, flows, nodes
+from tests.support.ctl import Ctl
+from tests.support.labs import VIRTUAL
+from tests.support.startup import start
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("compiles the releases")
-
-OPTIONS = lenient_lab(nodes=2, modes=("l4", "l2", "l3"), ipv6=True, virtual=True, drain_timeout="15s")
-FLOATING = lenient_lab(nodes=2, modes=("l4", "l2"), floating=True)
+OPTIONS = VIRTUAL
 FLOWS = 20  # This many flows are opened in each mode and IP version.
 RELEASED = "0.2.0"
-
-
-@pytest.fixture
-def release(tmp_path: Path, request: pytest.FixtureRequest) -> str:
-    """Return a PYTHONPATH that makes the lab run the programs of a release, by default the first one."""
-    released.unpack(tmp_path, getattr(request, "param", RELEASED))
-    return os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
-
-
-@pytest.fixture
-def released_lab(
-    labs: Labs, release: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> Iterator[Lab]:
-    """Yield a lab whose programs are those of a release. Each runs the current version after its next start."""
-    labs.discard()
-    lab = Lab(lab_prefix("gale-e2e-up"))
-    try:
-        with monkeypatch.context() as patched:
-            patched.setenv("PYTHONPATH", release)
-            lab.up(replace(getattr(request, "param", OPTIONS), hook=""))
-        lab.wait_routing(UP_WITHIN_S)
-        yield lab
-    finally:
-        lab.down()
 
 
 def followers_first(lab: Lab, watch: StatusFeed) -> list[str]:
@@ -68,13 +43,10 @@ def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
     until(missing, STARTS_WITHIN_S)
 
 
-def assert_flows_intact(*groups: FlowMatrix) -> None:
-    for cells in groups:
-        assert_no_misrouting(cells)
-        for cell, kept in cells.items():
-            assert not kept.broken, (cell, kept.broken)
-
-
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("version", "options"), [(RELEASED, replace(VIRTUAL, nodes=2, udp=False, site=False))], ids=[RELEASED]
+)
 def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab: Lab) -> None:
     lab = released_lab
     target = [endpoint_of(lab, *cell, lb.name) for cell in MATRIX for lb in lab.topology.lbs]
@@ -105,14 +77,15 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
         assert "found no room" not in lab.log(lb.name)
 
 
+@pytest.mark.thorough("runs a release")
+@pytest.mark.parametrize("options", [released.FLOATING], ids=["floating"])
 @pytest.mark.parametrize(
-    ("release", "released_lab", "version", "hook"),
+    ("version", "hook"),
     [
-        pytest.param("0.3.0", FLOATING, "0.3.0", "auto", marks=pytest.mark.release),
-        ("0.4.0", FLOATING, "0.4.0", "xdp"),
+        pytest.param("0.3.0", "auto", marks=pytest.mark.release),
+        pytest.param("0.4.0", "xdp", marks=pytest.mark.release),
+        (released.LATEST, "xdp"),
     ],
-    indirect=["release", "released_lab"],
-    ids=["0.3.0", "0.4.0"],
 )
 def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab, version: str, hook: str) -> None:
     """The address moves between versions, and then a service is added.
@@ -122,12 +95,9 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
     lab = released_lab
     target = endpoint_of(lab, "l4", 4)
 
-    def unanswered(endpoint: str) -> str | None:
-        return endpoint if lab.run("client", ["curl", "--max-time", "1", f"http://{endpoint}/"]).returncode else None
-
     with lab.watch(interval_s=0.05) as watch:
         until_versions(lab, watch, *[version] * 3)
-        until(lambda: unanswered(target), STARTS_WITHIN_S)
+        until(lambda: clients.missing_answer(lab, target), STARTS_WITHIN_S)
         with flows(lab, target, FLOWS) as translated, flows(lab, endpoint_of(lab, "l2", 4), FLOWS) as bridged:
             for name in followers_first(lab, watch):
                 lab.stop(name)
@@ -136,15 +106,17 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
                 until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
                 assert ("xdp" in lab.run(name, ["ip", "link", "show", "public"]).stdout.split()) == (hook == "xdp")
             until_versions(lab, watch, *[gale.__version__] * 3)
-            add = python("gale.cli.ctl", "service", "set", "new", "--port", "7000", "--target-port", "80")
-            until(lambda: result.stderr if (result := lab.run("lb-0", add)).returncode else None, STARTS_WITHIN_S)
-            until(lambda: unanswered(f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
+            Ctl.of(lab)("service set new --port 7000 --target-port 80 --timeout", STARTS_WITHIN_S)
+            until(lambda: clients.missing_answer(lab, f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
             cells = {("l4", 4): translated, ("l2", 4): bridged}
             wait_for_round(cells, watch.reports[-1].at_s)
     assert_flows_intact(cells)
 
 
 @pytest.mark.discards
+@pytest.mark.release
+@pytest.mark.unused_lab
+@pytest.mark.parametrize("version", [RELEASED])
 def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) -> None:
     """The old version reads the state that the current one stored, and becomes the leader of the others.
 
@@ -162,10 +134,7 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
             notes.environments[name] = {"PYTHONPATH": release}
         start(lab, name)
         until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)
-        result = lab.run(
-            "lb-1", python("gale.cli.ctl", "cluster", "transfer", str(lab.topology.instance(name).private))
-        )
-        assert result.returncode == 0, result.stderr
+        Ctl.of(lab, "lb-1")("cluster transfer", lab.topology.instance(name).private)
         assert helpers.leader(lab, watch) == name
         wait_for_round(cells, watch.reports[-1].at_s)
     assert_flows_intact(cells)

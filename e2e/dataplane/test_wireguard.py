@@ -5,16 +5,16 @@ import time
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import endpoint_of
+from e2e.dataplane.topologies import WIREGUARD
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
-from tests.support.labs import lenient_lab
+from tests.support import clients
+from tests.support.clients import endpoint_of
 from tests.support.waiting import until
 from tests.support.wiretap import wiretap
 
-OPTIONS = lenient_lab(modes=("l4", "l3"), ipv6=True, udp=True, wireguard=True)
+OPTIONS = WIREGUARD
 MATRIX = [(mode, version) for mode in ("l4", "l3") for version in (4, 6)]
 TRANSFER = 10_000_000
 LB, OTHERS = "lb-0", ("lb-1", "lb-2")
@@ -22,7 +22,7 @@ CLEAR = bytes((10, 77, 2)), bytes.fromhex("fd7700020000")
 """Private addresses start with these bytes."""
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
 ]
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=[f"{mode} IPv{version}" for mode, version in MATRIX])

@@ -14,16 +14,17 @@ from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates, view
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from gale_lab.processes import namespace_command
 from tests.support import helpers
 from tests.support.handshakes import handshake
+from tests.support.labs import LISTED
+from tests.support.reconfigure import reconfigure
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
-OPTIONS = LabOptions(tls=True)
+OPTIONS = LISTED
 PORTS = {"checks": 7070, "api": 5555, "raft": 9090}
 # This script sends one check with the given node name and certificate, and prints the reply.
 CHECK = """
@@ -108,7 +109,11 @@ def refusals(lab: Lab) -> int:
     return sum("refused" in line for line in lab.log("lb-0").splitlines())
 
 
+@pytest.mark.discards
 def test_a_node_cannot_send_checks_for_another_node(lab: Lab, results: Results) -> None:
+    reconfigure(lab, agentless=False)
+    for node in lab.topology.node_instances:
+        lab.start(node.name)
     with lab.watch(0.1) as watch:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()

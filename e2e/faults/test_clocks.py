@@ -8,16 +8,15 @@ from e2e.faults.results import Results
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from tests.support import helpers
 from tests.support.faults import HostFaults
+from tests.support.reconfigure import reconfigure
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 EXPIRY_S = 5.0
-OPTIONS = LabOptions(black_list_after_fails=1, black_list_expiry="5s")
 JUMP_S = 300
 
 
@@ -25,6 +24,7 @@ JUMP_S = 300
 def test_clock_jumps_ban_no_node_and_do_not_move_the_end_of_a_ban(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
+    reconfigure(lab, black_list_after_fails=1, black_list_expiry=f"{EXPIRY_S:g}s")
     for lb in lab.topology.lbs:
         lab.stop(lb.name)
         faults.use_fake_clock(lb.name)

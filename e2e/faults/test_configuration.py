@@ -1,7 +1,5 @@
 """Tests load balancers with different configurations, with and without enforcement, and rolling changes."""
 
-import json
-import sys
 import time
 from functools import partial
 from typing import Any
@@ -11,23 +9,21 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from tests.support import helpers
 from tests.support.clients import run_operators
+from tests.support.ctl import Ctl
+from tests.support.reconfigure import reconfigure
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
-ENFORCED = LabOptions(enforce_single_configuration=True)
 IGNORED_WITHIN_S = 2.0
 
 
 def status(lab: Lab, name: str) -> dict[str, Any]:
-    """Run `gale-ctl cluster status` on a load balancer's own machine. The result is empty if there is no reply."""
-    command = [sys.executable, "-P", "-m", "gale.cli.ctl", "cluster", "status", "-o", "json"]
-    result = lab.run(name, command)
-    return dict(json.loads(result.stdout)) if result.stdout else {}
+    """Return the cluster's status as a load balancer sees it. The result is empty if there is no reply."""
+    return Ctl.of(lab, name).json("cluster status", code=None) or {}
 
 
 def entry(lab: Lab, asked: str, about: str) -> dict[str, Any]:
@@ -83,10 +79,11 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
     )
 
 
-@pytest.mark.lab(ENFORCED)
+@pytest.mark.unused_lab
 @pytest.mark.discards
 def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
     """The first step of a rolling change leaves one load balancer that differs. The last step restarts the leader."""
+    reconfigure(lab, enforce_single_configuration=True)
     with lab.watch(0.1, local=True) as watch:
         first = helpers.leader(lab, watch)
     changed, other = helpers.others(lab, first)
@@ -119,6 +116,7 @@ def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_t
 
 
 @pytest.mark.long_form
+@pytest.mark.unused_lab
 @pytest.mark.discards
 def test_without_enforcement_a_load_balancer_that_differs_joins_and_changes_the_cluster(
     lab: Lab, results: Results

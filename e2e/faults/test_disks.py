@@ -19,7 +19,7 @@ from tests.support.faults import HostFaults
 from tests.support.operators import OperatorCall
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 NAMES = ("lb-0", "lb-1", "lb-2")
@@ -52,6 +52,7 @@ def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) ->
     return [*calls.all, *reads.all], term
 
 
+@pytest.mark.discards
 @pytest.mark.usefixtures("can_mount")
 def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
     lab: Lab, faults: HostFaults, results: Results, long: bool
@@ -78,6 +79,7 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
     )
 
 
+@pytest.mark.discards
 @pytest.mark.usefixtures("can_mount")
 def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     lab: Lab, faults: HostFaults, results: Results, long: bool

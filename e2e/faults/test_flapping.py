@@ -1,6 +1,7 @@
 """Tests a node that flaps, also while the leader changes: each failure counts once, and all agree on each ban."""
 
 import time
+from collections.abc import Iterator
 
 import pytest
 
@@ -8,18 +9,27 @@ from e2e.faults.results import Results
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from tests.support import helpers
+from tests.support.ctl import Ctl
+from tests.support.reconfigure import reconfigured
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 CHECKS_TIMEOUT_S = 1.0
 FAILS_TO_BAN, EXPIRY_S = 2, 4.0
 ELECTION_S = 1.2
-OPTIONS = LabOptions(black_list_after_fails=FAILS_TO_BAN, black_list_expiry="4s")
 NODE = "node-1"
+
+
+@pytest.fixture(autouse=True)
+def bans(lab: Lab) -> Iterator[None]:
+    """Turn automatic bans on. The end of a ban makes the cluster forget the node's failures in earlier tests."""
+    Ctl.of(lab)("node ban", NODE)
+    Ctl.of(lab)("node unban", NODE)
+    with reconfigured(lab, black_list_after_fails=FAILS_TO_BAN, black_list_expiry=f"{EXPIRY_S:g}s"):
+        yield
 
 
 def node_states(lab: Lab, watch: StatusFeed, names: list[str]) -> list[tuple[str, int]]:

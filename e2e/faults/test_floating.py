@@ -2,10 +2,8 @@
 
 import json
 import subprocess
-import sys
 import time
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import pytest
@@ -13,10 +11,11 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab.cluster import Lab
 from tests.support import helpers
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import (
+    POLL_S,
     FailoverLoad,
-    ctl,
     holder,
     is_leader,
     missing_new_holder,
@@ -24,13 +23,13 @@ from tests.support.floating import (
     wait_for_holder,
 )
 from tests.support.labs import SITE
+from tests.support.reconfigure import reconfigured
+from tests.support.startup import start
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.thorough("a lab of its own")
 
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
-SETTLES_S = 3.0
+SETTLES_S = 3.0  # The clients watch this long after a move, so that they would see a second holder.
 MIRRORED = 'gale_packets_total{action="keep",verdict="flow_mirrored"}'
 DOWNLOAD = 16 << 20  # It exceeds the sockets' buffers. The lab's servers keep each response in memory.
 DOWNLOADS, PIECES = 100, 256
@@ -58,6 +57,7 @@ def count(long: bool) -> int:
     return FLOWS if long else FLOWS_SHORT
 
 
+@pytest.mark.release
 def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results, count: int, long: bool) -> None:
     leading, following = list[FailoverLoad](), list[FailoverLoad]()
     for _ in range(20 if long else 2):
@@ -66,7 +66,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
         with under_flows(lab, count) as load:
             faults.isolate(victim)
             lab.kill(victim)
-            until(partial(missing_new_holder, lab, victim), within_s=20)
+            until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
             time.sleep(SETTLES_S)
         role_group.append(load)
         faults.repair()
@@ -78,6 +78,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
             check(results, role_loads, "the holder's machine dies", how, bound_s)
 
 
+@pytest.mark.thorough("moves a floating address")
 def test_connections_continue_that_only_the_kernel_has_replicated(
     lab: Lab, faults: HostFaults, results: Results, count: int
 ) -> None:
@@ -91,7 +92,7 @@ def test_connections_continue_that_only_the_kernel_has_replicated(
     faults.block_replication(victim)
     with under_flows(lab, count) as load:
         faults.isolate(victim)
-        until(partial(missing_new_holder, lab, victim), within_s=20)
+        until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
     assert mirrored() - before >= count
     crossed = load.flows.rounds[-1].crossed
     results.check(
@@ -103,6 +104,7 @@ def test_connections_continue_that_only_the_kernel_has_replicated(
     )
 
 
+@pytest.mark.release
 def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
     lab: Lab, faults: HostFaults, count: int
 ) -> None:
@@ -111,36 +113,44 @@ def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
 
     def missing(mirrored: bool) -> str | None:
         """Return None once both standbys are current, and report the kernel's messages as they should."""
-        copies = ctl(lab, asked, "address", "list")[0]["replication"].values()
-        is_warned = "would break the youngest connections" in json.dumps(ctl(lab, asked, "cluster", "status"))
+        copies = Ctl.of(lab, asked).json("address list", code=(0, 1))[0]["replication"].values()
+        is_warned = "would break the youngest connections" in json.dumps(
+            Ctl.of(lab, asked).json("cluster status", code=(0, 1))
+        )
         reported = [(each["mirrored"], each["delay_ms"] < 1_000) for each in copies]
         return None if reported == [(mirrored, True)] * 2 and is_warned != mirrored else f"{copies}, {is_warned}"
 
-    until(partial(missing, True), within_s=30)
+    until(partial(missing, True), within_s=30, pause_s=POLL_S)
     faults.block_mirror(victim)
     with under_flows(lab, count) as load:
-        until(partial(missing, False), within_s=30)
+        until(partial(missing, False), within_s=30, pause_s=POLL_S)
         faults.isolate(victim)
-        until(partial(missing_new_holder, lab, victim), within_s=20)
+        until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
     assert not load.broken
 
 
+@pytest.mark.thorough("moves a floating address")
 def test_an_address_does_not_move_to_a_load_balancer_that_lacks_its_flows(lab: Lab, faults: HostFaults) -> None:
     name = wait_for_holder(lab)
     target = helpers.others(lab, name)[0]
     address, to = lab.topology.endpoints[0].partition(":")[0], str(lab.topology.instance(target).private)
 
     def missing_lag() -> str | None:
-        copies = ctl(lab, target, "address", "list")[0]["replication"]
+        copies = Ctl.of(lab, target).json("address list", code=(0, 1))[0]["replication"]
         return None if copies[f"{to}:9090"]["lag_ms"] > 1_000 else f"{copies}"
 
     faults.block_replication(name)
-    until(missing_lag, within_s=30)
-    refused = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", "address", "move", address, to])
-    assert (refused.returncode, holder(lab, name)) == (1, name)
+    until(missing_lag, within_s=30, pause_s=POLL_S)
+    refused = Ctl.of(lab, name).run("address move", address, to, code=1)
+    assert holder(lab, name) == name
     assert "has not received the flows" in refused.stderr
     faults.repair()
-    until(lambda: None if ctl(lab, name, "address", "move", address, to) else "the move", within_s=30)
+
+    def refusal() -> str | None:
+        moved = Ctl.of(lab, name).run("address move", address, to, code=(0, 1))
+        return moved.stderr if moved.returncode else None
+
+    until(refusal, within_s=30, pause_s=POLL_S)
     assert holder(lab, name) == target
 
 
@@ -171,23 +181,25 @@ def test_downloads_continue_when_the_machine_of_the_holder_dies(lab: Lab, faults
     lab.wait_routing(30)
 
 
+@pytest.mark.release
 def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         lab.kill(name)
-        time.sleep(SETTLES_S)
-        lab.start(name)
-        time.sleep(SETTLES_S)
+        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
+        start(lab, name)
+        wait_for_holder(lab)
     check(results, [load], "gale-lb of the holder is killed", f"{count} connections", 0.3)
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         faults.pause(name)
-        time.sleep(SETTLES_S)
+        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         faults.resume(name)
         time.sleep(SETTLES_S)
     check(results, [load], "gale-lb of the holder is paused", f"{count} connections", 0.3)
 
 
+@pytest.mark.release
 def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, count: int) -> None:
     """This is what happens in an upgrade."""
     wait_for_holder(lab)
@@ -199,35 +211,44 @@ def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, cou
     check(results, [load], "all load balancers are restarted, one by one", f"{count} connections", 0.3)
 
 
-@pytest.mark.lab(replace(OPTIONS, prefer="lb-0"))
+@pytest.fixture
+def preference(lab: Lab) -> Iterator[None]:
+    with reconfigured(lab, prefer="lb-0"):
+        yield
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("preference")
 def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, results: Results, count: int) -> None:
-    until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100)
+    until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100, pause_s=POLL_S)
     lab.stop("lb-0")
-    until(partial(missing_new_holder, lab, "lb-0"), within_s=20)
+    until(partial(missing_new_holder, lab, "lb-0"), within_s=20, pause_s=POLL_S)
     lab.start("lb-0")
     with under_flows(lab, count) as load:
-        until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100)
+        until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100, pause_s=POLL_S)
         time.sleep(SETTLES_S)
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
 
 
+@pytest.mark.thorough("moves a floating address")
 def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
     (address,) = lab.topology.endpoints
     to = str(lab.topology.instance(helpers.others(lab, name)[0]).private)
     with under_flows(lab, count) as load:
-        ctl(lab, name, "address", "move", address.partition(":")[0], to)
+        Ctl.of(lab, name)("address move", address.partition(":")[0], to)
         time.sleep(SETTLES_S)
     check(results, [load], "the address is moved", f"{count} connections", 0.3)
     drained = wait_for_holder(lab)
     with under_flows(lab, count) as load:
-        ctl(lab, drained, "cluster", "drain", str(lab.topology.instance(drained).private))
+        Ctl.of(lab, drained)("cluster drain", str(lab.topology.instance(drained).private))
         assert holder(lab) != drained
         time.sleep(SETTLES_S)
-    ctl(lab, drained, "cluster", "undrain", str(lab.topology.instance(drained).private))
+    Ctl.of(lab, drained)("cluster undrain", str(lab.topology.instance(drained).private))
     check(results, [load], "the holder is drained", f"{count} connections", 0.3)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("interface", ["public", "private"])
 def test_a_link_of_the_holder_is_unplugged(
     lab: Lab, faults: HostFaults, results: Results, count: int, interface: str
@@ -237,25 +258,23 @@ def test_a_link_of_the_holder_is_unplugged(
     elects = interface == "private" and is_leader(lab, name)
     with under_flows(lab, count) as load:
         faults.unplug(name, interface)
-        until(
-            lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
-        )
+        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         time.sleep(SETTLES_S)
     how = f"{count} connections{', it was the leader' if elects else ''}"
     check(results, [load], f"the holder's {interface} cable is pulled", how, 2.0 if elects else 1.0)
 
 
+@pytest.mark.release
 def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         faults.partition([name], helpers.others(lab, name))
-        until(
-            lambda: None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder", within_s=20
-        )
+        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         time.sleep(SETTLES_S)
     check(results, [load], "the holder is cut off from the others", f"{count} connections, cables up", 1.0)
 
 
+@pytest.mark.release
 def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Results, count: int) -> None:
     """The other load balancer knows the existing flows, and passes new ones on to the holder."""
     name, (at,) = wait_for_holder(lab), lab.topology.endpoints
@@ -269,6 +288,7 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
     check(results, [load], "a router sends packets to another load balancer", f"{count} connections", 0.3)
 
 
+@pytest.mark.release
 def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
     name = wait_for_holder(lab)

@@ -1,37 +1,35 @@
 """Tests the l4 flow table under a SYN flood, with clients that use equal ports, and when source ports run out."""
 
-import json
 import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import endpoint_of
 from e2e.faults.results import Results
-from gale_lab import netns
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
 from gale_lab.options import server_arguments
-from tests.support import helpers
-from tests.support.clients import FlowFeed, keep_flows
+from gale_lab.processes import run_command
+from tests.support import clients, helpers
+from tests.support.clients import FlowFeed, endpoint_of, keep_flows
+from tests.support.ctl import Ctl
 from tests.support.flows import Broken
-from tests.support.labs import lenient_lab
+from tests.support.labs import SINGLE
+from tests.support.reconfigure import reconfigure
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 FLOOD = Path(__file__).with_name("flood.py")
-SMALL_TABLE = lenient_lab(load_balancers=1, nodes=1, ipv6=True, flows=2048)
-DEFAULT_TABLE = lenient_lab(load_balancers=1, nodes=1)
+OPTIONS = SINGLE
+SMALL_TABLE = 2048
 ENTRIES_PER_FLOW = 4
 ESTABLISHED = 1_000
 LIVE_SHARE = 0.99
@@ -44,10 +42,7 @@ RECOVERED_WITHIN_S = 5
 
 def verdicts(lab: Lab) -> dict[str, int]:
     """Return how many packets lb-0 has counted for each verdict so far."""
-    words = ["-m", "gale.cli.ctl", "counters", "--interval", "0", "-o", "json"]
-    result = lab.run("lb-0", [sys.executable, *words])
-    assert result.returncode == 0, result.stderr
-    (lb,) = json.loads(result.stdout)["load_balancers"]
+    (lb,) = Ctl.of(lab).json("counters --interval 0")["load_balancers"]
     return {name: count["packets"] for name, count in lb["verdicts"].items()}
 
 
@@ -71,20 +66,33 @@ def flood(lab: Lab, target: str, count: int, acks: float) -> int:
     return int(result.stdout)
 
 
-def add_client_addresses(lab: Lab, count: int) -> list[str]:
-    """Add addresses to the client until it has `count`, and return them all."""
+@pytest.fixture
+def sources(lab: Lab) -> Iterator[list[str]]:
+    """Give the client two more addresses, and yield all three."""
     own = str(lab.topology.client.public)
-    more = [f"{own.rpartition('.')[0]}.{201 + i}" for i in range(count - 1)]
+    more = [f"{own.rpartition('.')[0]}.{host}" for host in (201, 202)]
     for address in more:
-        command = ["ip", "address", "replace", f"{address}/24", "dev", "public"]
-        netns.inside(lab.topology.client.namespace, partial(subprocess.run, command, check=True, timeout=WAIT_S))
-    return [own, *more]
+        run_command(lab.command("client", ["ip", "address", "replace", f"{address}/24", "dev", "public"]))
+    yield [own, *more]
+    for address in more:
+        run_command(lab.command("client", ["ip", "address", "delete", f"{address}/24", "dev", "public"]))
+
+
+@pytest.fixture(autouse=True)
+def one_node(lab: Lab) -> None:
+    """Send all new connections to node-0. The next test gets a lab whose nodes are undrained again."""
+    for node in clients.nodes(lab) - {"node-0"}:
+        Ctl.of(lab)("node drain", node)
+    target = endpoint_of(lab, "l4", 4)
+    until(lambda: None if set(answers := clients.curl(lab, target, 30)) == {"node-0"} else str(answers), within_s=5)
 
 
 @pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long_form)])
-@pytest.mark.lab(SMALL_TABLE)
+@pytest.mark.unused_lab
+@pytest.mark.discards
 def test_a_syn_flood_does_not_evict_established_flows(lab: Lab, results: Results, long: bool, version: int) -> None:
-    target, entries = endpoint_of(lab, "l4", version), SMALL_TABLE.flows * ENTRIES_PER_FLOW
+    reconfigure(lab, flows=SMALL_TABLE)
+    target, entries = endpoint_of(lab, "l4", version), SMALL_TABLE * ENTRIES_PER_FLOW
     memory = helpers.usage(lab, "lb-0").resident
     began_s = time.monotonic()
     # A handful of the flows may hash to a set of the table that has too few entries for them.
@@ -107,13 +115,11 @@ def test_a_syn_flood_does_not_evict_established_flows(lab: Lab, results: Results
     )
 
 
-@pytest.mark.lab(DEFAULT_TABLE)
-def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Results) -> None:
+def test_clients_with_the_same_ports_are_never_mixed_up(lab: Lab, results: Results, sources: list[str]) -> None:
     """All flows go to one node, where they differ only in the source port that gale assigns."""
-    sources = add_client_addresses(lab, 3)
     before_s = time.monotonic()
     with keep_flows(
-        lab, endpoint_of(lab, "l4", 4), len(sources) * SHARED_PORTS, sources=sources, first_port=20_000
+        lab, endpoint_of(lab, "l4", 4), len(sources) * SHARED_PORTS, client="client", sources=sources, first_port=20_000
     ) as kept:
         until(lambda: None if kept.last else "the first answers", OPEN_WITHIN_S)
         clients.wait_for_round(kept, time.monotonic())
@@ -137,7 +143,7 @@ def more_servers(lab: Lab, count: int) -> Iterator[None]:
     port = lab.options.service("l4").target_port
 
     def missing() -> str | None:
-        listening = lab.run("node-0", ["ss", "-Hltn", f"sport = :{port}"]).stdout.splitlines()
+        listening = lab.run("node-0", ["ss", "-4Hltn", f"sport = :{port}"]).stdout.splitlines()
         return None if len(listening) > count else f"{count + 1} servers: {listening}"
 
     with ExitStack() as stack:
@@ -148,14 +154,16 @@ def more_servers(lab: Lab, count: int) -> Iterator[None]:
 
 
 @pytest.mark.long_form
-@pytest.mark.lab(DEFAULT_TABLE)
-def test_source_ports_run_out_and_are_reused(lab: Lab, results: Results) -> None:
-    sources, target = add_client_addresses(lab, 3), endpoint_of(lab, "l4", 4)
+@pytest.mark.discards
+def test_source_ports_run_out_and_are_reused(lab: Lab, results: Results, sources: list[str]) -> None:
+    target = endpoint_of(lab, "l4", 4)
     groups = -(-(PORTS + 3_000) // CONNECTIONS)
     group_size = (PORTS + 3_000) // groups
     with more_servers(lab, groups - 1), ExitStack() as stack:
         kept = [
-            stack.enter_context(keep_flows(lab, target, group_size, sources=sources, interval_s=5.0, seed=str(group)))
+            stack.enter_context(
+                keep_flows(lab, target, group_size, client="client", sources=sources, interval_s=5.0, seed=str(group))
+            )
             for group in range(groups)
         ]
         until(lambda: None if all(group.last for group in kept) else "an attempt at each", OPEN_ALL_WITHIN_S)
@@ -166,7 +174,7 @@ def test_source_ports_run_out_and_are_reused(lab: Lab, results: Results) -> None
     crossed = sum(group.last.crossed for group in kept if group.last)
     broken = [broken for group in kept for broken in broken_after_opening(group)]
     began_s = time.monotonic()
-    with keep_flows(lab, target, 5_000, sources=sources) as again:
+    with keep_flows(lab, target, 5_000, client="client", sources=sources) as again:
         until(lambda: None if again.last else "the flows after", OPEN_ALL_WITHIN_S)
     recovered_s = time.monotonic() - began_s
     alive, refusals = again.rounds[0].alive, Counter(broken.kind for broken in again.broken)

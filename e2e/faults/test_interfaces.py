@@ -7,17 +7,16 @@ import pytest
 
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from gale_lab.topology import CLIENTS_PORT, address, endpoint
+from tests.support import clients
 from tests.support.waiting import until
 
-OPTIONS = LabOptions(load_balancers=1, nodes=1)
 LB = "lb-0"
 RECOVERS_WITHIN_S = 15.0
 """This allows for a busy machine, on which the kernel takes seconds to verify programs."""
 OTHER_HOST = 99
 
-pytestmark = [pytest.mark.thorough("repeated faults under load"), pytest.mark.discards]
+pytestmark = [pytest.mark.release, pytest.mark.discards]
 
 
 def readyz(lab: Lab) -> str:
@@ -26,8 +25,8 @@ def readyz(lab: Lab) -> str:
 
 def until_answered(lab: Lab, target: str) -> None:
     def missing() -> str | None:
-        answered = lab.run("client", ["curl", "-s", "-m", "1", "-o", "/dev/null", f"http://{target}/"]).returncode == 0
-        return None if answered else f"an answer from {target}; /readyz: {readyz(lab)}"
+        failure = clients.missing_answer(lab, target)
+        return failure and f"{failure}; /readyz: {readyz(lab)}"
 
     until(missing, RECOVERS_WITHIN_S)
 

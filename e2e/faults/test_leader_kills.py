@@ -13,9 +13,6 @@ from tests.support import helpers
 from tests.support.clients import OperatorFeed, run_operators
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
-
-
 MEDIAN_S, WORST_S = 0.6, 1.2
 COMMAND_TIMEOUT_S = 4.0
 
@@ -43,6 +40,7 @@ def kill_the_leader(lab: Lab, long: bool) -> tuple[float, helpers.LoadResult]:
     return took_s, load
 
 
+@pytest.mark.release
 def test_forwarding_continues_and_commits_resume_quickly(lab: Lab, results: Results, long: bool) -> None:
     rounds = [kill_the_leader(lab, long) for _ in range(60 if long else 1)]
     took = [took_s for took_s, _ in rounds]
@@ -61,6 +59,7 @@ def test_forwarding_continues_and_commits_resume_quickly(lab: Lab, results: Resu
     )
 
 
+@pytest.mark.thorough("kills the leader")
 def test_a_retried_command_is_applied_once(lab: Lab, results: Results, long: bool) -> None:
     """Six operators keep sending commands during the kills, and their history must be linearizable.
 

@@ -9,17 +9,15 @@ from e2e.faults.results import Results
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from gale_lab.topology import endpoint
 from tests.support import helpers
 from tests.support.faults import HostFaults
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 CHECKS_TIMEOUT_S = 1.0
-OPTIONS = LabOptions()
 NODES = ("node-0", "node-1", "node-2")
 
 

@@ -1,7 +1,7 @@
 """Changes the list of load balancers under load, one at a time, as docs/reference/clusters.md describes."""
 
-import time
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -13,13 +13,13 @@ from gale_lab.cluster import Lab
 from gale_lab.topology import api_server, endpoint
 from tests.support import helpers
 from tests.support.clients import run_operators
-from tests.support.labs import lenient_lab
+from tests.support.labs import BARE, CLUSTER
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
-OPTIONS = lenient_lab(load_balancers=5, members=3)
+OPTIONS = replace(CLUSTER, load_balancers=5, members=3, checks_timeout="3s", checks_before_routing=1)
 
 
 def endpoints(lab: Lab, names: Sequence[str]) -> list[str]:
@@ -45,7 +45,6 @@ def settle(lab: Lab, names: Sequence[str]) -> None:
     """Wait until these load balancers see a quorum and have caught up."""
     servers = [api_server(lab.topology.instance(name)) for name in names]
     with lab.watch(0.1, local=True) as watch:
-        time.sleep(0.5)
         helpers.wait_caught_up(watch, servers, within_s=STARTS_WITHIN_S)
 
 
@@ -128,7 +127,7 @@ def test_a_dead_load_balancer_is_replaced_under_load(lab: Lab, results: Results)
 
 
 @pytest.mark.discards
-@pytest.mark.lab(lenient_lab(load_balancers=3, members=1))
+@pytest.mark.lab(BARE)
 def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab, results: Results) -> None:
     """The first one restarts between the starts of the two new ones. Its programs stay attached and keep forwarding."""
     names = ["lb-0", "lb-1", "lb-2"]

@@ -20,7 +20,7 @@ from tests.support.clients import OperatorFeed, run_operators
 from tests.support.faults import HostFaults
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 NODES = ("node-1", "node-2")

@@ -18,9 +18,6 @@ from tests.support.clients import OperatorFeed, run_operators
 from tests.support.faults import HostFaults
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
-
-
 STEPS_DOWN_WITHIN_S = 0.7
 REJOINS_WITHIN_S = 1.0
 COMPACTED_AFTER = 5_500  # The log is compacted at 5,000 entries, so this many commands force a snapshot.
@@ -69,6 +66,7 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
 @pytest.mark.parametrize(
     "isolated_s", [5, pytest.param(40, marks=pytest.mark.long_form), pytest.param(120, marks=pytest.mark.long_form)]
 )
+@pytest.mark.release
 def test_a_follower_catches_up_at_once_however_long_it_was_cut_off(
     lab: Lab, faults: HostFaults, results: Results, isolated_s: float
 ) -> None:
@@ -127,6 +125,7 @@ def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
     return StaleLeader(stepped_down_s, elected_s, caught_up_s, stale, len(refused.done()))
 
 
+@pytest.mark.thorough("cuts the leader off")
 def test_an_isolated_leader_steps_down_and_serves_no_stale_reads(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
@@ -195,6 +194,7 @@ def submit_commands(lab: Lab, names: list[str], count: int) -> int:
     return sum(old != new for old, new in zip(before, written(), strict=True))
 
 
+@pytest.mark.release
 def test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
@@ -221,6 +221,7 @@ def test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit(
         pytest.param("two do not hear each other", marks=pytest.mark.long_form),
     ],
 )
+@pytest.mark.release
 def test_partial_packet_loss_does_not_stop_commits(
     lab: Lab, faults: HostFaults, results: Results, long: bool, kind: str
 ) -> None:

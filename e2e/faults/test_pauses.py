@@ -11,7 +11,7 @@ from tests.support.clients import run_operators
 from tests.support.faults import HostFaults
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 STOPPED_S = {False: 3, True: 10}

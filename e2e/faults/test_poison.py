@@ -15,13 +15,14 @@ from tests.support.clients import run_operators
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 NAMES = ("lb-0", "lb-1", "lb-2")
 NEXT_COMMIT_S = 0.1
 
 
+@pytest.mark.discards
 def test_an_invalid_command_is_skipped_by_all_load_balancers(lab: Lab, results: Results, long: bool) -> None:
     """gale cannot create such an entry, so the test stops lb-2 and poses as it, from its address."""
     hello = helpers.hello_frame(lab, "lb-2", "lb-0").hex()

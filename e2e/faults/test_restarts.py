@@ -1,6 +1,5 @@
 """Tests that bans and drains survive when all three load balancers go down at once."""
 
-import time
 from typing import Any
 
 import pytest
@@ -8,17 +7,16 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from tests.support import disks, helpers
-from tests.support.clients import run_operators
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
+from tests.support.reconfigure import reconfigure
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
 
 NAMES = ("lb-0", "lb-1", "lb-2")
-OPTIONS = LabOptions(black_list_after_fails=1, black_list_expiry="120s")
 
 
 def ban_states(watch: StatusFeed, server: str) -> dict[str, Any]:
@@ -46,6 +44,7 @@ def all_agree(lab: Lab, watch: StatusFeed) -> bool:
 def test_bans_and_drains_survive_a_crash_and_a_power_cut_of_all_load_balancers(
     lab: Lab, faults: HostFaults, results: Results
 ) -> None:
+    reconfigure(lab, black_list_after_fails=1, black_list_expiry="120s")
     for name in NAMES:
         lab.stop(name)
         if not disks.can_mount():
@@ -54,8 +53,7 @@ def test_bans_and_drains_survive_a_crash_and_a_power_cut_of_all_load_balancers(
     with lab.watch(0.1) as watch:
         until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
         lab.kill("node-2")
-        with run_operators(lab, ["node-1"], kinds=["drain"], interval_s=0.1) as calls:
-            until(lambda: helpers.missing_commit(calls), within_s=10)
+        Ctl.of(lab)("node drain node-1")
         until(
             lambda: None if ban_states(watch, lab.servers[0]).get("node-2", ("",))[0] == "banned" else "the ban",
             within_s=10,
@@ -66,13 +64,13 @@ def test_bans_and_drains_survive_a_crash_and_a_power_cut_of_all_load_balancers(
             lab.kill(name)
         for name in NAMES:
             lab.start(name)
-        time.sleep(1)
+        helpers.wait_caught_up(watch, lab.servers, STARTS_WITHIN_S)
         killed = agreed_states(lab, watch)
         if not disks.can_mount():
             faults.cut_power(*NAMES)
             for name in NAMES:
                 lab.start(name)
-            time.sleep(1)
+            helpers.wait_caught_up(watch, lab.servers, STARTS_WITHIN_S)
         powerless = agreed_states(lab, watch)
     assert before["node-1"][0] == "draining"
     kept = [after == before for after in (killed, powerless)]

@@ -15,16 +15,18 @@ import pytest
 
 import gale
 from e2e.faults.results import Results
-from e2e.faults.startup import start
+from gale_lab import processes
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
+from gale_lab.options import IPERF, IPERF_NODE
 from gale_lab.topology import endpoint
-from tests.support import helpers
+from tests.support import clients, helpers
 from tests.support.clients import keep_flows
+from tests.support.labs import SINGLE
+from tests.support.reconfigure import reconfigure, without_firewalls
+from tests.support.startup import start
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
-OPTIONS = LabOptions(udp=True)
 LB = "lb-0"
 KEPT = 200
 PROBE = Path(__file__).with_name("probe.py")
@@ -87,6 +89,7 @@ def check_under_load(
     )
 
 
+@pytest.mark.thorough("restarts gale-lb under load")
 def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
     times = 20 if long else 2
 
@@ -98,7 +101,6 @@ def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
     check_under_load(lab, results, long, f"kill -9 and start, rounds: {times}", inject_fault)
 
 
-@pytest.mark.thorough("more restarts")
 @pytest.mark.long_form
 def test_stop_and_start(lab: Lab, results: Results, long: bool) -> None:
     def inject_fault() -> None:
@@ -127,7 +129,7 @@ def other_build(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.thorough("more restarts")
+@pytest.mark.release
 def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, long: bool) -> None:
     path = os.pathsep.join([str(other_build), *filter(None, [os.environ.get("PYTHONPATH")])])
 
@@ -143,7 +145,6 @@ def test_another_build_and_back(lab: Lab, results: Results, other_build: Path, l
     check_under_load(lab, results, long, "a build with other tables, and back", inject_fault, forbid_loss=False)
 
 
-@pytest.mark.thorough("more restarts")
 @pytest.mark.long_form
 def test_another_size_and_back(lab: Lab, results: Results, long: bool) -> None:
     def inject_fault() -> None:
@@ -157,6 +158,16 @@ def test_another_size_and_back(lab: Lab, results: Results, long: bool) -> None:
 
 
 # The following tests change the services.
+
+
+@pytest.fixture
+def two_services(lab: Lab) -> Iterator[None]:
+    """Replace the lab's services by one in l2 at the clients' usual port, and one in l4."""
+    processes.kill([process for kind, process in lab.running(IPERF_NODE).items() if kind.startswith(IPERF)])
+    with without_firewalls(lab):
+        reconfigure(lab, modes=("l2", "l4"), iperf=False)
+        until(lambda: clients.missing_answer(lab, lab.topology.endpoints[0], 30), within_s=10)
+        yield
 
 
 def change_modes(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> None:
@@ -175,9 +186,10 @@ def change_modes(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> 
     start(lab, LB)
 
 
-@pytest.mark.thorough("more restarts")
 @pytest.mark.long_form
-@pytest.mark.lab(LabOptions(load_balancers=1, modes=("l2", "l4"), udp=True))
+@pytest.mark.lab(SINGLE)
+@pytest.mark.discards
+@pytest.mark.usefixtures("two_services")
 def test_another_mode_and_back(lab: Lab, results: Results, long: bool) -> None:
     def inject_fault() -> None:
         change_modes(lab, ("l4", "l2"))
@@ -186,8 +198,10 @@ def test_another_mode_and_back(lab: Lab, results: Results, long: bool) -> None:
     check_under_load(lab, results, long, "l2 becomes l4, and l2 again", inject_fault, forbid_loss=False)
 
 
-@pytest.mark.thorough("more restarts")
-@pytest.mark.lab(LabOptions(load_balancers=1, modes=("l2", "l4"), udp=True))
+@pytest.mark.release
+@pytest.mark.lab(SINGLE)
+@pytest.mark.discards
+@pytest.mark.usefixtures("two_services")
 def test_a_mode_that_nodes_prepare_for_and_back(lab: Lab, results: Results, long: bool) -> None:
     """No other service has the address, so the nodes must configure it before packets are sent to them."""
     change_modes(lab, ("l4", "l2"), only_first=True)
@@ -199,14 +213,5 @@ def test_a_mode_that_nodes_prepare_for_and_back(lab: Lab, results: Results, long
         time.sleep(1)
         change_modes(lab, ("l4", "l2"), only_first=True)
 
-    try:
-        check_under_load(
-            lab,
-            results,
-            long,
-            "l4 becomes l2, which no other service is, and l4 again",
-            inject_fault,
-            forbid_loss=False,
-        )
-    finally:
-        change_modes(lab, ("l2", "l4"))
+    fault = "l4 becomes l2, which no other service is, and l4 again"
+    check_under_load(lab, results, long, fault, inject_fault, forbid_loss=False)

@@ -4,7 +4,6 @@ import json
 import re
 import signal
 import socket
-import sys
 import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,7 +12,8 @@ from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
 from gale_lab import processes
 from gale_lab.cluster import Lab
-from tests.support.labs import UP_WITHIN_S
+from tests.support import haproxy
+from tests.support.ctl import Ctl
 from tests.support.listed_nodes import edit
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -120,7 +120,7 @@ class HAProxy(Peer):
     """HAProxy is the peer for the TCP scenarios."""
 
     def command(self) -> list[str]:
-        return ["haproxy", "-W", "-f", str(self.to_import)]
+        return haproxy.command(self.to_import, "-W")
 
     def write(self, settings: Settings) -> None:
         lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
@@ -206,13 +206,8 @@ class Gale:
         )
 
     def ctl(self, *arguments: str, codes: tuple[int, ...] = (0,)) -> str:
-        """Run gale-ctl, and return its output. Repeat it if a busy cluster did not answer or commit in time."""
-        command = [sys.executable, "-m", "gale.cli.ctl", "--timeout", "30", *arguments]
-        for _ in range(5):
-            result = self.lab.run("lb-0", command, UP_WITHIN_S)
-            if result.returncode in codes:
-                return result.stdout
-        raise AssertionError(f"gale-ctl {' '.join(arguments)}: {result.stderr}")
+        """Run gale-ctl on a load balancer, and return its output. Several scenarios may do that at the same time."""
+        return Ctl.of(self.lab, process=True).run("--timeout 60", *arguments, code=codes).stdout
 
     def import_and_reload(self) -> int:
         """Bring the peers' present files into force. Return a port that answers only when that has happened.

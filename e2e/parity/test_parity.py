@@ -1,11 +1,11 @@
 """Runs every scenario through gale and through HAProxy or nginx, side by side in one lab, and compares the outcomes."""
 
-import os
 import shutil
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,16 +17,16 @@ from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from gale_lab.processes import run_command
+from gale_lab.processes import raise_priority, run_command
 from tests.support.dns_server import DnsServer, needs_dnsmasq
-from tests.support.labs import UP_WITHIN_S, lab_prefix, lenient_lab
+from tests.support.labs import LISTED, UP_WITHIN_S, lab_prefix
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-LAB = lenient_lab(load_balancers=4, members=3, nodes=1, floating=True, agentless=True, learning_time="60s")
+LAB = replace(LISTED, load_balancers=4, members=3, nodes=1, ipv6=False, tls=False, learning_time="60s")
 REPORT = Path(__file__).parents[2] / "build/parity"
 Trials = dict[str, tuple[Trial, Future[None]]]
 pytestmark = [
-    pytest.mark.thorough("checks must fail and connections must hang, in real time"),
+    pytest.mark.release,
     pytest.mark.timeout(900),
     needs_dnsmasq,
     pytest.mark.skipif(
@@ -52,14 +52,13 @@ def stage() -> Iterator[Stage]:
         stack.callback(dns.stop)
         with dns.used_by_new_processes():
             lab.up(LAB)
-        stack.callback(keep_logs, lab)
+        stack.callback(keep_configuration, lab)
         for machine in (MACHINE, *(lb.name for lb in lab.topology.lbs)):  # Each datagram gets its ICMP error.
             run_command(lab.command(machine, ["sysctl", "net.ipv4.icmp_ratemask=0"]))
         database = Database(lab, MACHINE, folder / "database", stack)
-        prefer(Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare").process.pid)
+        # The spare server answers the checks of every service of both products, and has two seconds for each.
+        raise_priority(Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare").process.pid)
         lab.wait_routing(UP_WITHIN_S)
-        for lb in lab.topology.lbs[: LAB.members]:
-            prefer(lab.running(lb.name)["lb"].pid)
         database.connect()
         yield Stage(lab, folder, Gale(lab, folder), database, dns)
 
@@ -96,23 +95,9 @@ def trials(stage: Stage, request: pytest.FixtureRequest) -> Trials:
     return ran
 
 
-def prefer(pid: int) -> None:
-    """Let a process that all scenarios share run before their many threads.
-
-    The quorum and the leases of a gale-lb last for less than a second. The spare server answers the checks of every
-    service of both products, and needs more than an equal share of the CPU time to answer each within two seconds.
-    """
-    with suppress(OSError):  # A container may forbid this, and a kernel may lack groups for sessions.
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            os.setpriority(os.PRIO_PROCESS, int(thread.name), -10)
-        Path(f"/proc/{pid}/autogroup").write_text("-10")
-
-
-def keep_logs(lab: Lab) -> None:
+def keep_configuration(lab: Lab) -> None:
     REPORT.mkdir(parents=True, exist_ok=True)
     shutil.copy(lab.store.config("lb-0"), REPORT / "lb.toml")
-    for lb in lab.topology.lbs[: LAB.members]:
-        (REPORT / f"{lb.name}.log").write_text(lab.log(lb.name))
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name.replace(" ", "_"))

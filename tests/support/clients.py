@@ -1,18 +1,33 @@
-"""Starts the client programs of this folder in a lab, and reads their reports.
+"""Runs clients in a lab, both real ones such as curl and the programs of this folder, and returns what they saw.
 
 For example: `with run_operators(lab, ["node-1"]) as calls, keep_flows(lab, endpoint) as flows: ...`
 """
 
+import json
+import re
 import sys
-from collections.abc import Mapping, Sequence
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from gale_lab.clients.feed import Feed
 from gale_lab.cluster import Lab
-from gale_lab.topology import API_PORT, api_server
-from tests.support import flows, operators
+from gale_lab.options import IPERF
+from gale_lab.topology import API_PORT, InstanceRole, api_server, endpoint
+from tests.support import flows as flow_client
+from tests.support import operators
+from tests.support.waiting import until
 from tests.support.wrk import CONNECTIONS, Wrk
+
+STREAMS = 10
+MODES = ("l2", "l3", "l4")
+VERSIONS = (4, 6)
+MATRIX = [(mode, version) for mode in MODES for version in VERSIONS]
+MATRIX_IDS = [f"{mode} IPv{version}" for mode, version in MATRIX]
 
 
 class OperatorFeed(Feed):
@@ -34,18 +49,18 @@ class FlowFeed(Feed):
     """A FlowFeed runs `flows.py`, and collects its rounds."""
 
     def __init__(self, namespace: str, arguments: Sequence[str], log: Path) -> None:
-        self.rounds: list[flows.Round] = []
-        super().__init__(namespace, script(flows.__file__, *arguments), log, self._receive)
+        self.rounds: list[flow_client.Round] = []
+        super().__init__(namespace, script(flow_client.__file__, *arguments), log, self._receive)
 
     def _receive(self, record: Any) -> None:
-        self.rounds.append(flows.Round.from_json(record))
+        self.rounds.append(flow_client.Round.from_json(record))
 
     @property
-    def last(self) -> flows.Round | None:
+    def last(self) -> flow_client.Round | None:
         return self.rounds[-1] if self.rounds else None
 
     @property
-    def broken(self) -> list[flows.Broken]:
+    def broken(self) -> list[flow_client.Broken]:
         return [broken for round_ in self.rounds.copy() for broken in round_.broken]
 
     def has_round_since(self, at_s: float) -> bool:
@@ -110,7 +125,7 @@ def keep_flows(
     sources: Sequence[str] = (),
     first_port: int = 0,
     seed: str = "0",
-    answer_within_s: float = flows.ANSWER_TIMEOUT_S,
+    answer_within_s: float = flow_client.ANSWER_TIMEOUT_S,
 ) -> FlowFeed:
     """Open long-lived flows from a client, and send a request on each in every round.
 
@@ -127,3 +142,107 @@ def keep_flows(
 def run_wrk(lab: Lab, endpoint: str, connections: int = CONNECTIONS, lua: Path | None = None) -> Wrk:
     """Run wrk from the client against one load balancer, at full speed or at the pace that a Lua script sets."""
     return Wrk(lab.command(lab.topology.usual_client.name, []), endpoint, connections, lua)
+
+
+def endpoint_of(lab: Lab, mode: str, version: int, lb: str = "lb-0") -> str:
+    """Return the address and port at which one load balancer serves the service of a mode."""
+    return endpoint(lab.topology.instance(lb), lab.options.service(mode).port, version)
+
+
+def nodes(lab: Lab) -> set[str]:
+    return {node.name for node in lab.topology.node_instances}
+
+
+def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[str]:
+    """Send requests on separate connections, and count the responses of each node. Every request must succeed."""
+    words = ["curl", "--silent", "--show-error", "--fail", "--max-time", "15", "--header", "Connection: close"]
+    result = lab.run(client or lab.topology.usual_client.name, [*words, f"http://{target}/n[1-{count}]"], timeout_s=60)
+    assert result.returncode == 0, f"{target}: {result.stderr}"
+    responses = [line.split() for line in result.stdout.splitlines()]
+    assert [word for _, word in responses] == [f"n{i}" for i in range(1, count + 1)], result.stdout
+    return Counter(node for node, _ in responses)
+
+
+def missing_answer(lab: Lab, target: str, count: int = 1, client: str = "client") -> str | None:
+    """Return None if this many requests on new connections are each answered within a second. This suits `until`."""
+    words = ["curl", "--silent", "--show-error", "--fail-early", "--max-time", "1", "--header", "Connection: close"]
+    result = lab.run(client, [*words, f"http://{target}/n[1-{count}]"])
+    return f"{target}: {result.stderr.strip()}" if result.returncode else None
+
+
+def download(lab: Lab, target: str, size: int, client: str) -> int:
+    """Download `size` bytes, and return how many arrived."""
+    words = ["curl", "--silent", "--max-time", "25", "--output", "/dev/null", "--write-out", "%{size_download}"]
+    result = lab.run(client, [*words, f"http://{target}/bytes/{size}"])
+    return int(result.stdout)
+
+
+def upload(lab: Lab, target: str, size: int, client: str) -> int:
+    """Upload `size` bytes, and return how many the node says it received."""
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "upload"
+        file.write_bytes(bytes(size))
+        words = ["curl", "--silent", "--max-time", "25", "--header", "Expect:", "--upload-file", str(file)]
+        result = lab.run(client, [*words, f"http://{target}/up"])
+    response = result.stdout.split()
+    return int(response[1]) if len(response) == 2 else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Speed:
+    """A Speed is the bits per second that arrived in each direction, summed over all streams."""
+
+    to_node: float
+    from_node: float
+
+
+def iperf(lab: Lab, mode: str, version: int, seconds: int = 1) -> Speed:
+    """Run iperf3 with ten streams in both directions at once. Every stream must carry data."""
+    service = next(s for s in lab.options.services if s.name == f"{IPERF}{mode}")
+    address = dict(lab.topology.instance("lb-0").serves)[version]
+    words = ["iperf3", "--client", address, "--port", str(service.port), "--parallel", str(STREAMS)]
+    result = lab.run(
+        lab.topology.usual_client.name, [*words, "--bidir", "--time", str(seconds), "--json"], timeout_s=seconds + 20
+    )
+    report = json.loads(result.stdout)
+    assert "error" not in report, report["error"]
+    end = report["end"]
+    assert len(end["streams"]) == 2 * STREAMS
+    for stream in end["streams"]:
+        assert stream["receiver"]["bytes"] or stream["sender"]["bytes"], stream
+    return Speed(end["sum_received"]["bits_per_second"], end["sum_received_bidir_reverse"]["bits_per_second"])
+
+
+def flush_path_mtu_caches(lab: Lab) -> None:
+    """Make every machine forget the path MTUs that it has learned."""
+    for instance in lab.topology.instances:
+        for family in ("-4", "-6"):
+            lab.run(instance.name, ["ip", family, "route", "flush", "cache"])
+
+
+def machines_with_path_mtu(lab: Lab, mtu: int, version: int) -> set[str]:
+    """Return the nodes and clients that have learned this path MTU for some destination."""
+    machines = set()
+    for instance in lab.topology.instances:
+        if instance.role in (InstanceRole.NODE, InstanceRole.CLIENT):
+            routes = lab.run(instance.name, ["ip", f"-{version}", "route", "show", "cache"]).stdout
+            if re.search(rf"\bmtu {mtu}\b", routes):
+                machines.add(instance.name)
+    return machines
+
+
+@contextmanager
+def flows(
+    lab: Lab, target: str, count: int = 40, protocol: str = "tcp", client: str = "", **options: Any
+) -> Iterator[FlowFeed]:
+    """Open long-lived flows, and yield them once each has had a response. `options` are those of `keep_flows`."""
+    with keep_flows(lab, target, count, client=client, protocol=protocol, interval_s=0.2, **options) as kept:
+        until(lambda: None if kept.last else f"the first answers at {target}", within_s=10)
+        assert kept.last is not None
+        assert kept.last.alive == count, f"{target}: {kept.broken}"
+        yield kept
+
+
+def wait_for_round(kept: FlowFeed, since_s: float, within_s: float = 10) -> None:
+    """Wait for a round of requests on all live flows that started after `since_s`."""
+    until(lambda: None if kept.has_round_since(since_s) else "a round of questions", within_s)

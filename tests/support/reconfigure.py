@@ -43,6 +43,19 @@ def reconfigure(lab: Lab, **changes: Any) -> None:
     _apply(lab, replace(lab.options, **changes), {})
 
 
+@contextmanager
+def without_firewalls(lab: Lab) -> Iterator[None]:
+    """Let a site's machines accept every packet during the block. Their rules know only the lab's first services."""
+
+    def set_policy(policy: str) -> None:
+        for machine in (*lab.topology.lbs, *lab.topology.node_instances):
+            processes.run_command(lab.command(machine.name, ["nft", f"chain inet site input {{ policy {policy}; }}"]))
+
+    set_policy("accept")
+    yield
+    set_policy("drop")
+
+
 def reload(lab: Lab, name: str) -> str:
     """Make a machine's gale-lb or gale-node read its file again, and return the outcome that it logs."""
     running, before = lab.running(name), len(RELOAD_OUTCOME.findall(lab.log(name)))

@@ -1,12 +1,32 @@
 """Extracts the source code of gale's releases from the history of this clone."""
 
+import os
 import subprocess
+import sys
+from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
-COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232", "0.4.0": "3a514f4", "0.5.0": "10c1a33e"}
+import gale
+from gale_lab.options import lb_toml
+from tests.support.labs import SITE
+
+COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232", "0.4.0": "3a514f4", "0.5.0": "10c1a33e", "0.6.0": "9263665f"}
+*_, LATEST = COMMITS
+*_, PREVIOUS = (version for version in COMMITS if version != gale.__version__)
+"""This is the latest release whose version number differs from that of the present code."""
+FLOATING = replace(SITE, modes=("l4", "l2"), udp=False, site=False, ipv6=False)
+"""Every release with floating addresses can run a lab with these options."""
 ROOT = Path(__file__).parents[2]
+_COMPILE = """
+from pathlib import Path
+from gale.config import load_lb
+from gale.dataplane.programs.program import compile_ahead
+from gale.lb.addresses import initial_settings
+compile_ahead(initial_settings(load_lb(Path("lb.toml")), "0.0.0.0", "::", ("0.0.0.0",)))
+"""
 
 
 def unpack(folder: Path, version: str = "0.2.0") -> None:
@@ -18,6 +38,15 @@ def unpack(folder: Path, version: str = "0.2.0") -> None:
         pytest.skip(f"git does not know {COMMITS[version]}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     make_loadable(folder)
+
+
+def compile_ahead(version: str = LATEST) -> None:
+    """Fill the program cache with a release's programs for FLOATING, so that its lab needs no compiler."""
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        unpack(folder, version)
+        (folder / "lb.toml").write_text(lb_toml(FLOATING.topology("gale"), FLOATING, folder))
+        subprocess.run([sys.executable, "-c", _COMPILE], cwd=folder, env={**os.environ, "PYTHONPATH": name}, check=True)
 
 
 def make_loadable(tree: Path) -> None:

@@ -3,8 +3,7 @@
 import json
 import logging
 import os
-import subprocess
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +13,7 @@ from unittest.mock import patch
 import gale
 from gale.core.host_port import host_of
 from gale.core.versions import FLOATING_SINCE, RESTORE_SINCE, parse_version
-from gale_lab.clients.feed import python
+from tests.support.ctl import Ctl
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 log = logging.getLogger(__name__)
@@ -31,7 +30,7 @@ class Upgrade:
     version: str
     pythonpath: str
     addresses: Mapping[str, str]
-    run: Callable[[str, Sequence[str]], subprocess.CompletedProcess[str]]
+    ctl_of: Callable[[str], Ctl]
     start: Callable[[str], None]
     stop: Callable[[str], None]
     kill: Callable[[str], None]
@@ -121,7 +120,7 @@ class Upgrade:
 
         def failure() -> str | None:
             with self.programs(old=name not in self.upgraded if old is None else old):
-                results.append(result := self.run(name, python("gale.cli.ctl", *words)))
+                results.append(result := self.ctl_of(name).run("", *words, code=None))
             assert "Traceback" not in result.stderr
             if not result.returncode:
                 return None
@@ -133,8 +132,8 @@ class Upgrade:
 
     @contextmanager
     def programs(self, old: bool) -> Iterator[None]:
-        """With `old`, the programs that start in this block are those of the release."""
-        with patch.dict(os.environ, {"PYTHONPATH": self.pythonpath} if old else {}):
+        """With `old`, the programs that start in this block are those of the release, in any directory."""
+        with patch.dict(os.environ, {"PYTHONPATH": self.pythonpath, "PYTHONSAFEPATH": "1"} if old else {}):
             yield
 
     def _entry(self, status: Any, name: str) -> Any:

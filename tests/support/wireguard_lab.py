@@ -1,6 +1,5 @@
 """Runs load balancers and nodes in a WireGuard network that gale manages. The nodes can be behind a NAT."""
 
-import json
 import os
 import subprocess
 import sys
@@ -14,7 +13,8 @@ from gale_lab import netns, network, pins, processes
 from gale_lab.clients.feed import python
 from gale_lab.processes import Process
 from gale_lab.topology import Instance, NetworkLayout, Topology, endpoint
-from tests.support import download, forks
+from tests.support import download, evidence, forks
+from tests.support.ctl import PROGRAM, Ctl
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 PORT = 8080
@@ -81,6 +81,7 @@ class WireguardLab:
     def up(self) -> None:
         if forks.wanted():
             forks.import_all()
+        evidence.watch(self.directory)
         network.build(self.topology)
         if self._nat:
             router = self.topology.instance("router").namespace
@@ -95,7 +96,7 @@ class WireguardLab:
             self._spawn(node, "gale_lab.clients.server", "--name", node.name, "--port", "80", "--ipv6")
             self.invite(node.name)
             self.start(node.name)
-        until(lambda: self.missing(*(node.name for node in self.topology.node_instances)), STARTS_WITHIN_S)
+        until(lambda: self.missing(*(node.name for node in self.topology.node_instances)), STARTS_WITHIN_S, pause_s=0.2)
 
     def configuration(self, members: Sequence[tuple[str, str]], state: Path) -> str:
         """Return an lb.toml. `members` has each load balancer's endpoint and public key, and `state` is a folder."""
@@ -109,6 +110,7 @@ class WireguardLab:
     def down(self) -> None:
         namespaces = list(self.topology.namespaces)
         processes.kill(processes.in_namespaces(namespaces))
+        evidence.unwatch(self.directory)
         pins.remove(namespaces)
         network.remove(namespaces)
 
@@ -119,18 +121,18 @@ class WireguardLab:
         def refused() -> str | None:
             nonlocal invitation
             try:
-                invitation = self.ctl("lb-0", "node", "invite", node)
+                invitation = self.ctl("lb-0").run("node invite", node).stdout
             except AssertionError as error:
                 return str(error)
             return None
 
-        until(refused, STARTS_WITHIN_S)
+        until(refused, STARTS_WITHIN_S, pause_s=0.2)
         own = f'key_file = "{self.directory / node}.key"\n'
         self._config(node).write_text(invitation + own)
 
     def key(self, lb: str) -> str:
         """Return a load balancer's public key, and create the key first if there is none."""
-        return self.ctl(lb, "wireguard", "key", "--file", str(self.directory / lb / "wireguard.key")).strip()
+        return Ctl().run("wireguard key --file", self.directory / lb / "wireguard.key").stdout.strip()
 
     def start(self, name: str) -> None:
         instance = self.topology.instance(name)
@@ -175,14 +177,16 @@ class WireguardLab:
         )
         return result.returncode, result.stdout, result.stderr
 
-    def ctl(self, name: str, *words: str) -> str:
-        """Run gale-ctl, which must succeed, and return its output."""
-        code, output, errors = self.run(name, python("gale.cli.ctl", *words))
-        assert code == 0, f"gale-ctl {' '.join(words)}: {errors.strip()}"
-        return output
+    def ctl(self, name: str, *, process: bool = False) -> Ctl:
+        """Return gale-ctl for a load balancer, or with `process` one that runs on any machine."""
+        if process:
+            return Ctl(
+                program=processes.namespace_command(self.topology.instance(name).namespace, PROGRAM), environment=SERVER
+            )
+        return Ctl(f"unix:{self.directory / name}.sock")
 
     def phases(self, lb: str = "lb-0") -> dict[str, str]:
-        return {node["id"]: node["phase"] for node in json.loads(self.ctl(lb, "node", "list", "-o", "json"))}
+        return {node["id"]: node["phase"] for node in self.ctl(lb).json("node list")}
 
     def missing(self, *nodes: str, at: Sequence[str] = ()) -> str | None:
         """Return None once these nodes receive traffic from the load balancers in `at`, or else from all."""
@@ -247,6 +251,8 @@ class WireguardLab:
     def _spawn(self, instance: Instance, module: str, *words: str) -> None:
         spawn = forks.spawn if forks.wanted() else processes.spawn
         process = spawn(instance.namespace, python(module, *words), self.directory / f"{instance.name}.log")
+        if module == "gale.cli.lb":
+            processes.raise_priority(process.pid)
         self._processes.setdefault(instance.name, []).append(process)
 
 

@@ -1,0 +1,12 @@
+"""Defines the networks that none of the named labs has. Only the release check builds them."""
+
+from dataclasses import replace
+
+from tests.support.labs import VIRTUAL
+
+ONE_ARM = replace(VIRTUAL, load_balancers=1, nodes=2, one_arm=True)
+"""One interface leads to both clients and nodes, in every mode."""
+SUBNETS = replace(VIRTUAL, load_balancers=1, modes=("l3", "l4"), subnets=True)
+"""The nodes are behind a router."""
+WIREGUARD = replace(VIRTUAL, modes=("l4", "l3"), virtual=False, site=False, wireguard=True)
+"""The private network consists of WireGuard tunnels that gale does not manage."""
