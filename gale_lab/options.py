@@ -287,7 +287,9 @@ def _floating(topology: Topology, prefer: str) -> str:
 def _nodes(topology: Topology) -> str:
     """Return the [[node]] tables that list the nodes of an agentless lab."""
     return "".join(
-        f'\n[[node]]\nname = "{node.name}"\naddress = "{node.private}"\n' for node in topology.node_instances
+        f'\n[[node]]\nname = "{node.name}"\naddress = "{node.private}"\n'
+        + (f'address6 = "{node.address("private", 6)}"\n' if topology.layout.ipv6 else "")
+        for node in topology.node_instances
     )
 
 
