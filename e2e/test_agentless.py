@@ -1,31 +1,25 @@
 """Tests nodes without gale-node. They are listed in [[node]] tables, and every load balancer checks them."""
 
-import json
-import os
 import re
-import signal
-import sys
 import time
-from typing import Any
 
 import pytest
 
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
 from tests.support import helpers
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
+from tests.support.floating import wait_for_holder
+from tests.support.labs import LISTED
+from tests.support.listed_nodes import edit
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = LabOptions(agentless=True)
+OPTIONS = LISTED
+pytestmark = pytest.mark.thorough("nodes fail and return")
+CHECKS_TIMEOUT_S = 3.0
 REMOVED_WITHIN_S = 10.0
-
-
-def ctl(lab: Lab, *words: str) -> Any:
-    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *words, "-o", "json"])
-    assert result.returncode == 0, result.stderr
-    return json.loads(result.stdout)
 
 
 def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
@@ -37,20 +31,16 @@ def missing_phase(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str |
     return None if len(now) == len(lab.servers) and set(now) <= set(wanted) else f"{node} {wanted}: it is {now}"
 
 
-def reload(lab: Lab, name: str, table: str) -> None:
+def list_nodes(lab: Lab, name: str, listed: str) -> None:
     """Replace the [[node]] tables in a load balancer's file, and wait until it has reloaded the file."""
-    file = lab.store.config(name)
-    text, tables = file.read_text(), r"(?s)\n\[\[node\]\]\n.*?(?=\n\[(?!\[node\]\]))"
-    file.write_text(re.sub(tables, table, text, count=1))
-    before = lab.log(name).count('"configuration reloaded')
-    os.kill(lab.running(name)["lb"].pid, signal.SIGHUP)
-    until(lambda: None if lab.log(name).count('"configuration reloaded') > before else "it reloads", within_s=5)
+    edit(lab, lambda text: re.sub(r"(?s)\n\[\[node\]\]\n.*?(?=\n\[(?!\[node\]\]))", listed, text, count=1), name)
 
 
 def tables(weights: dict[str, int]) -> str:
     hosts = {name: 100 + int(name.removeprefix("node-")) for name in weights}
     return "".join(
         f'\n[[node]]\nname = "{name}"\naddress = "10.77.2.{hosts[name]}"\nweight = {weight}\n'
+        f'address6 = "fd77:2::{hosts[name]}"\n'
         for name, weight in weights.items()
     )
 
@@ -60,7 +50,7 @@ def test_a_dead_node_is_removed_and_returns(lab: Lab) -> None:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         lab.kill("node-1")
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=REMOVED_WITHIN_S)
-        (failed,) = (node for node in ctl(lab, "node", "list") if node["id"] == "node-1")
+        (failed,) = (node for node in Ctl.of(lab).json("node list") if node["id"] == "node-1")
         assert failed["checked_by"] == "load balancers"
         assert failed["reason"] == "does not pass its check: tcp 80: Connection refused; open connections go on"
         gone_s = time.monotonic() + 0.3
@@ -75,30 +65,32 @@ def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, 
     with lab.watch(interval_s=0.05) as watch:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         began_s = time.monotonic()
-        faults.partition(["lb-1"], ["node-0", "node-1", "node-2"])
-        blind = f"{lab.topology.instance('lb-1').private}:9090"
+        standby = helpers.others(lab, wait_for_holder(lab))[0]
+        faults.partition([standby], ["node-0", "node-1", "node-2"])
+        blind = f"{lab.topology.instance(standby).private}:9090"
 
         def missed() -> str | None:
-            nodes = ctl(lab, "node", "list")
-            return None if all(node["checks"][blind] == 0 for node in nodes) else f"lb-1 misses all: {nodes}"
+            nodes = Ctl.of(lab).json("node list")
+            return None if all(node["checks"][blind] == 0 for node in nodes) else f"{standby} misses all: {nodes}"
 
         until(missed, within_s=10)
         assert not helpers.removed_nodes(watch, began_s, {"node-0", "node-1", "node-2"})
         faults.end_packet_loss()
 
 
-@pytest.mark.thorough("many commands")
 def test_listed_nodes_can_be_drained_banned_and_weighted(lab: Lab) -> None:
-    assert ctl(lab, "node", "weight", "node-0", "9")["weight"] == 9
-    assert ctl(lab, "node", "weight", "node-0", "own")["weight"] == 1
-    assert ctl(lab, "node", "drain", "node-1", "--wait")["ended"]
-    assert ctl(lab, "node", "undrain", "node-1")["phase"] == "routing"
-    assert ctl(lab, "node", "ban", "node-2")["phase"] == "banned"
-    assert ctl(lab, "node", "unban", "node-2")["phase"] == "joining"
-    lab.wait_routing(10)
+    ctl = Ctl.of(lab)
+    edit(lab, lambda text: text.replace("checks_before_routing = 1", "checks_before_routing = 3"))
+    assert ctl.json("node weight node-0 9")["weight"] == 9
+    assert ctl.json("node weight node-0 own")["weight"] == 1
+    assert ctl.json("node drain node-1 --wait")["ended"]
+    assert ctl.json("node undrain node-1")["phase"] == "routing"
+    assert ctl.json("node ban node-2")["phase"] == "banned"
+    assert ctl.json("node unban node-2")["phase"] == "joining"
+    lab.wait_routing(STARTS_WITHIN_S)
 
 
-@pytest.mark.thorough("twenty seconds")
+@pytest.mark.release
 @pytest.mark.parametrize("order", [("lb-0", "lb-1", "lb-2"), ("lb-2", "lb-0", "lb-1")])
 def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) -> None:
     """One node is removed, another changes its weight, and then the first one returns.
@@ -108,11 +100,11 @@ def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) ->
 
     def reload_all(weights: dict[str, int]) -> None:
         for name in order:
-            reload(lab, name, tables(weights))
-            time.sleep(1.5)
+            list_nodes(lab, name, tables(weights))
+            time.sleep(CHECKS_TIMEOUT_S)
 
     def weight() -> int:
-        return next(node["weight"] for node in ctl(lab, "node", "list") if node["id"] == "node-1")
+        return next(node["weight"] for node in Ctl.of(lab).json("node list") if node["id"] == "node-1")
 
     failed = [helpers.logged(lab, name, "to=failed") for name in order]
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=200) as traffic:

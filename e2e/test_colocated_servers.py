@@ -3,13 +3,11 @@
 import re
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from http.client import HTTPConnection
 from ipaddress import ip_address
 from itertools import product
 from pathlib import Path
@@ -18,52 +16,44 @@ from selectors import EVENT_READ, DefaultSelector
 import pytest
 
 from gale.dataplane.hairpin.pair import VethPair
-from gale_lab import netns, processes, view
+from gale_lab import processes, view
+from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
 from tests.support import helpers
+from tests.support.commands import run
+from tests.support.connections import (
+    UNANSWERED,
+    Endpoint,
+    ask,
+    await_served_by,
+    connect,
+    listen,
+    responding_nodes,
+    service_endpoint,
+    serving,
+    web_page,
+)
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.labs import lenient_lab
+from tests.support.floating import wait_for_holder
+from tests.support.labs import COLOCATED
+from tests.support.listed_nodes import await_programs, edit
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("labs of their own")
+pytestmark = pytest.mark.thorough("every machine is a client of every other")
 
-OPTIONS = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, site=True)
-ONE_ARM = replace(OPTIONS, one_arm=True, site=False, ipv6=True)
-TOPOLOGIES = [pytest.param(2, id="site"), pytest.param(1, id="one-arm", marks=pytest.mark.lab(ONE_ARM))]
+OPTIONS = COLOCATED
+ON_A_SITE = replace(COLOCATED, one_arm=False, site=True)
+AT_OWN_ADDRESSES = replace(COLOCATED, load_balancers=2, colocated=2, floating=False, ipv6=False, agentless=True)
+ALONE = replace(COLOCATED, load_balancers=1, colocated=1, floating=False, one_arm=False)
+TOPOLOGIES = [
+    pytest.param(2, id="site", marks=[pytest.mark.lab(ON_A_SITE), pytest.mark.release]),
+    pytest.param(1, id="one-arm"),
+]
+RP_FILTER = "net.ipv4.conf.all.rp_filter"
 SIZE, TRIES = 1 << 20, 300
 ACCEPT_LOCAL = "net.ipv4.conf.lo.accept_local"
-Endpoint = tuple[str, int]
-
-
-def run(lab: Lab, name: str, command: str) -> str:
-    result = lab.run(name, command.split())
-    assert not result.returncode, result.stderr
-    return result.stdout
-
-
-def connect(lab: Lab, client: str, endpoint: Endpoint, kind: int = socket.SOCK_STREAM) -> socket.socket:
-    family = socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET
-    opened = netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family, kind))
-    with ExitStack() as stack:
-        stack.enter_context(opened).settimeout(WAIT_S)
-        opened.connect(endpoint)
-        stack.pop_all()
-    return opened
-
-
-def loading(lab: Lab, server: str) -> str | None:
-    """Say so if a load balancer is still loading programs for a change."""
-    words = [sys.executable, "-m", "gale.cli.ctl", "cluster", "status", "-o", "json", "--server", server]
-    status = lab.run("lb-0", words).stdout
-    return f"the new programs of {server}" if not status or "loading new programs" in status else None
-
-
-def ask(connection: socket.socket, path: str = "/", body: bytes | None = None) -> bytes:
-    with closing(HTTPConnection("gale")) as http:
-        http.sock = connection.dup()
-        http.request("PUT" if body else "GET", path, body)
-        return http.getresponse().read()
 
 
 def echo(connection: socket.socket, datagram: bytes = b"?") -> bytes:
@@ -105,12 +95,21 @@ def reaches_all(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[s
         assert echo(connection, b"x" * 4_000).startswith(name.encode())
 
 
-def prepared(lab: Lab) -> tuple[list[str], list[Endpoint]]:
-    """Turn on strict rp_filter. Return the load balancers' names, and the endpoints at which the first one serves."""
-    names = [lb.name for lb in lab.topology.lbs]
-    for name in names:
-        run(lab, name, "sysctl net.ipv4.conf.all.rp_filter=1")
-    return names, [(address, lab.options.service("l4").port) for _, address in lab.topology.lbs[0].serves]
+@pytest.fixture(autouse=True)
+def _strict_rp_filter(lab: Lab) -> Iterator[None]:
+    before = {lb.name: run(lab, lb.name, f"sysctl -n {RP_FILTER}") for lb in lab.topology.lbs}
+    for name in before:
+        run(lab, name, f"sysctl {RP_FILTER}=1")
+    yield
+    for name, value in before.items():
+        run(lab, name, f"sysctl {RP_FILTER}={value}")
+
+
+def names_and_endpoints(lab: Lab) -> tuple[list[str], list[Endpoint]]:
+    """Return the load balancers' names, and the endpoints at which the first one serves."""
+    return [lb.name for lb in lab.topology.lbs], [
+        service_endpoint(lab, version=version) for version in lab.topology.layout.versions
+    ]
 
 
 def route_through(lab: Lab, client: str, name: str, address: str) -> None:
@@ -121,14 +120,15 @@ def route_through(lab: Lab, client: str, name: str, address: str) -> None:
 @pytest.mark.leaves_healthy
 @pytest.mark.parametrize("interfaces", TOPOLOGIES)
 def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
-    names, service_endpoints = prepared(lab)
-    servers, holder = [*names, "node-0"], helpers.holder(lab)
+    names, service_endpoints = names_and_endpoints(lab)
+    servers, holder = [*names, "node-0"], wait_for_holder(lab)
     for endpoint in service_endpoints:
         for client in (lab.topology.usual_client.name, *names):
             reaches_all(lab, client, endpoint, servers)
         for gateway in (holder, helpers.others(lab, holder)[0])[:interfaces]:
             route_through(lab, "node-0", gateway, endpoint[0])
             reaches_all(lab, "node-0", endpoint, servers)
+        run(lab, "node-0", f"ip route del {endpoint[0]}")
 
 
 def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
@@ -144,30 +144,22 @@ def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
         connection.close()
 
 
-def ctl(lab: Lab, words: str) -> str:
-    return run(lab, "lb-0", f"{sys.executable} -m gale.cli.ctl {words} --server {lab.servers[0]}")
-
-
-@pytest.mark.lab(ONE_ARM)
 def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab) -> None:
     """Two of the servers stop listening, while their checks on another port still pass."""
-    names, service_endpoints = prepared(lab)
+    ctl = Ctl.of(lab)
+    names, service_endpoints = names_and_endpoints(lab)
     keys = "".join(f" --address {address}" for address, _ in service_endpoints) + "".join(
         f" --node {name}" for name in names
     )
-    listen = partial(socket.create_server, ("::", 81), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
-    holder = helpers.holder(lab)
+    holder = wait_for_holder(lab)
     with ExitStack() as stack, DefaultSelector() as selector:
-        servers = {lb.name: stack.enter_context(netns.inside(lb.namespace, listen)) for lb in lab.topology.lbs}
+        servers = {lb.name: stack.enter_context(listen(lab, lb.name, 81)) for lb in lab.topology.lbs}
         for server in servers.values():
             selector.register(server, EVENT_READ, server)
-        ctl(lab, f"service set named --port 81 --set proxy_protocol=true --set check={{tcp=80}}{keys}")
-        stack.callback(ctl, lab, "service remove named")
-        show = [sys.executable, "-m", "gale.cli.ctl", "service", "show", "named", "--server", lab.servers[0]]
-        until(lambda: None if lab.run("lb-0", show).stdout.count("  healthy  ") >= 3 else "three members", within_s=20)
+        ctl(f"service set named --port 81 --set proxy_protocol=true --set check={{tcp=80}}{keys}")
+        until(lambda: None if ctl("service show named").count("  healthy  ") >= 3 else "three members", within_s=20)
         lab.wait_routing(STARTS_WITHIN_S)
-        for address in lab.servers:  # The first service with the PROXY protocol needs new programs.
-            until(partial(loading, lab, address), STARTS_WITHIN_S)
+        await_programs(lab)  # The first service with the PROXY protocol needs new ones.
         for refusing in ("", holder, helpers.others(lab, holder)[0]):
             if refusing:
                 selector.unregister(servers[refusing])
@@ -181,24 +173,23 @@ def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab)
                         assert (named, served.recv(9)) == ((own, connection.getsockname()[1]), b"?")
         idle = [stack.enter_context(connect(lab, name, service_endpoints[0])) for name in names]
         assert all(map(ask, idle))
-        ctl(lab, "flows kill --service default")
+        ctl("flows kill --service default")
         for connection in idle:
             with pytest.raises(ConnectionResetError):
                 ask(connection)
         banned = " ".join(str(lb.private) for lb in lab.topology.lbs)
-        ctl(lab, f"client ban {banned}")
-        stack.callback(ctl, lab, f"client unban {banned}")
+        ctl(f"client ban {banned}")
         for name in names:
-            assert lab.run(name, ["curl", "-m", "0.3", f"http://{lab.topology.endpoints[0]}/"]).returncode
+            assert UNANSWERED in responding_nodes(lab, service_endpoints[0], 1, name, timeout_s=0.3)
         assert ask(stack.enter_context(connect(lab, "client", service_endpoints[0])))
 
 
-@pytest.mark.discards
+@pytest.mark.release
 @pytest.mark.parametrize("interfaces", TOPOLOGIES)
 def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaults, interfaces: int) -> None:
-    names, service_endpoints = prepared(lab)
+    names, service_endpoints = names_and_endpoints(lab)
     for holds in (False, True):
-        holder = helpers.holder(lab)
+        holder = wait_for_holder(lab)
         victim = holder if holds else helpers.others(lab, holder)[0]
         alive = [name for name in names if name != victim]
         paths = [
@@ -226,29 +217,21 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
 
 
 def missing_text(lab: Lab, route: str, words: str) -> str | None:
-    body = run(lab, "lb-0", f"curl -s http://127.0.0.1:5556/{route}")
+    body = web_page(lab, "lb-0", f"/{route}")
     return None if words in body else f"/{route} lacks {words}: {body[:200]}"
 
 
-def unanswered(lab: Lab, client: str, endpoint: Endpoint, servers: Collection[str]) -> str | None:
-    url = f"http://{endpoint[0]}:{endpoint[1]}/?[1-60]"
-    result = lab.run(client, ["curl", "-s", "--fail-early", "-m", "1", "-H", "Connection: close", url])
-    names = {line.split()[0] for line in result.stdout.splitlines()}
-    return None if names == set(servers) and not result.returncode else f"{client} reaches {names} at {endpoint}"
-
-
+@pytest.mark.release
 @pytest.mark.discards
-@pytest.mark.lab(lenient_lab(load_balancers=2, nodes=1, colocated=2, udp=True, one_arm=True, agentless=True))
+@pytest.mark.lab(AT_OWN_ADDRESSES)
 def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
     """Checks and the other load balancer's flows must reach the server, while clients must reach the service."""
-    names, _ = prepared(lab)
+    names, _ = names_and_endpoints(lab)
     for name in names:
-        config = lab.store.config(name)
-        config.write_text(config.read_text().replace("clients_port = 8080", "clients_port = 80"))
-        processes.send(lab.running(name)["lb"], signal.SIGHUP)
+        edit(lab, lambda text: text.replace("clients_port = 8080", "clients_port = 80"), name)
     servers = [*names, "node-0"]
     for lb in lab.topology.lbs:
-        until(partial(unanswered, lab, "client", (str(lb.private), 80), servers), STARTS_WITHIN_S)
+        await_served_by(lab, (str(lb.private), 80), *servers)
         for client in ("client", lb.name):
             reaches_all(lab, client, (str(lb.private), 80), servers)
     processes.kill([lab.running("lb-0")["server"]])
@@ -257,10 +240,11 @@ def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
     reaches_all(lab, "lb-0", (str(lab.topology.lbs[0].private), 80), servers[1:])
 
 
+@pytest.mark.release
 @pytest.mark.discards
-@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, colocated=1, udp=True, ipv6=True))
+@pytest.mark.lab(ALONE)
 def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tmp_path: Path) -> None:
-    _, service_endpoints = prepared(lab)
+    _, service_endpoints = names_and_endpoints(lab)
     servers, config = ["lb-0", "node-0"], lab.store.config("lb-0")
     for endpoint in service_endpoints:
         route_through(lab, "node-0", "lb-0", endpoint[0])
@@ -273,23 +257,22 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
     text = re.sub(r"virtual_addresses.*|\[\[node\]\]\n(.+\n)+", "", config.read_text())
     config.write_text(text.replace('= "public"', '= ["public", "second"]'))
     lab.start("lb-0")
-    until(partial(unanswered, lab, "lb-0", service_endpoints[0], ["node-0"]), STARTS_WITHIN_S)
+    await_served_by(lab, service_endpoints[0], "node-0", client="lb-0")
     assert "there is no interface second" in lab.log("lb-0")
     run(lab, "lb-0", f"ip link add second type veth peer second netns {lab.topology.client.namespace}")
     for name, address in (("lb-0", "10.77.30.1"), ("client", "10.77.30.2")):
         run(lab, name, f"ip address add {address}/24 dev second")
         run(lab, name, "ip link set second up")
     (tmp_path / "node.toml").write_text(lab.store.config("node-0").read_text().replace("node-0", "beside"))
-    command = lab.command("lb-0", [sys.executable, "-m", "gale.cli.node", "--config", str(tmp_path / "node.toml")])
-    with subprocess.Popen(command) as agent, ExitStack() as stack:
-        stack.callback(agent.kill)
+    agent = python("gale.cli.node", "--config", str(tmp_path / "node.toml"))
+    with serving(lab, "lb-0", agent, lab.store.log("node-1")):
         second = "10.77.30.1", service_endpoints[0][1]
-        until(partial(unanswered, lab, "client", second, servers), STARTS_WITHIN_S)
+        await_served_by(lab, second, *servers)
         reaches_all(lab, "client", second, servers)
         pair = VethPair("public")
         for damage in (f"ip link del {pair.near}", "tc qdisc del dev lo clsact", f"sysctl {ACCEPT_LOCAL}=0"):
             run(lab, "lb-0", damage)
-            until(partial(unanswered, lab, "lb-0", second, servers), within_s=10)
+            await_served_by(lab, second, *servers, client="lb-0")
 
         # Give another interface the name that one end of the veth pair needs.
         gale_lb = lab.running("lb-0")["lb"]
@@ -301,7 +284,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
         until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
         run(lab, "lb-0", f"ip link property del dev lo altname {pair.far}")
         until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)
-        until(partial(unanswered, lab, "client", second, servers), WAIT_S)
+        await_served_by(lab, second, *servers)
 
     lab.stop("lb-0")
     run(lab, "lb-0", f"{sys.executable} -m gale.cli.lb --config {config} --detach")

@@ -1,6 +1,5 @@
 """Tests the connection log with real connections: its records, its search, and what a crash of gale-lb does to it."""
 
-import json
 import socket
 import stat
 from contextlib import ExitStack
@@ -9,25 +8,25 @@ from typing import Any
 
 import pytest
 
-from e2e.test_flow_resets import SERVICE, Connection, connect_to_each, servers, set_service
 from gale_lab.cluster import Lab
-from tests.support.commands import gale
-from tests.support.labs import lenient_lab
+from tests.support.both_ends import SERVICE, Connection, connect_to_each, servers, set_service
+from tests.support.connections import web_page
+from tests.support.ctl import Ctl
+from tests.support.labs import CLUSTER
+from tests.support.listed_nodes import relax_checks
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [pytest.mark.thorough("a lab"), pytest.mark.lab(lenient_lab())]
+OPTIONS = CLUSTER
+pytestmark = pytest.mark.release
 
+HISTORY = f"flows history --service {SERVICE}"
 UPLOAD = 50_000
 GREETING = len(b"hello")
 
 
-def history(lab: Lab, *words: str) -> Any:
-    """Ask lb-1, although all connections go through lb-0."""
-    return gale(lab, "lb-1", "ctl", "flows", "history", "--service", SERVICE, *words, "--server", lab.servers[1])
-
-
 def records(lab: Lab, port: int, *words: str) -> list[dict[str, Any]]:
-    parts = json.loads(history(lab, "-o", "json", *words).stdout or '{"load_balancers": []}')["load_balancers"]
+    """Ask lb-1, although all connections go through lb-0."""
+    parts = Ctl.of(lab, "lb-1").json(HISTORY, *words, code=None).get("load_balancers", [])
     return [record for part in parts for record in part["connections"] if record["client_port"] == port]
 
 
@@ -49,6 +48,7 @@ def upload_and_close(connection: Connection) -> None:
 
 
 def test_each_connection_leaves_one_record_even_while_gale_lb_is_down(lab: Lab) -> None:
+    relax_checks(lab)
     with servers(lab, ["node-0"]) as listening, ExitStack() as stack:
         set_service(lab, ["node-0"], "--set log=true --set on_failure=keep --set proxy_protocol=true")
         closed, killed, outliving = (connect_to_each(lab, listening, stack)[0] for _ in range(3))
@@ -58,13 +58,13 @@ def test_each_connection_leaves_one_record_even_while_gale_lb_is_down(lab: Lab) 
         wait_for_record(lab, closed_port, ("open", 0, GREETING), "--at", moment)
 
         upload_and_close(closed)
-        gale(lab, "lb-0", "ctl", "flows", "kill", "--client", f"{address}:{killed_port}", "--server", lab.servers[0])
+        Ctl.of(lab)(f"flows kill --client {address}:{killed_port}")
         wait_for_record(lab, closed_port, ("client_closed", UPLOAD, GREETING), "--at", moment, "--client", address)
         wait_for_record(lab, killed_port, ("operator", 0, GREETING))
         assert not records(lab, closed_port, "--until", "1h")
 
         def unwritten() -> str | None:
-            metrics = lab.run("lb-0", ["curl", "-s", "http://127.0.0.1:5556/metrics?nodes=no"]).stdout
+            metrics = web_page(lab, "lb-0", "/metrics?nodes=no")
             written = [line.split()[1] for line in metrics.splitlines() if '{outcome="written"}' in line]
             return None if written and float(written[0]) >= 2 else f"two written records, and not {written}"
 
@@ -72,8 +72,7 @@ def test_each_connection_leaves_one_record_even_while_gale_lb_is_down(lab: Lab) 
         lab.kill("lb-0")
         try:
             upload_and_close(outliving)
-            incomplete = history(lab)
-            assert incomplete.returncode == 1
+            incomplete = Ctl.of(lab, "lb-1").run(HISTORY, code=1)
             assert "its connections are missing" in " ".join(incomplete.stdout.split())
         finally:
             lab.start("lb-0")

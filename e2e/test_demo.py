@@ -3,7 +3,6 @@
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -11,6 +10,8 @@ from gale_lab.cluster import Lab
 from tests.support.labs import lab_prefix
 from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.release
 
 PREFIX = lab_prefix("gale-demo")
 DEMO = [sys.executable, "-m", "gale.cli.lab", "--prefix", PREFIX, "demo", "--once"]
@@ -20,8 +21,7 @@ def wait_until_half_started(demo: "subprocess.Popen[str]") -> None:
     """Wait until the demo is in the middle of building its lab."""
     assert demo.stdout is not None
     assert "Starting" in demo.stdout.readline()
-    until(lambda: None if Lab(PREFIX).leftovers() else "anything of the lab", within_s=10)
-    time.sleep(0.5)
+    until(lambda: None if Lab(PREFIX).store.namespaces() else "a namespace of the lab", within_s=10)
 
 
 @pytest.mark.timeout(2 * WAIT_S * TIMEOUT_FACTOR)
@@ -34,7 +34,6 @@ def test_one_round_passes_and_leaves_nothing_behind() -> None:
     assert not Lab(PREFIX).leftovers()
 
 
-@pytest.mark.thorough("more starts")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_demo_that_is_ended_cleans_up(number: signal.Signals) -> None:
     with subprocess.Popen(DEMO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
@@ -45,7 +44,6 @@ def test_a_demo_that_is_ended_cleans_up(number: signal.Signals) -> None:
     assert not Lab(PREFIX).leftovers()
 
 
-@pytest.mark.thorough("more starts")
 def test_what_a_killed_demo_left_is_cleaned_up_by_the_next() -> None:
     with subprocess.Popen(DEMO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
         wait_until_half_started(demo)

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.labs import lab_prefix
+from gale_lab.cluster import Lab
+from tests.support.ctl import Ctl
+from tests.support.floating import wait_for_holder
+from tests.support.labs import LISTED, lab_prefix
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.thorough("a lab of its own")
-
 
 ROOT = Path(__file__).parents[1]
 PREFIX = lab_prefix("gale-docs")
@@ -65,7 +65,7 @@ def output_of(*words: str, folder: Path = ROOT) -> str:
     return done.stdout
 
 
-def lab(command: str) -> str:
+def type_in(command: str) -> str:
     return output_of("bash", "-euc", command.replace("gale-lab ", f"gale-lab --prefix {PREFIX} "))
 
 
@@ -77,21 +77,23 @@ def tour() -> Iterator[Mapping[str, str]]:
     assert "`sudo scripts/install`" in text.split(first)[0]
     *steps, down = commands(first + then)
     assert down == "gale-lab down"
-    lab("gale-lab down")
+    type_in("gale-lab down")
     try:
-        outputs = {step: lab(step) for step in steps}
-        lab("gale-lab start node-1")
+        outputs = {step: type_in(step) for step in steps}
+        type_in("gale-lab start node-1")
         yield outputs
     finally:
-        lab(down)
+        type_in(down)
 
 
+@pytest.mark.release
 def test_the_status_has_the_form_that_the_tour_shows(tour: Mapping[str, str]) -> None:
     ((_, shown, _),) = TOUR.findall((ROOT / "docs/GETTING-STARTED.md").read_text())
     (output,) = (output for step, output in tour.items() if step.endswith("lb-0 -- gale-ctl status"))
     assert forms(shown) == forms(output)
 
 
+@pytest.mark.release
 def test_the_tour_shows_what_it_promises(tour: Mapping[str, str]) -> None:
     up, curl, status, killed = tour.values()
     assert "All nodes get traffic" in up
@@ -101,10 +103,11 @@ def test_the_tour_shows_what_it_promises(tour: Mapping[str, str]) -> None:
     assert "Next: " in killed
 
 
+@pytest.mark.release
 def test_inside_gale_ctl_asks_the_lab(tour: Mapping[str, str]) -> None:
     """This must hold even if another gale-lb runs on the machine, or is named in the environment."""
     asked = "GALE_SERVER=127.0.0.1:1 gale-lab exec lb-1 -- gale-ctl config show -o json"
-    assert f"/{PREFIX}/" in lab(asked)
+    assert f"/{PREFIX}/" in type_in(asked)
 
 
 def blocks() -> dict[str, list[tuple[str, str]]]:
@@ -132,12 +135,13 @@ def test_another_heading_or_key_is_another_form() -> None:
         assert forms(shown) - forms(changed)
 
 
+@pytest.mark.release
 def test_the_example_of_the_api_runs(tour: Mapping[str, str], tmp_path: Path) -> None:
     code, shown = re.findall(
         r"```python\n(.*?)```\n\n```text\n(.*?)```", (ROOT / "docs/reference/api.md").read_text(), re.DOTALL
     )[0]
     (tmp_path / "call.py").write_text(code)
-    assert forms(shown) <= forms(lab(f"gale-lab exec lb-0 -- {sys.executable} {tmp_path}/call.py"))
+    assert forms(shown) <= forms(type_in(f"gale-lab exec lb-0 -- {sys.executable} {tmp_path}/call.py"))
 
 
 def in_the_lab(text: str) -> str:
@@ -148,32 +152,23 @@ def in_the_lab(text: str) -> str:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("section", [section for section in blocks() if section != FLOATING])
+@pytest.mark.release
 def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str], section: str, tmp_path: Path) -> None:
     """The blocks of a section run one after the other on a load balancer, in the same folder."""
 
     def routes() -> str | None:
-        return None if lab("gale-lab exec lb-0 -- gale-ctl node show node-1").count("routing") else "node-1 to route"
+        return None if "routing" in Ctl.of(Lab(PREFIX))("node show node-1") else "node-1 to route"
 
     until(routes, within_s=20)
-    lab(next(step for step in tour if "curl" in step))  # An earlier section may have ended all flows.
+    type_in(next(step for step in tour if "curl" in step))  # An earlier section may have ended all flows.
     assert not differences(section, PREFIX, tmp_path)
 
 
-@pytest.mark.timeout(300)
-def test_the_blocks_about_floating_addresses(tmp_path: Path) -> None:
-    prefix = lab_prefix("gale-docf")
-
-    def unsettled() -> str | None:
-        try:
-            return differences(FLOATING, prefix, tmp_path) or None
-        except AssertionError as refusal:  # A load balancer cannot take an address until it has received the flows.
-            return str(refusal)
-
-    try:
-        output_of("gale-lab", "--prefix", prefix, "up", "--floating", "--nodes", "1")
-        until(unsettled, within_s=20)
-    finally:
-        output_of("gale-lab", "--prefix", prefix, "down")
+@pytest.mark.thorough("it moves an address")
+@pytest.mark.lab(LISTED)
+def test_the_blocks_about_floating_addresses(lab: Lab, tmp_path: Path) -> None:
+    wait_for_holder(lab)
+    assert not differences(FLOATING, lab.prefix, tmp_path)
 
 
 def differences(section: str, prefix: str, folder: Path) -> str:

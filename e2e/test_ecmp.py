@@ -18,15 +18,15 @@ from gale_lab.cluster import Lab
 from tests.support.clients import keep_flows
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_standbys
-from tests.support.labs import lenient_lab
+from tests.support.labs import ROUTED
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)"),
 ]
 
-OPTIONS = lenient_lab(routed=True)
+OPTIONS = ROUTED
 PAGES = [Path(__file__).parents[1] / "docs" / name for name in ("HIGH-AVAILABILITY.md", "reference/failover.md")]
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
@@ -68,7 +68,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
     return [*([f"{FRR}/{daemon}", "-N", own] for daemon in ("zebra", "bgpd", "bfdd")), ["sh", "-c", load]]
 
 
-@pytest.fixture(params=["bird", pytest.param("frr", marks=[needs_frr, pytest.mark.release])])
+@pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
     bird, frr, routers = configurations("".join(page.read_text() for page in PAGES))

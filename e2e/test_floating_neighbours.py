@@ -1,6 +1,5 @@
 """Tests how a floating address gets along with the site's routers and its switch."""
 
-import json
 import socket
 from contextlib import ExitStack
 
@@ -10,7 +9,9 @@ from e2e.dataplane import clients
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from tests.support import helpers
-from tests.support.commands import gale
+from tests.support.commands import run
+from tests.support.connections import service_addresses
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.labs import SITE
 from tests.support.timeouts import WAIT_S
@@ -21,18 +22,8 @@ pytestmark = pytest.mark.thorough("further faults")
 OPTIONS = SITE
 
 
-def ip(lab: Lab, name: str, *words: str) -> str:
-    result = lab.run(name, ["ip", *words])
-    assert not result.returncode, result.stderr
-    return result.stdout
-
-
 def mac_of(lab: Lab, name: str) -> str:
-    return ip(lab, name, "-brief", "link", "show", "public").split()[2]
-
-
-def addresses(lab: Lab) -> list[str]:
-    return [address for _, address in lab.topology.lbs[0].serves]
+    return run(lab, name, "ip -brief link show public").split()[2]
 
 
 def assert_all_served(lab: Lab) -> None:
@@ -46,12 +37,13 @@ def test_routers_keep_the_mac_address_of_another_load_balancer(lab: Lab) -> None
     wrong = mac_of(lab, helpers.others(lab, helpers.holder(lab))[0])
     with ExitStack() as stack:
         for router in lab.topology.routers:
-            for address in addresses(lab):
-                ip(lab, router.name, "neighbour", "replace", address, "dev", "public", "lladdr", wrong)
-                stack.callback(ip, lab, router.name, "neighbour", "del", address, "dev", "public")
+            for address in service_addresses(lab):
+                run(lab, router.name, f"ip neighbour replace {address} dev public lladdr {wrong}")
+                stack.callback(run, lab, router.name, f"ip neighbour del {address} dev public")
         assert_all_served(lab)
 
 
+@pytest.mark.release
 @pytest.mark.leaves_healthy
 def test_idle_load_balancers_send_keepalives(lab: Lab) -> None:
     silent = {mac_of(lab, lb.name) for lb in lab.topology.lbs}
@@ -65,6 +57,7 @@ def test_idle_load_balancers_send_keepalives(lab: Lab) -> None:
     assert not silent
 
 
+@pytest.mark.release
 @pytest.mark.discards
 def test_the_last_load_balancer_restarts_alone_and_reports_an_address_conflict(lab: Lab, faults: HostFaults) -> None:
     for name in ("lb-1", "lb-2"):
@@ -74,15 +67,15 @@ def test_the_last_load_balancer_restarts_alone_and_reports_an_address_conflict(l
     lab.start("lb-0")
 
     def listed(key: str) -> object:
-        output = gale(lab, "lb-0", "ctl", "address", "list", "-o", "json").stdout
-        return json.loads(output)[0][key] if output.startswith("[") else None
+        addresses = Ctl.of(lab).json("address list", code=None)
+        return addresses[0][key] if isinstance(addresses, list) else None
 
-    until(lambda: None if listed("lease_ms") else "a holder", within_s=STARTS_WITHIN_S)
+    until(lambda: None if listed("lease_ms") else "a holder", STARTS_WITHIN_S, 0.2)
     assert_all_served(lab)
     assert listed("conflicts") == {}
     rival = mac_of(lab, "client")
-    for address in addresses(lab):
-        ip(lab, "client", "address", "add", address, "dev", "public", *(["nodad"] if ":" in address else []))
-    conflicts = dict.fromkeys(addresses(lab), rival)
-    until(lambda: None if listed("conflicts") == conflicts else "both conflicts", within_s=STARTS_WITHIN_S)
+    for address in service_addresses(lab):
+        run(lab, "client", f"ip address add {address} dev public", *(["nodad"] if ":" in address else []))
+    conflicts = dict.fromkeys(service_addresses(lab), rival)
+    until(lambda: None if listed("conflicts") == conflicts else "both conflicts", STARTS_WITHIN_S, 0.2)
     assert f"{rival} claims" in lab.log("lb-0")

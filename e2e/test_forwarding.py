@@ -2,40 +2,40 @@
 
 import time
 
+import pytest
+
 from gale_lab import view
-from gale_lab.clients.feed import StatusFeed
+from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.demo.demo import NOTICED_S
-from gale_lab.options import LabOptions
+from tests.support import helpers
+from tests.support.labs import CLUSTER
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = LabOptions(udp=True)  # These match e2e/faults/test_takeover.py, so that both share a lab.
+OPTIONS = CLUSTER
+pytestmark = pytest.mark.thorough("nodes and load balancers restart")
 CHECKS_TIMEOUT_S = 1.0
 REMOVED_WITHIN_S = 10.0
 NODES = ("node-0", "node-1", "node-2")
 
 
-def name_of(lab: Lab, private: str | None) -> str:
-    return next(instance.name for instance in lab.status() if instance.private == private)
+def await_answers(lab: Lab, traffic: TrafficFeed, count: int, since_s: float = 0.0) -> None:
+    """Wait until each load balancer has forwarded this many requests."""
 
+    def missing() -> str | None:
+        answered = {at: traffic.between(since_s, endpoint=at).ok for at in lab.topology.endpoints}
+        return None if min(answered.values()) >= count else f"{count} answers each, and not {answered}"
 
-def leader(watch: StatusFeed, lab: Lab) -> str:
-    servers = lab.topology.api_servers
-    until(lambda: view.missing_for_leader(watch.latest, servers, None), within_s=10)
-    return name_of(lab, view.leader(watch.latest.values()))
+    until(missing, within_s=20, pause_s=0.1)
 
 
 def removed(watch: StatusFeed, lab: Lab, node: str) -> str | None:
     return view.missing_for_removal(watch.latest, lab.topology.api_servers, node)
 
 
-def missing_routing(watch: StatusFeed, lab: Lab) -> str | None:
-    return view.missing_for_routing(watch.latest, lab.topology.api_servers, NODES)
-
-
 def test_every_load_balancer_forwards_and_spreads_over_all_nodes(lab: Lab) -> None:
     with lab.traffic(rate=600) as traffic:
-        until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 2_400 else "more requests", within_s=20)
+        await_answers(lab, traffic, 1_000)
     assert traffic.final is not None
     for endpoint in lab.topology.endpoints:
         tally = traffic.final.endpoints[endpoint]
@@ -46,7 +46,7 @@ def test_every_load_balancer_forwards_and_spreads_over_all_nodes(lab: Lab) -> No
 
 def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
-        until(lambda: missing_routing(watch, lab), within_s=10)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
         lab.kill("node-1")
         until(lambda: removed(watch, lab, "node-1"), within_s=REMOVED_WITHIN_S)
         gone_s = time.monotonic() + NOTICED_S
@@ -56,7 +56,7 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
         assert "node-1" not in after.nodes
         started_s = time.monotonic()
         lab.start("node-1")
-        until(lambda: missing_routing(watch, lab), within_s=STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
         # It needs three checks, a third of the timeout apart.
         assert time.monotonic() - started_s >= 2 * CHECKS_TIMEOUT_S / 3
         until(lambda: None if "node-1" in traffic.between(gone_s).nodes else "a request to node-1", within_s=5)
@@ -65,21 +65,20 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
 def test_the_leader_dies_without_a_failed_request_and_catches_up_when_it_returns(lab: Lab) -> None:
     servers = lab.topology.api_servers
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=300) as traffic:
-        until(lambda: missing_routing(watch, lab), within_s=10)
-        first = leader(watch, lab)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+        first = helpers.leader(lab, watch)
         private = lab.topology.instance(first).private
         others = [server for server in servers if view.host(server) != private]
         began_s = time.monotonic()
         lab.kill(first)
         until(lambda: view.missing_for_leader(watch.latest, others, private), within_s=10)
-        until(lambda: None if traffic.between(began_s).ok >= 600 else "requests without the leader", within_s=10)
+        await_answers(lab, traffic, 200, began_s)
         while_dead = traffic.between(began_s)
         assert not while_dead.failed, while_dead.failures  # The dead one's BPF programs keep forwarding too.
-        assert min(traffic.between(began_s, endpoint=e).ok for e in lab.topology.endpoints) > 100
 
         lab.kill("node-0")  # The new leader's decisions must take effect.
         until(lambda: view.missing_for_removal(watch.latest, others, "node-0"), within_s=REMOVED_WITHIN_S)
         lab.start("node-0")
         lab.start(first)
-        until(lambda: missing_routing(watch, lab), within_s=STARTS_WITHIN_S)
+        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
         until(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), within_s=10)

@@ -1,13 +1,9 @@
 """Tests a running cluster against its own local users, while TLS is turned on, and when every gale-lb has stopped."""
 
 import json
-import os
 import pwd
-import signal
-import sys
 import time
 from collections.abc import Callable
-from subprocess import CompletedProcess
 from typing import Any
 
 import pytest
@@ -16,14 +12,16 @@ from gale.core.floating.without_quorum import SILENT_MS
 from gale.lb.access import INSTALLATION
 from gale_lab import certificates
 from gale_lab.cluster import Lab
-from tests.support.commands import assert_one_line_error, gale
+from tests.support.commands import assert_one_line_error
+from tests.support.ctl import PROGRAM, Ctl
 from tests.support.floating import under_flows, wait_for_holder
-from tests.support.labs import UP_WITHIN_S, lenient_lab
+from tests.support.labs import SITE, UP_WITHIN_S
+from tests.support.reconfigure import reconfigure, reload
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = pytest.mark.release
 
-OPTIONS = lenient_lab(nodes=2, floating=True, checks_timeout="5s")
+OPTIONS = SITE
 NOBODY = pwd.getpwnam("nobody")
 # The checkout may be closed to other users, so gale-ctl may read files. That does not change whose sockets it opens.
 RUN_AS_NOBODY = (
@@ -32,13 +30,13 @@ RUN_AS_NOBODY = (
 )
 
 
-def as_nobody(lab: Lab, *words: str, server: str = "127.0.0.1") -> CompletedProcess[str]:
-    return lab.run("lb-0", [*RUN_AS_NOBODY, sys.executable, "-m", "gale.cli.ctl", *words, "--server", f"{server}:5555"])
+def nobody(lab: Lab, server: str = "127.0.0.1") -> Ctl:
+    return Ctl(f"{server}:5555", lab.command("lb-0", [*RUN_AS_NOBODY, *PROGRAM]))
 
 
 def status(lab: Lab, name: str = "lb-0") -> Any:
     """Return the cluster's status through the local socket, which works with TLS and without."""
-    result = gale(lab, name, "ctl", "cluster", "status", "-o", "json", "--server", f"unix:{lab.store.state(name)}.sock")
+    result = Ctl.of(lab, name).run("cluster status -o json", code=None)
     return json.loads(result.stdout) if result.returncode in (0, 1) else None
 
 
@@ -49,12 +47,6 @@ def warnings(lab: Lab) -> list[str]:
 def edit(lab: Lab, name: str, change: Callable[[str], str]) -> None:
     file = lab.store.config(name)
     file.write_text(change(file.read_text()))
-
-
-def reload(lab: Lab, name: str) -> None:
-    before, running = lab.log(name).count("configuration reloaded"), lab.running(name)
-    os.kill((running.get("lb") or running["agent"]).pid, signal.SIGHUP)
-    until(lambda: None if lab.log(name).count("configuration reloaded") > before else "the reload", within_s=10)
 
 
 def restart(lab: Lab, name: str) -> None:
@@ -68,31 +60,35 @@ def restart(lab: Lab, name: str) -> None:
 
     lab.stop(name)
     lab.start(name)
-    until(missing, STARTS_WITHIN_S)
+    until(missing, STARTS_WITHIN_S, pause_s=0.2)
 
 
-@pytest.mark.leaves_healthy
 def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(lab: Lab) -> None:
     own = str(lab.topology.instance("lb-0").private)
     for server in ("127.0.0.1", own):
-        assert_one_line_error(as_nobody(lab, "config", "export", server=server), "gale-ctl", "the local user nobody")
-    assert "2 healthy" in as_nobody(lab, "cluster", "status").stdout
+        assert_one_line_error(nobody(lab, server).run("config export", code=1), "gale-ctl", "the local user nobody")
+    assert "2 healthy" in nobody(lab)("cluster status")
     assert warnings(lab) == []
 
-    (lab.store.state("lb-0") / INSTALLATION).unlink()  # An earlier release does not write this file.
+    marker = lab.store.state("lb-0") / INSTALLATION
+    content = marker.read_bytes()
+    marker.unlink()  # An earlier release does not write this file.
     restart(lab, "lb-0")
-    assert as_nobody(lab, "config", "export").returncode == 0
-    assert "warning: every local user" in as_nobody(lab, "cluster", "status").stdout
+    nobody(lab)("config export")
+    assert "warning: every local user" in nobody(lab)("cluster status")
 
     edit(lab, "lb-0", lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"))
     reload(lab, "lb-0")
-    assert_one_line_error(as_nobody(lab, "client", "ban", "192.0.2.1"), "gale-ctl", "add the user to the group gale")
+    assert_one_line_error(nobody(lab).run("client ban 192.0.2.1", code=1), "gale-ctl", "add the user to the group gale")
     assert warnings(lab) == []
+    lab.stop("lb-0")
+    marker.write_bytes(content)
 
 
 @pytest.mark.discards
 def test_tls_is_turned_on_without_an_outage_and_forwarding_outlives_every_gale_lb(lab: Lab) -> None:
     """Both parts spoil the lab, so they share one."""
+    reconfigure(lab, checks_timeout="5s")
     turn_tls_on(lab)
     stop_every_load_balancer(lab)
 
@@ -104,13 +100,14 @@ def turn_tls_on(lab: Lab) -> None:
     tables = {name: certificates.toml(lab.store.tls, name) for name in (*lbs, *nodes)}
     wait_for_holder(lab)
     failed = [lab.log(name).count("to=failed") for name in lbs]
+    refused = [lab.log(name).count("refused: the flows") for name in lbs]
     with under_flows(lab, 50) as load:
         for name in (lbs[1], lbs[0], lbs[2]):  # The second one both calls a peer without TLS and is called by one.
             edit(lab, name, lambda text, name=name: text + tables[name] + "optional = true\n")
             restart(lab, name)
         assert str(lab.topology.instance(nodes[0]).private) in warnings(lab)[0]
-        assert_one_line_error(as_nobody(lab, "config", "export"), "gale-ctl", "the local user nobody")
-        assert gale(lab, "lb-0", "ctl", "config", "export").returncode == 0
+        assert_one_line_error(nobody(lab).run("config export", code=1), "gale-ctl", "the local user nobody")
+        Ctl.of(lab, process=True)("config export")
         for name in nodes:
             edit(lab, name, lambda text, name=name: text + tables[name])
             reload(lab, name)
@@ -121,18 +118,20 @@ def turn_tls_on(lab: Lab) -> None:
     assert load.traffic.final is not None
     assert (load.broken, load.traffic.final.total.failures, load.answers.twice) == (0, {}, 0)
     assert [lab.log(name).count("to=failed") for name in lbs] == failed
-    assert not any("refused: the flows" in lab.log(name) for name in lbs)
+    assert [lab.log(name).count("refused: the flows") for name in lbs] == refused
     assert warnings(lab) == []
     assert_one_line_error(
-        gale(lab, "lb-0", "ctl", "cluster", "status"), "gale-ctl", "--ca, --cert and --key", codes=(3,)
+        Ctl.of(lab, process=True).run("cluster status", code=3), "gale-ctl", "--ca, --cert and --key", codes=(3,)
     )
 
 
 def stop_every_load_balancer(lab: Lab) -> None:
-    def request_for(seconds: float) -> None:
+    def assert_served() -> None:
         with lab.traffic(rate=50) as traffic:
-            time.sleep(seconds)
-            until(lambda: None if any(tally.ok + tally.failed for tally in traffic.totals.values()) else "requests", 10)
+            until(
+                lambda: None if any(tally.ok + tally.failed >= 25 for tally in traffic.totals.values()) else "requests",
+                10,
+            )
         assert traffic.final is not None
         assert not traffic.final.total.failures
 
@@ -141,18 +140,18 @@ def stop_every_load_balancer(lab: Lab) -> None:
     assert "the kernel keeps serving" in lab.log("lb-2").splitlines()[-1]
     assert "need a running gale-lb on another load balancer" in lab.log("lb-0").splitlines()[-1]
     # Neighbours now check the MAC addresses that they know, as they do every half minute.
-    for instance in (lab.topology.client, *lab.topology.node_instances):
+    for instance in (*lab.topology.senders, *lab.topology.node_instances):
         for line in lab.run(instance.name, ["ip", "-4", "neighbour"]).stdout.splitlines():
             if "lladdr" in line:
                 lab.run(instance.name, ["ip", "neighbour", "change", *line.split()[:5], "nud", "probe"])
     time.sleep(2 * SILENT_MS / 1_000)  # By now a lease, its grace period and unanswered probes would all have ended.
-    request_for(0.5)
+    assert_served()
 
     for name in ("lb-0", "lb-1"):
         lab.start(name)
     until(lambda: None if (reply := status(lab)) and reply["quorum"] else "a quorum", UP_WITHIN_S)
     until(lambda: None if any(lb["addresses"] for lb in status(lab)["load_balancers"][:2]) else "a new holder", 30)
     with under_flows(lab, 5) as load:
-        request_for(0.5)
+        assert_served()
     assert load.answers.answered
     assert not load.answers.twice

@@ -2,55 +2,49 @@
 
 import asyncio
 import re
-import sys
 import tomllib
 from collections.abc import Iterator
-from contextlib import ExitStack
-from typing import Any
+from pathlib import Path
 
 import pytest
 
-from e2e.test_member_commands import KEEPS_CONNECTION, program
 from gale.core.dns.tracking import Reply
 from gale.net import resolver
 from gale_lab import netns
-from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
+from tests.support.connections import await_served_by, connect_to_node, node_of
+from tests.support.ctl import Ctl
 from tests.support.dns_server import DnsServer, needs_dnsmasq
-from tests.support.labs import UP_WITHIN_S, lab_prefix, lenient_lab
+from tests.support.labs import LISTED
 from tests.support.listed_nodes import edit
+from tests.support.startup import start
 from tests.support.waiting import until
 
-LAB = lenient_lab(agentless=True, nodes=2, ipv6=True)
+OPTIONS = LISTED
 BOTH = (4, 6)
-Stage = tuple[Lab, DnsServer]
-pytestmark = [pytest.mark.thorough("starts a lab and a DNS server"), needs_dnsmasq]
-
-
-@pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    """Yield a lab whose load balancers use a DNS server on node-0. It is not running yet."""
-    lab = Lab(lab_prefix("gale-dns"))
-    machine = LAB.topology(lab.prefix).instance("node-0")
-    dns = DnsServer(tmp_path_factory.mktemp("dns"), machine, "--cname=alias.test,both.test,7", ttl_s=2)
-    with ExitStack() as stack:
-        lab.down()
-        stack.callback(lab.down)
-        stack.callback(dns.stop)
-        with dns.used_by_new_processes():
-            lab.up(LAB)
-        lab.wait_routing(UP_WITHIN_S)
-        yield lab, dns
+pytestmark = [pytest.mark.release, needs_dnsmasq]
 
 
 @pytest.fixture
-def watch(stage: Stage) -> Iterator[StatusFeed]:
-    with stage[0].watch(interval_s=0.3) as feed:
-        yield feed
+def dns(lab: Lab, tmp_path: Path) -> Iterator[DnsServer]:
+    """Yield a DNS server on node-0, which is not running yet."""
+    server = DnsServer(tmp_path, lab.topology.instance("node-0"), "--cname=alias.test,both.test,7", ttl_s=2)
+    yield server
+    server.stop()
 
 
-def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage) -> None:
-    lab, dns = stage
+def restart_with(lab: Lab, dns: DnsServer) -> None:
+    """Let the load balancers use this DNS server, and each serve at its own addresses, so that all can be asked."""
+    own = [lb.address("public", version) for lb in lab.topology.lbs for version in BOTH]
+    key = f"[public_interface]\nvirtual_addresses = {own}\n"
+    edit(lab, lambda text: re.sub(r"\[\[floating_address\]\]\n(.+\n)+", "", text).replace("[public_interface]\n", key))
+    with dns.used_by_new_processes():
+        for lb in lab.topology.lbs:
+            lab.stop(lb.name)
+            start(lab, lb.name)
+
+
+def test_lookups_use_the_hosts_file_and_then_dns(lab: Lab, dns: DnsServer) -> None:
     many = [f"10.9.{number // 200}.{1 + number % 200}" for number in range(600)]  # They do not fit into a datagram.
     dns.serve({"both.test": ["10.9.0.1", "10.9.0.2", "fd00::1"], "six.test": ["fd00::6"], "many.test": many})
 
@@ -76,41 +70,22 @@ def test_lookups_use_the_hosts_file_and_then_dns(stage: Stage) -> None:
     netns.inside(lab.topology.instance("lb-0").namespace, lambda: asyncio.run(look_up()))
 
 
+@pytest.mark.discards
 @pytest.mark.timeout(900)
-def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, watch: StatusFeed) -> None:
-    lab, dns = stage
-    first, second = (str(node.private) for node in lab.topology.node_instances)
-    first6, second6 = (str(node.address("private", 6)) for node in lab.topology.node_instances)
-    addresses = [lb.public for lb in lab.topology.lbs]
-    addresses6 = [f"[{lb.address('public', 6)}]" for lb in lab.topology.lbs]
-
-    def ctl(line: str) -> str:
-        """Repeat a command until it succeeds, because a busy cluster may be between two leaders."""
-        results = []
-
-        def failure() -> str | None:
-            results.append(lab.run("lb-1", [sys.executable, "-m", "gale.cli.ctl", *line.split()], UP_WITHIN_S))
-            return f"{line}: {results[-1].stderr}" if results[-1].returncode else None
-
-        until(failure, 30)
-        return results[-1].stdout
-
-    def statuses() -> list[Any]:
-        return [report.status for report in list(watch.latest.values()) if report.status]
+def test_clients_follow_dns_through_its_failure_and_a_new_leader(lab: Lab, dns: DnsServer) -> None:
+    restart_with(lab, dns)
+    ctl = Ctl.of(lab, "lb-1")
+    first, second = (str(node.private) for node in lab.topology.node_instances[:2])
+    first6, second6 = (str(node.address("private", 6)) for node in lab.topology.node_instances[:2])
+    addresses = [str(lb.public) for lb in lab.topology.lbs]
+    addresses6 = [str(lb.address("public", 6)) for lb in lab.topology.lbs]
 
     def status_shows(words: str) -> None:
-        until(lambda: None if words in str(statuses()) else f"{words}: {statuses()}", 30, 0.1)
+        until(lambda: None if words in (shown := str(ctl.json("status", code=None))) else f"{words}: {shown}", 30, 0.2)
 
     def served_by(*nodes: str, port: int = 8080, at: list[str] = addresses) -> None:
-        def missing() -> str | None:
-            for address in at:
-                urls = ["--header", "Connection: close", "--max-time", "2", *[f"http://{address}:{port}/"] * 16]
-                answers = lab.run("client", ["curl", "-sg", *urls], UP_WITHIN_S).stdout.split()
-                if set(answers) != set(nodes) or len(answers) < 16:
-                    return f"16 answers of {nodes} at {address}: they come from {answers}"
-            return None
-
-        until(missing, 30, 0.2)
+        for address in at:
+            await_served_by(lab, (address, port), *nodes)
 
     # The lab's service has addresses of both IP versions at first.
     dns.serve({"web.test": [first, second6]})
@@ -122,7 +97,7 @@ def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, w
     served_by("node-0", "node-1", at=addresses + addresses6)
 
     # Servers with only IPv6 can be listed too. One is checked by ping, and its connections are logged.
-    vip6 = addresses6[0].strip("[]")
+    vip6 = addresses6[0]
     ctl(f"service set six --address {vip6} --port 8082 --node [{first6}]:80 --yes")
     ctl("service change six log=true check.ping=true --yes")
 
@@ -141,13 +116,13 @@ def test_clients_follow_dns_through_its_failure_and_a_new_leader(stage: Stage, w
     status_shows("an address of web.test")
     served_by("node-0", "node-1")
 
-    with program(lab, "client", KEEPS_CONNECTION, f"{addresses[1]}:8080", "node-0") as ask:
-        assert ask() == "node-0"
+    with connect_to_node(lab, (addresses[1], 8080), "node-0") as kept:
+        assert node_of(kept) == "node-0"
         dns.serve({"web.test": [second]})
         status_shows("it is no longer in lb.toml or DNS")
         served_by("node-1")
-        assert ask() == "node-0"
-    explained = f"explain {lab.topology.client.public}:40000 {addresses[1]}:8080"
+        assert node_of(kept) == "node-0"
+    explained = f"explain --timeout 100 {lab.topology.client.public}:40000 {addresses[1]}:8080"
     until(lambda: None if "an address of web.test" in (shown := ctl(explained)) else shown, 30)
 
     # The new leader has never had a reply, and takes the addresses from the log.

@@ -1,22 +1,13 @@
 """Builds a cluster on empty machines with `gale-ctl cluster init` and `join`, and takes its first machine away again.
 
-Each machine has its own /etc, /var/lib and /run, and no systemd. So the commands run without any option for paths, and
-the test starts the daemons as they tell it to. e2e/containers/test_getting_started.py does the same under systemd.
+e2e/containers/test_getting_started.py does the same under systemd.
 """
 
-import json
-import re
-import shlex
-import shutil
-import subprocess
-import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -24,106 +15,20 @@ from e2e.old_certificates import issued_300_days_ago
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
+from tests.support.connections import is_answered
+from tests.support.labs import BARE
+from tests.support.machines import Machine, await_voters, create_token, empty_machines
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
-OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
-FROM_ETC = ("passwd", "group", "hosts", "nsswitch.conf", "ld.so.cache")
-BUSY = re.compile(r"quorum|leader|cannot be changed now|not known to be committed|answer|closed the connection")
-"""An overloaded machine causes elections and timeouts. A command that fails with such an error is repeated."""
-ATTEMPTS = 20
-pytestmark = [pytest.mark.thorough("starts four daemons"), pytest.mark.discards, pytest.mark.timeout(900)]
-
-
-class Machine:
-    """A Machine runs commands in one of the lab's namespaces, with directories of its own."""
-
-    def __init__(self, lab: Lab, name: str, folder: Path) -> None:
-        self.ip = str(lab.topology.instance(name).private)
-        self.root = folder / name
-        self.log = folder / f"{name}.log"
-        self._lab, self._name = lab, name
-        self._daemon: subprocess.Popen[bytes] | None = None
-        for place in ("etc", "var/lib", "run"):
-            (self.root / place).mkdir(parents=True)
-        for file in FROM_ETC:
-            shutil.copy(f"/etc/{file}", self.root / "etc")
-
-    def _inside(self, *command: str) -> list[str]:
-        mounts = "".join(f"mount --bind {self.root / place} /{place} && " for place in ("var/lib", "run", "etc"))
-        return ["unshare", "--mount", "sh", "-c", f"{mounts}exec {shlex.join(command)}"]
-
-    def run(self, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        words = self._lab.command(self._name, self._inside(*command))
-        return subprocess.run(words, check=False, capture_output=True, text=True, stdin=subprocess.DEVNULL)
-
-    def ctl(self, line: str, code: int | None = 0) -> str:
-        """Run gale-ctl with these arguments, check its exit code unless that is None, and return all that it prints."""
-        for _ in range(ATTEMPTS):
-            done = self.run([sys.executable, "-m", "gale.cli.ctl", *line.split()])
-            if code is None or not done.returncode or not BUSY.search(done.stderr):
-                break
-        assert code in (None, done.returncode), f"{line}: {done.stdout}{done.stderr}"
-        return done.stdout + done.stderr
-
-    def json(self, line: str) -> Any:
-        """Return the result of a command, or None if it has failed."""
-        printed = self.ctl(f"{line} -o json", code=None)
-        result = json.loads(printed) if printed.startswith(("{", "[")) else None
-        return None if isinstance(result, dict) and "error" in result else result
-
-    def start(self, instructions: str) -> None:
-        """Start the daemon with the command that gale-ctl has printed.
-
-        Linux divides CPU time among sessions. The daemon gets its own, so that it competes evenly with other labs.
-        """
-        (line,) = re.findall(r"(?m)^  sudo (.*)$", instructions)
-        with self.log.open("a") as log:
-            command = self._lab.command(self._name, self._inside(*shlex.split(line)))
-            self._daemon = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-
-    def stop(self) -> None:
-        assert self._daemon
-        self._daemon.terminate()
-        assert self._daemon.wait(STARTS_WITHIN_S) == 0
-
-    def kill(self) -> None:
-        if self._daemon:
-            self._daemon.kill()
-            self._daemon.wait()
-
-    def tls(self, file: str) -> Path:
-        return self.root / "etc/gale/tls" / file
+OPTIONS = BARE
+pytestmark = [pytest.mark.thorough("starts four daemons"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture
 def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
-    made = [Machine(lab, f"lb-{number}", tmp_path) for number in range(1, 5)]
-    with ExitStack() as cleanup:
-        for machine in made:
-            cleanup.callback(machine.kill)
+    with empty_machines(lab, tmp_path) as made:
         yield made
-
-
-def await_voters(asked: Machine, *voters: Machine) -> None:
-    def missing() -> str | None:
-        status = asked.json("status") or {}
-        found = {voter.partition(":")[0] for voter in status.get("voters", ())}
-        return None if status.get("quorum") and found == {voter.ip for voter in voters} else f"{status}"
-
-    until(missing, STARTS_WITHIN_S, pause_s=0.3)
-
-
-def create_token(machine: Machine, options: str = "") -> str:
-    created: dict[str, str] = {}
-
-    def missing() -> str | None:
-        created.update(machine.json(f"cluster token create {options}") or {})
-        return None if created else machine.log.read_text()
-
-    until(missing, STARTS_WITHIN_S, pause_s=0.3)
-    return created["token"]
 
 
 def age(certificate: Path, authority: Machine) -> bytes:
@@ -140,8 +45,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     address = f"{first.ip.rpartition('.')[0]}.50"
     servers = [str(server.private) for server in lab.topology.node_instances]
 
-    def answer(client: str = "client") -> str:
-        return lab.run(client, ["curl", "--silent", "--max-time", "2", f"http://{address}/"]).stdout.strip()
+    web = address, 80
 
     assert "is in use by the machine" in first.ctl(f"cluster init --address {servers[0]}", code=1)
     first.start(first.ctl(f"cluster init --address {address}"))
@@ -150,7 +54,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     printed = first.ctl(f"service set web --port 80 --node {servers[0]} --node {servers[1]} --timeout 120")
     assert "not applied yet" not in printed
     assert "service web is ready" in printed
-    until(lambda: None if answer() else first.log.read_text(), STARTS_WITHIN_S)
+    until(lambda: None if is_answered(lab, web) else first.log.read_text(), STARTS_WITHIN_S)
     printed = first.ctl(f"service set closed --port 81 --node {servers[0]}")
     assert "service closed does not serve clients yet" in printed
     first.ctl("service remove closed")
@@ -175,11 +79,16 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
         await_voters(third, first, second, third)
         grown_s = time.monotonic()
         until(lambda: None if traffic.between(grown_s).ok > 20 else "requests", within_s=10)
-        until(lambda: None if answer("lb-1") and answer("lb-2") else "a load balancer as a client", within_s=10)
+        until(
+            lambda: (
+                None
+                if is_answered(lab, web, "lb-1") and is_answered(lab, web, "lb-2")
+                else "a load balancer as a client"
+            ),
+            within_s=10,
+        )
 
-        removal = f"cluster remove {first.ip} --timeout 60"
-        # The command is repeated until the load balancer is gone, and then says that it knows no such one.
-        until(lambda: None if second.json(removal) or "not a load" in second.ctl(removal, None) else removal, 60)
+        second.ctl(f"cluster remove {first.ip} --timeout 60")
         await_voters(second, second, third)
         first.kill()
         removed_s = time.monotonic()
@@ -187,7 +96,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
         traffic.stop()
         assert traffic.final is not None
         assert not traffic.final.total.failed, traffic.final.total.failures
-    assert answer()
+    assert is_answered(lab, web)
     assert "its key is revoked" in first.ctl(f"cluster join {second.ip} --token {token}", code=1)
 
     # Tokens, joining and renewing all work without the machine that has made the authority.

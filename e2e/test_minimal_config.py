@@ -1,28 +1,23 @@
 """Tests that the README's ten-line configuration serves clients on a new machine, and opens no other port."""
 
-import json
-import os
 import re
-import signal
-import subprocess
-import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
+from tests.support.commands import run
+from tests.support.connections import UNANSWERED, await_served_by, responding_nodes
+from tests.support.labs import BARE
+from tests.support.machines import Machine, empty_machines
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 # lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
-OPTIONS = LabOptions(load_balancers=4, members=1, nodes=2, one_arm=True, agentless=True)
+OPTIONS = BARE
+pytestmark = pytest.mark.thorough("starts gale-lb")
 README = Path(__file__).parents[1] / "README.md"
-OWN_FOLDERS = ("/var/lib", "/run")
-"""Each machine needs its own copy of these folders, which a network namespace alone does not provide."""
 
 
 def minimal_config(lab: Lab) -> str:
@@ -34,40 +29,10 @@ def minimal_config(lab: Lab) -> str:
     return text.replace('"eth0"', '"private"')
 
 
-@contextmanager
-def gale_lb(lab: Lab, name: str, folder: Path, text: str) -> Iterator[Path]:
-    """Run gale-lb on a machine with this configuration, and yield the file that collects its output."""
-    config, log = folder / f"{name}.toml", folder / f"{name}.log"
-    config.write_text(text)
-    mounts = ""
-    for mount_point in OWN_FOLDERS:
-        own = folder / name / mount_point[1:]
-        own.mkdir(parents=True, exist_ok=True)
-        mounts += f"mount --bind {own} {mount_point} && "
-    command = f"{mounts}exec {sys.executable} -m gale.cli.lb --config {config}"
-    with log.open("a") as output:
-        running = subprocess.Popen(
-            lab.command(name, ["unshare", "--mount", "sh", "-c", command]), stdout=output, stderr=output
-        )
-    try:
-        yield log
-    finally:
-        running.terminate()
-        running.wait(30)
-
-
-def responding_node(lab: Lab, name: str) -> str:
-    url = f"http://{lab.topology.instance(name).private}/"
-    return lab.run("client", ["curl", "--silent", "--max-time", "2", url]).stdout.strip()
-
-
-def missing_routing(log: Path) -> str | None:
-    """Return None once the log shows that both nodes receive traffic.
-
-    A response would not prove that, because the programs of a previous start may still be forwarding.
-    """
-    text = log.read_text()
-    return None if text.count("to=routing") >= 2 and "event=forwarding" in text else f"both nodes: {text}"
+@pytest.fixture
+def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
+    with empty_machines(lab, tmp_path) as made:
+        yield made
 
 
 def listening(lab: Lab, name: str) -> Sequence[str]:
@@ -76,98 +41,83 @@ def listening(lab: Lab, name: str) -> Sequence[str]:
     return [line.split()[4] for line in output.splitlines()]
 
 
-def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, tmp_path: Path) -> None:
+def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: list[Machine]) -> None:
     text = minimal_config(lab)
     assert len([line for line in text.splitlines() if line]) <= 10
-    with gale_lb(lab, "lb-1", tmp_path, text) as log:
-        until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
-        assert {responding_node(lab, "lb-1") for _ in range(40)} == {"node-0", "node-1"}
-        endpoints = listening(lab, "lb-1")
-        assert endpoints
-        assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
+    machine = machines[0]
+    machine.boot(text)
+    machine.await_routing()
+    assert responding_nodes(lab, (machine.ip, 80), 40).keys() == {"node-0", "node-1"}
+    endpoints = listening(lab, machine.name)
+    assert endpoints
+    assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
 
 
-@pytest.mark.thorough("a lab of its own")
-def test_two_more_join_without_a_broken_connection(lab: Lab, tmp_path: Path) -> None:
+@pytest.mark.release
+def test_two_more_join_without_a_broken_connection(lab: Lab, machines: list[Machine]) -> None:
     """As in docs/reference/clusters.md, the first load balancer restarts with the list, and then the new ones start."""
-    names = ["lb-1", "lb-2", "lb-3"]
-    entries = ", ".join(f'{{ ip = "{lab.topology.instance(name).private}" }}' for name in names)
+    first, *others = trio = machines[:3]
+    entries = ", ".join(f'{{ ip = "{machine.ip}" }}' for machine in trio)
     alone = minimal_config(lab)
     listed = f"{alone}\n[load_balancer_quorum]\naddresses = [{entries}]\n"
 
-    def status(name: str) -> Mapping[str, Any]:
-        output = lab.run(name, [sys.executable, "-m", "gale.cli.ctl", "cluster", "status", "-o", "json"]).stdout
-        return json.loads(output) if output.startswith("{") else {}
-
     def missing() -> str | None:
-        for name in names:
-            now = status(name)
+        for machine in trio:
+            now = machine.json("cluster status") or {}
             roles = sorted(lb["role"] for lb in now.get("load_balancers", []))
             phases = [(node["phase"], sorted(node["checks"].values())) for node in now.get("nodes", [])]
             if roles != ["follower", "follower", "leader"] or phases != [("routing", [3, 3, 3])] * 2:
-                return f"three load balancers that route: {name} says {roles}, {phases}"
+                return f"three load balancers that route: {machine.name} says {roles}, {phases}"
         return None
 
-    endpoint = f"{lab.topology.instance('lb-1').private}:80"
-    with ExitStack() as stack:
-        with gale_lb(lab, "lb-1", tmp_path, alone) as log:
-            until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
-            kept = stack.enter_context(lab.traffic([endpoint], rate=100, keep=True))
-            until(lambda: None if sum(t.ok for t in kept.totals.values()) > 100 else "requests", within_s=10)
-        first = stack.enter_context(gale_lb(lab, "lb-1", tmp_path, listed))
-        until(lambda: None if first.read_text().count("gale-lb is up") == 2 else "the first", within_s=STARTS_WITHIN_S)
-        for name in names[1:]:
-            stack.enter_context(gale_lb(lab, name, tmp_path, listed))
+    first.boot(alone)
+    first.await_routing()
+    with lab.traffic([f"{first.ip}:80"], rate=100, keep=True) as kept:
+        until(lambda: None if kept.between(0).ok > 100 else "requests", within_s=10)
+        first.stop()
+        first.boot(listed)
+        until(lambda: None if first.log.read_text().count("gale-lb is up") == 2 else "the first", STARTS_WITHIN_S)
+        for machine in others:
+            machine.boot(listed)
         until(missing, within_s=STARTS_WITHIN_S)
         grown_s = time.monotonic()
         until(lambda: None if kept.between(grown_s).ok > 100 else "requests", within_s=10)
-        assert responding_node(lab, "lb-2")
-        assert responding_node(lab, "lb-3")
+        for machine in others:
+            assert UNANSWERED not in responding_nodes(lab, (machine.ip, 80))
         kept.stop()
         assert kept.final is not None
         assert not kept.final.total.failed, kept.final.total.failures
 
 
-@pytest.mark.thorough("two more starts")
-def test_a_reload_during_the_start_and_a_new_address(lab: Lab, tmp_path: Path) -> None:
-    old = str(lab.topology.instance("lb-1").private)
-    new = f"{old.rpartition('.')[0]}.77"
-    with gale_lb(lab, "lb-1", tmp_path, minimal_config(lab)) as log:
-        # The lock on the interface is the first thing that a start takes.
-        def holders() -> list[str]:
-            return re.findall(r"@gale-lb:.*pid=(\d+)", lab.run("lb-1", ["ss", "-xap"]).stdout)
-
-        until(lambda: None if holders() else "the lock", within_s=STARTS_WITHIN_S)
-        os.kill(min(map(int, holders())), signal.SIGHUP)
-        until(lambda: missing_routing(log), within_s=STARTS_WITHIN_S)
-        until(lambda: None if "configuration reloaded" in log.read_text() else "the reload", within_s=STARTS_WITHIN_S)
-        for before, after in ((old, new), (new, old)):
-            for verb, address in (("del", before), ("add", after)):
-                assert not lab.run("lb-1", ["ip", "address", verb, f"{address}/24", "dev", "private"]).returncode
-
-            def unanswered(url: str = f"http://{after}/") -> str | None:
-                return log.read_text() if lab.run("client", ["curl", "--max-time", "1", url]).returncode else None
-
-            until(unanswered, within_s=STARTS_WITHIN_S)
+@pytest.mark.release
+def test_a_reload_during_the_start_and_a_new_address(lab: Lab, machines: list[Machine]) -> None:
+    machine = machines[0]
+    old, new = machine.ip, f"{machine.ip.rpartition('.')[0]}.77"
+    machine.boot(minimal_config(lab))
+    # The lock on the interface is the first thing that a start takes.
+    until(lambda: None if "@gale-lb:" in run(lab, machine.name, "ss -xa") else "the lock", STARTS_WITHIN_S)
+    machine.reload()
+    machine.await_routing()
+    until(lambda: None if "configuration reloaded" in machine.log.read_text() else "the reload", STARTS_WITHIN_S)
+    for before, after in ((old, new), (new, old)):
+        run(lab, machine.name, f"ip address del {before}/24 dev private")
+        run(lab, machine.name, f"ip address add {after}/24 dev private")
+        await_served_by(lab, (after, 80), "node-0", "node-1")
 
 
-@pytest.mark.thorough("one more start")
-def test_an_imported_haproxy_cfg_serves_clients(lab: Lab, tmp_path: Path) -> None:
+@pytest.mark.release
+def test_an_imported_haproxy_cfg_serves_clients(lab: Lab, machines: list[Machine]) -> None:
     """The first server fails its own check, so the backup gets the clients."""
     first, second = (node.private for node in lab.topology.node_instances)
-    file = tmp_path / "haproxy.cfg"
+    machine = machines[0]
+    file = machine.root / "haproxy.cfg"
     file.write_text(f"""
 listen web
-    bind {lab.topology.instance("lb-1").private}:80
+    bind {machine.ip}:80
     bind [2001:db8::1]:80
     option httpchk GET / HTTP/1.1 www.example.com
     server first {first}:80 check port 81
     server second {second}:80 check backup
 """)
-    imported = lab.run("lb-1", [sys.executable, "-m", "gale.cli.ctl", "import", str(file)])
-    assert imported.returncode == 0, imported.stderr
-    with gale_lb(lab, "lb-1", tmp_path, imported.stdout) as log:
-        until(
-            lambda: None if all(responding_node(lab, "lb-1") == "node-1" for _ in range(20)) else log.read_text(),
-            within_s=STARTS_WITHIN_S,
-        )
+    machine.boot(machine.ctl.run("import", file).stdout)
+    await_served_by(lab, (machine.ip, 80), "node-1")

@@ -1,12 +1,11 @@
 """Tests the metrics, the dashboard's queries and the alert rules of monitoring/ with a real Prometheus.
 
-It needs prometheus and promtool. `make e2e-monitoring` installs them and runs this file with `--monitoring`.
+It needs prometheus and promtool, and runs only with `--monitoring`.
 """
 
 import json
 import re
 import shutil
-import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,17 +17,20 @@ import pytest
 import yaml
 
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
-from tests.support.commands import gale
+from tests.support.connections import service_addresses, serving, web_page
+from tests.support.ctl import Ctl
+from tests.support.floating import wait_for_holder
+from tests.support.labs import LISTED
+from tests.support.listed_nodes import start_agents
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = [pytest.mark.release, pytest.mark.discards]
 
 
 MONITORING = Path(__file__).parents[1] / "monitoring"
-PROMETHEUS = "127.0.0.1:9095"
+PROMETHEUS_PORT = 9095
 FAILURE_FILTER = re.compile(r" (?:==|>) [01]\b")
-OPTIONS = LabOptions(load_balancers=3, nodes=2, tls=True)
+OPTIONS = LISTED
 
 Ask = Callable[..., Any]
 
@@ -59,41 +61,33 @@ def at(addresses: list[str | None], port: int) -> list[str]:
 @pytest.fixture
 def ask(lab: Lab, tmp_path: Path) -> Iterator[Ask]:
     """Start Prometheus on lb-0's machine, and yield a function that calls its API."""
+    start_agents(lab)
+    wait_for_holder(lab)
+    Ctl.of(lab)("address move", service_addresses(lab)[0], lab.topology.lbs[0].private)
     (tmp_path / "prometheus.yml").write_text(configuration(lab))
-    command = lab.command(
-        "lb-0",
-        [
-            "prometheus",
-            f"--config.file={tmp_path / 'prometheus.yml'}",
-            f"--storage.tsdb.path={tmp_path / 'data'}",
-            f"--web.listen-address={PROMETHEUS}",
-            "--log.level=warn",
-        ],
-    )
+    command = [
+        "prometheus",
+        f"--config.file={tmp_path / 'prometheus.yml'}",
+        f"--storage.tsdb.path={tmp_path / 'data'}",
+        f"--web.listen-address=127.0.0.1:{PROMETHEUS_PORT}",
+        "--log.level=warn",
+    ]
 
     def ask(what: str, **arguments: str) -> Any:
-        address = f"http://{PROMETHEUS}/api/v1/{what}?{urlencode(arguments)}"
-        reply = lab.run("lb-0", ["curl", "--silent", "--globoff", address])
         with suppress(json.JSONDecodeError):
-            answer = json.loads(reply.stdout)
+            answer = json.loads(web_page(lab, "lb-0", f"/api/v1/{what}?{urlencode(arguments)}", PROMETHEUS_PORT))
             return answer.get("data", answer)
         return None
 
-    with (tmp_path / "log").open("w") as log:
-        prometheus = subprocess.Popen(command, stderr=log)
-    try:
-        until(lambda: not_up(ask), within_s=20)
+    with serving(lab, "lb-0", command, lab.store.log("prometheus")):
+        until(lambda: not_up(ask), within_s=20, pause_s=0.2)
         yield ask
-    finally:
-        prometheus.send_signal(signal.SIGTERM)
-        prometheus.wait(20)
-        print((tmp_path / "log").read_text())  # noqa: T201  pytest shows it when a test fails
 
 
 def not_up(ask: Ask) -> str | None:
     targets = (ask("targets") or {"activeTargets": []})["activeTargets"]
     down = [f"{target['scrapeUrl']}: {target['lastError']}" for target in targets if target["health"] != "up"]
-    return "; ".join(down) or (None if len(targets) == 5 else "five targets")
+    return "; ".join(down) or (None if len(targets) == 6 else "six targets")
 
 
 def run_query(ask: Ask, query: str) -> list[Any]:
@@ -107,8 +101,8 @@ def alerts(ask: Ask) -> set[str]:
 
 
 def test_promtool_accepts_every_metric(lab: Lab, ask: Ask) -> None:
-    for name, url in (("lb-0", "http://127.0.0.1:5556/metrics"), ("node-0", "http://127.0.0.1:5557/metrics")):
-        metrics = lab.run(name, ["curl", "--silent", url]).stdout
+    for name, port in (("lb-0", 5556), ("node-0", 5557)):
+        metrics = web_page(lab, name, "/metrics", port)
         checked = subprocess.run(
             ["promtool", "check", "metrics"], input=metrics, capture_output=True, text=True, check=False
         )
@@ -121,6 +115,7 @@ def dashboard() -> dict[str, Any]:
 
 def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: Lab, ask: Ask) -> None:
     """Queries that show only failures are run without that filter, and one node is drained to provide data."""
+    ctl = Ctl.of(lab)
     chosen = {"__rate_interval": "10s"}
     for variable in dashboard()["templating"]["list"]:
         if variable["type"] == "query":
@@ -136,17 +131,12 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
         for panel in dashboard()["panels"]
         for target in panel.get("targets", ())
     ]
-    node_command(lab, "drain")
+    ctl("node drain node-1")
     try:
         with lab.traffic(rate=50):
             until(lambda: "; ".join(query for query in queries if not run_query(ask, query)) or None, within_s=20)
     finally:
-        node_command(lab, "undrain")
-
-
-def node_command(lab: Lab, what: str) -> None:
-    result = gale(lab, "client", "ctl", "node", what, "node-1", "--server", f"unix:{lab.store.state('lb-0')}.sock")
-    assert result.returncode == 0, result.stderr
+        ctl("node undrain node-1")
 
 
 def expand_variables(expression: str, chosen: dict[str, str]) -> str:

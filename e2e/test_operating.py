@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -15,17 +16,21 @@ import pytest
 
 from gale_lab.cluster import Lab
 from tests.support.commands import assert_one_line_error, gale
-from tests.support.waiting import until
+from tests.support.connections import open_socket
+from tests.support.ctl import Ctl
+from tests.support.labs import CLUSTER
+from tests.support.waiting import STARTS_WITHIN_S, until
 
+OPTIONS = CLUSTER
 pytestmark = pytest.mark.thorough("many commands and restarts")
 
 
+@pytest.mark.leaves_healthy
 def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
     """The status must have every key that a release has promised. Later releases may add keys."""
 
     def answers() -> list[dict[str, Any]]:
-        results = [gale(lab, lb.name, "ctl", "cluster", "status", "-o", "json") for lb in lab.topology.lbs]
-        return [json.loads(answer.stdout) for answer in results]
+        return [Ctl.of(lab, lb.name).json("cluster status") for lb in lab.topology.lbs]
 
     def disagreement() -> str | None:
         statuses[:] = answers()
@@ -50,40 +55,35 @@ def test_any_load_balancer_answers_for_the_cluster(lab: Lab) -> None:
             assert set(node["checks"]) == {lb["address"] for lb in status["load_balancers"]}
 
 
+@pytest.mark.leaves_healthy
 def test_status_and_node_list_print_readable_tables(lab: Lab) -> None:
-    status = gale(lab, "lb-0", "ctl", "cluster", "status").stdout
-    nodes = gale(lab, "lb-0", "ctl", "node", "list").stdout
+    ctl = Ctl.of(lab)
+    status = ctl("cluster status")
+    nodes = ctl("node list")
     assert "3 healthy" in status
     assert all(f" {lb.name} " in status for lb in lab.topology.lbs)
-    assert "to nodes by" in gale(lab, "lb-0", "ctl", "cluster", "status", "--details").stdout
+    assert "to nodes by" in ctl("cluster status --details")
     assert all(f"node-{i}" in nodes and f"10.77.2.{100 + i}" in nodes for i in range(3))
 
 
 def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
-    def ctl(*arguments: str, server: str = "lb-0") -> Any:
-        """Run gale-ctl on the client's machine through a Unix socket, which works across network namespaces."""
-        events = gale(
-            lab, "client", "ctl", *arguments, "-o", "json", "--server", f"unix:{lab.store.state(server)}.sock"
-        )
-        assert events.returncode == 0, events.stderr
-        return json.loads(events.stdout)
-
-    until(lambda: None if ctl("cluster", "status")["leader"] else "a leader", within_s=10)
-    leader = ctl("cluster", "status")["leader"]
+    ctl = Ctl.of(lab)
+    until(lambda: None if ctl.json("cluster status")["leader"] else "a leader", within_s=10)
+    leader = ctl.json("cluster status")["leader"]
     to = next(str(lb.private) for lb in lab.topology.lbs if str(lb.private) != leader.partition(":")[0])
-    assert ctl("cluster", "transfer", to, "--why", "tea")["leader"] == f"{to}:9090"
-    assert ctl("node", "weight", "node-1", "9")["weight"] == 9
-    assert ctl("node", "ban", "node-2", "--for", "1h")["phase"] == "banned"
-    assert ctl("node", "weight", "node-1", "own")["weight"] == 1
-    assert ctl("node", "unban", "node-2", "--why", "it was the cable")["phase"] == "joining"
-    lab.wait_routing(10)
+    assert ctl.json("cluster transfer", to, "--why", "tea")["leader"] == f"{to}:9090"
+    assert ctl.json("node weight node-1 9")["weight"] == 9
+    assert ctl.json("node ban node-2 --for 1h")["phase"] == "banned"
+    assert ctl.json("node weight node-1 own")["weight"] == 1
+    assert ctl.json("node unban node-2 --why", "it was the cable")["phase"] == "joining"
+    lab.wait_routing(STARTS_WITHIN_S)
 
     def disagreement() -> str | None:
-        kinds = {json.dumps(ctl("events", "--last", "0", server=lb.name)) for lb in lab.topology.lbs}
+        kinds = {json.dumps(Ctl.of(lab, lb.name).json("events --last 0")) for lb in lab.topology.lbs}
         return None if len(kinds) == 1 else "the same events at every load balancer"
 
     until(disagreement, within_s=5)
-    events = ctl("events", "--last", "0")
+    events = ctl.json("events --last 0")
     assert [event["sequence"] for event in events] == list(range(events[0]["sequence"], events[-1]["sequence"] + 1))
     assert [event["index"] for event in events] == sorted(event["index"] for event in events)
     causes = [event["cause"] for event in events if event["who"].startswith("root on")]
@@ -93,35 +93,35 @@ def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
 
 
 def test_drain_with_wait_returns_when_the_flows_have_ended_and_fails_no_request(lab: Lab) -> None:
-    def node_command(*words: str) -> Any:
-        return json.loads(gale(lab, "lb-1", "ctl", "node", *words, "-o", "json").stdout)
-
+    ctl = Ctl.of(lab, "lb-1")
+    ctl("flows kill --all")  # Earlier tests may have left flows whose ends are gone.
     with lab.traffic(rate=200) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 200 else "requests", within_s=10)
-        waited = node_command("drain", "node-0", "--wait", "--within", "10s")
+        waited = ctl.json("node drain node-0 --wait --within 1m")
         ended_s = time.monotonic()
         until(lambda: None if traffic.between(ended_s).ok >= 100 else "requests without node-0", within_s=10)
         assert "node-0" not in traffic.between(ended_s).nodes
-        assert node_command("undrain", "node-0")["phase"] == "routing"
+        assert ctl.json("node undrain node-0")["phase"] == "routing"
     assert (waited["ended"], [part["flows"] for part in waited["load_balancers"]]) == (True, [0, 0, 0])
     assert traffic.final is not None
     assert not traffic.final.total.failed, traffic.final.total.failures
 
 
+@pytest.mark.leaves_healthy
 def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
-    service = gale(lab, "lb-0", "ctl", "service", "show", "default").stdout
+    ctl = Ctl.of(lab)
+    service = ctl("service show default")
     assert "3 healthy" in service
     for lb in lab.topology.lbs:
         assert f"{lb.address('public')}:8080/tcp" in service
-    node = gale(lab, "lb-1", "ctl", "node", "show", "node-1").stdout
+    node = Ctl.of(lab, "lb-1")("node show node-1")
     reached = [line for line in node.splitlines() if "directly at" in line]
     assert len(reached) == 3
     assert all("10.77.2.101 directly" in line and "out of private" in line for line in reached)
-    diff = gale(lab, "lb-2", "ctl", "config", "diff")
-    assert diff.returncode == 0
+    diff = Ctl.of(lab, "lb-2").run("config diff")
     assert "state.directory" in diff.stdout  # They share one machine, so each has its own directory.
     assert " shared " not in diff.stdout
-    shown = gale(lab, "lb-0", "ctl", "config", "show", "-o", "json").stdout
+    shown = ctl("config show -o json")
     assert {part["own"]["private_interface.net_interface_private"] for part in json.loads(shown)["load_balancers"]} == {
         "private"
     }
@@ -129,28 +129,30 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
 
 def test_flows_are_counted_listed_and_killed(lab: Lab) -> None:
     """Both sides close at about the same time, so their FINs cross on two processors. No flow may stay open."""
-    gale(lab, "lb-0", "ctl", "flows", "kill", "--all")  # Remove the flows of nodes that earlier tests have killed.
+    ctl = Ctl.of(lab)
+    ctl.run("flows kill --all")  # Remove the flows of nodes that earlier tests have killed.
     with lab.traffic(rate=600) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 2_000 else "more requests", within_s=20)
 
     def not_ended() -> str | None:
-        parts = json.loads(gale(lab, "lb-0", "ctl", "flows", "count", "-o", "json").stdout)["load_balancers"]
+        parts = ctl.json("flows count")["load_balancers"]
         left = [row for part in parts for row in part["counts"] if row["state"] != "ended" and row["flows"]]
         return f"flows that have not ended: {left}" if left else None
 
     until(not_ended, within_s=5)
-    counted = json.loads(gale(lab, "lb-0", "ctl", "flows", "count", "-o", "json").stdout)["load_balancers"]
+    counted = ctl.json("flows count")["load_balancers"]
     for part in counted:
         assert {row["node"] for row in part["counts"]} == {f"node-{number}" for number in range(3)}
-    listed = json.loads(gale(lab, "lb-1", "ctl", "flows", "list", "--node", "node-1", "-o", "json").stdout)
+    listed = Ctl.of(lab, "lb-1").json("flows list --node node-1")
     client = lab.topology.instance("client").address("public")
     seen = [(flow["client"], flow["service"], flow["node"]) for p in listed["load_balancers"] for flow in p["flows"]]
     assert set(seen) == {(client, "default", "node-1")}
-    killed = json.loads(gale(lab, "lb-2", "ctl", "flows", "kill", "--all", "-o", "json").stdout)["load_balancers"]
+    killed = Ctl.of(lab, "lb-2").json("flows kill --all")["load_balancers"]
     assert [part["killed"] for part in killed] == [sum(row["flows"] for row in part["counts"]) for part in counted]
-    assert "node-1" not in gale(lab, "lb-0", "ctl", "flows", "count").stdout
+    assert "node-1" not in ctl("flows count")
 
 
+@pytest.mark.leaves_healthy
 def test_metrics_health_and_the_page(lab: Lab) -> None:
     """The lab's load balancers serve HTTP on loopback and on the private network, but never to clients."""
 
@@ -181,21 +183,21 @@ def test_metrics_health_and_the_page(lab: Lab) -> None:
     assert leaders == 1
 
 
+@pytest.mark.release
 def test_the_last_load_balancer_reports_the_lost_quorum_and_keeps_forwarding(lab: Lab) -> None:
+    ctl = Ctl.of(lab)
     for name in ("lb-1", "lb-2"):
         lab.kill(name)
 
     def status() -> dict[str, Any]:
-        return dict(json.loads(gale(lab, "lb-0", "ctl", "cluster", "status", "-o", "json").stdout))
+        return dict(ctl.json("cluster status", code=(0, 1)))
 
     until(lambda: "a quorum is still seen" if status()["quorum"] else None, within_s=10)
     seen = status()
     assert seen["leader"] is None
     assert [lb["role"] for lb in seen["load_balancers"]] == ["follower", "unreachable", "unreachable"]
     assert {node["phase"] for node in seen["nodes"]} == {"routing"}
-    result = gale(lab, "lb-0", "ctl", "cluster", "status")
-    assert "NO QUORUM" in result.stdout
-    assert result.returncode == 1
+    assert "NO QUORUM" in ctl("cluster status", code=1)
     with lab.traffic(rate=200) as traffic:
         until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 200 else "more requests", within_s=10)
     assert traffic.final is not None
@@ -212,7 +214,7 @@ def test_sighup_applies_the_health_policy_and_names_what_needs_a_restart(lab: La
             os.kill(lab.running(name)["lb"].pid, signal.SIGHUP)
 
     def hashes() -> set[str]:
-        status = json.loads(gale(lab, "lb-0", "ctl", "cluster", "status", "-o", "json").stdout)
+        status = Ctl.of(lab).json("cluster status")
         return {lb["config_hash"] for lb in status["load_balancers"]}
 
     def all_but(before: set[str]) -> str | None:
@@ -232,6 +234,7 @@ def test_sighup_applies_the_health_policy_and_names_what_needs_a_restart(lab: La
     assert [lab.log(name).count("to=failed") for name in names] == failures_before
 
 
+@pytest.mark.leaves_healthy
 def test_a_second_load_balancer_on_the_interface_is_refused(lab: Lab) -> None:
     config = lab.store.config("lb-0")
     assert_one_line_error(
@@ -239,6 +242,7 @@ def test_a_second_load_balancer_on_the_interface_is_refused(lab: Lab) -> None:
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("before", "after", "words", "codes"),
     [
@@ -257,20 +261,20 @@ def test_a_wrong_interface_address_or_value_gets_a_one_line_error(
     assert_one_line_error(gale(lab, "lb-0", "lb", "--config", str(config)), "gale-lb", words, codes)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("port", [7070, 5555, 9090])
 def test_a_port_in_use_gets_a_one_line_error(lab: Lab, port: int) -> None:
     """The test stops lb-2 and uses its namespace, so that the occupied port is the only obstacle."""
     lab.stop("lb-2")
-    occupy = (
-        "import socket,subprocess,sys; s=socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1);"
-        "s.bind((sys.argv[1],int(sys.argv[2]))); s.listen();"
-        "sys.exit(subprocess.call([sys.executable,'-m','gale.cli.lb','--config',sys.argv[3]]))"
-    )
-    config = lab.store.config("lb-2")
-    result = lab.run("lb-2", [sys.executable, "-c", occupy, "10.77.2.12", str(port), str(config)])
+    with open_socket(lab, "lb-2", "10.77.2.12") as occupant:
+        occupant.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        occupant.bind(("10.77.2.12", port))
+        occupant.listen()
+        result = gale(lab, "lb-2", "lb", "--config", str(lab.store.config("lb-2")))
     assert_one_line_error(result, "gale-lb", "10.77.2.12")
 
 
+@pytest.mark.release
 def test_a_start_without_root_gets_a_one_line_error(lab: Lab) -> None:
     """The user changes inside the interpreter, because other users may not be allowed to read the clone."""
     program = "import os, sys; from gale.cli.lb import main; os.setuid(65534); main(['--config', sys.argv[1]])"
@@ -278,6 +282,7 @@ def test_a_start_without_root_gets_a_one_line_error(lab: Lab) -> None:
     assert_one_line_error(lab.run("lb-0", [sys.executable, "-c", program, str(config)]), "gale-lb", "needs root")
 
 
+@pytest.mark.release
 def test_detach_removes_the_programs_and_ends_forwarding(lab: Lab) -> None:
     lab.stop("lb-1")
     endpoint = lab.topology.endpoints[1]
@@ -295,6 +300,7 @@ def test_detach_removes_the_programs_and_ends_forwarding(lab: Lab) -> None:
     assert not traffic.totals[endpoint].ok
 
 
+@pytest.mark.release
 def test_a_node_with_a_taken_name_is_refused_and_logs_the_reason(lab: Lab) -> None:
     lab.stop("node-1")
     config = lab.store.config("node-1")

@@ -8,7 +8,6 @@ import json
 import re
 import shutil
 import tempfile
-import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,19 +15,17 @@ import pytest
 
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests.support.commands import gale
-from tests.support.labs import lenient_lab
-from tests.support.listed_nodes import edit, mismatch, serving
+from tests.support.connections import serving
+from tests.support.databases import POSTGRESQL, SERVICES_PAGE, imported_service
+from tests.support.labs import BARE
+from tests.support.listed_nodes import edit, mismatch
 from tests.support.waiting import until
 
-OPTIONS = lenient_lab(load_balancers=1, agentless=True)
-PROGRAMS = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
-SERVICES_PAGE = Path(__file__).parents[1] / "docs/SERVICES.md"
+OPTIONS = BARE
 pytestmark = [
-    pytest.mark.discards,
-    pytest.mark.thorough("three databases start"),
+    pytest.mark.release,
     pytest.mark.skipif(
-        not (PROGRAMS and shutil.which("patroni")), reason="apt-get install postgresql patroni python3-pysyncobj"
+        not (POSTGRESQL and shutil.which("patroni")), reason="apt-get install postgresql patroni python3-pysyncobj"
     ),
 ]
 
@@ -48,7 +45,7 @@ def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
             "listen": f"{address}:5432",
             "connect_address": f"{address}:5432",
             "data_dir": f"{folder}/{name}",
-            "bin_dir": str(PROGRAMS),
+            "bin_dir": str(POSTGRESQL),
             "pgpass": f"{folder}/{name}.pass",
             "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "copy"}},
             "pg_hba": ["host all,replication all 10.77.0.0/16 trust"],
@@ -60,27 +57,28 @@ def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
     return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "patroni", str(file)]
 
 
-def imported_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
+def primary_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
     """Return the service that gale-ctl makes of a haproxy.cfg in which port 5000 follows the primary."""
     servers = "".join(f"server {name} {address}:5432 check port 8008\n" for name, address in nodes.items())
     file.write_text(
         "listen primary\nbind *:5000\ntimeout check 5s\noption httpchk\nhttp-check expect status 200\n"
         f"default-server inter 3s fall 3 rise 2 on-marked-down shutdown-sessions\n{servers}"
     )
-    keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["service"][0]
+    keys = imported_service(lab, file)
     return to_toml({"service": [{**keys, "name": "imported"}]})
 
 
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
-    nodes = {node.name: str(node.private) for node in lab.topology.node_instances}
+    machines = *lab.topology.node_instances, lab.topology.instance("lb-4")  # An empty machine is the third server.
+    nodes = {machine.name: str(machine.private) for machine in machines}
     (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
     for example, address in zip(("10.0.0.5", "10.0.0.6", "10.0.0.7"), nodes.values(), strict=True):
         services = services.replace(example, address)
-    services += imported_service(lab, tmp_path / "haproxy.cfg", nodes)
+    services += primary_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:
-        connection = f"host={lab.topology.lbs[0].public} port={port} user=postgres connect_timeout=5"
-        return lab.run("client", [f"{PROGRAMS}/psql", "-XAtc", query, connection]).stdout.strip()
+        connection = f"host={lab.topology.lbs[0].private} port={port} user=postgres connect_timeout=5"
+        return lab.run("client", [f"{POSTGRESQL}/psql", "-XAtc", query, connection]).stdout.strip()
 
     def misrouted(primary: str) -> str | None:
         query = "select host(inet_server_addr()), pg_is_in_recovery()"

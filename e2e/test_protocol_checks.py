@@ -2,28 +2,25 @@
 
 import re
 import shutil
-import subprocess
 import tempfile
-import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from e2e.test_patroni import PROGRAMS as POSTGRESQL
-from e2e.test_patroni import SERVICES_PAGE
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests.support.commands import gale
-from tests.support.labs import lenient_lab
-from tests.support.listed_nodes import edit, mismatch, serving, status_page
+from tests.support.connections import self_signed, service_addresses, serving
+from tests.support.ctl import Ctl
+from tests.support.databases import POSTGRESQL, SERVICES_PAGE, imported_service
+from tests.support.labs import BARE
+from tests.support.listed_nodes import edit, mismatch, status_page
 from tests.support.waiting import until
 
-OPTIONS = lenient_lab(load_balancers=1, nodes=2, agentless=True)
+OPTIONS = BARE
 pytestmark = [
-    pytest.mark.discards,
-    pytest.mark.thorough("six servers start"),
+    pytest.mark.release,
     pytest.mark.skipif(
         not (POSTGRESQL and all(map(shutil.which, ("redis-server", "mariadbd", "mariadb", "postfix", "dnsmasq")))),
         reason="apt-get install redis-server mariadb-{client,server}-core postgresql postfix dnsmasq-base",
@@ -136,8 +133,7 @@ def servers(lab: Lab, logs: Path) -> Iterator[None]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)
-        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=gale -out crt -keyout key"
-        subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+        self_signed(folder)
         tls = f"--tls-port 6380 --tls-auth-clients no --tls-cert-file {folder}/crt --tls-key-file {folder}/key"
         for name, command in {"redis": redis_server(folder, *tls.split()), **other_servers(folder)}.items():
             stack.enter_context(serving(lab, "node-0", command, logs / name))
@@ -154,7 +150,7 @@ def redis_services(lab: Lab, file: Path, first: str, second: str) -> str:
     imported = []
     for port, text in ((6400, HAPROXY), (6401, UNUSUAL_HAPROXY)):
         file.write_text(text.replace("FIRST", first).replace("SECOND", second))
-        keys = tomllib.loads(gale(lab, "lb-0", "ctl", "import", str(file)).stdout)["service"][0]
+        keys = imported_service(lab, file)
         assert ("steps" in keys["check"]) == (text is UNUSUAL_HAPROXY)
         imported.append({**keys, "name": f"imported-{port}", "port": port, "nodes": [first, second]})
     return tables + replica + to_toml({"service": imported})
@@ -176,7 +172,7 @@ def wrong_result(lab: Lab) -> str | None:
 
 def test_checks_of_real_servers_and_a_switchover_of_redis(lab: Lab, tmp_path: Path) -> None:
     first, second = (str(node.private) for node in lab.topology.node_instances)
-    public = str(lab.topology.lbs[0].public)
+    (public,) = service_addresses(lab)
     tables = redis_services(lab, tmp_path / "haproxy.cfg", first, second) + "".join(
         f'[[service]]\nname = "check-{number}"\nport = {7100 + number}\n'
         f'nodes = ["{first}:{port}"]\ncheck = {{ {check}, timeout = "5s" }}\n'
@@ -220,8 +216,5 @@ def test_checks_of_real_servers_and_a_switchover_of_redis(lab: Lab, tmp_path: Pa
 
         until(lambda: None if denied_logins() >= 3 else "three checks of MariaDB", within_s=40, pause_s=0.2)
         until(lambda: wrong_result(lab), within_s=30, pause_s=0.5)
-        assert (
-            "check: tcp protocol redis role master password ***"
-            in gale(lab, "lb-0", "ctl", "service", "show", "redis").stdout
-        )
+        assert "check: tcp protocol redis role master password ***" in Ctl.of(lab)("service show redis")
     assert not re.search(f"Sesame|{PASSWORD}", lab.log("lb-0"))

@@ -2,14 +2,12 @@
 
 import shutil
 import socket
-import ssl
-import subprocess
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -17,17 +15,18 @@ from pathlib import Path
 import pytest
 
 from gale_lab.cluster import Lab
-from tests.packet.network import namespace
-from tests.support.commands import gale
+from tests.support import haproxy
+from tests.support.commands import filtered
+from tests.support.connections import connect, self_signed, service_addresses, service_endpoint, serving, start_tls
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import missing_new_holder, wait_for_holder
-from tests.support.labs import lenient_lab
-from tests.support.listed_nodes import edit, mismatch, phases, serving, status_page
+from tests.support.labs import CLUSTER, COLOCATED, LISTED
+from tests.support.listed_nodes import await_programs, edit, mismatch, phases, status_page
 from tests.support.waiting import until
 
 pytestmark = [
-    pytest.mark.discards,
-    pytest.mark.thorough("labs of their own"),
+    pytest.mark.release,
     pytest.mark.skipif(
         not all(map(shutil.which, ("nginx", "haproxy", "postfix", "wireguard-go"))),
         reason="apt-get install nginx haproxy postfix wireguard-go",
@@ -76,11 +75,10 @@ smtpd_reject_footer = client=[$client_address]:$client_port
 }
 
 
-def connect(lab: Lab, version: int, port: int, client: str = "client") -> socket.socket:
-    machine = lab.topology.instance(client)
-    source = machine.address("private", version) or ""  # A client on a load balancer is known by this address.
-    with namespace(machine.namespace):
-        return socket.create_connection((dict(lab.topology.lbs[0].serves)[version], port), 90, (source, 0))
+def connect_to_port(lab: Lab, version: int, port: int, client: str = "client") -> socket.socket:
+    # A client on a load balancer is known by its private address.
+    source = lab.topology.instance(client).address("private", version) or ""
+    return connect(lab, client, service_endpoint(lab, port, version), source=source, timeout_s=90)
 
 
 def ask(connection: socket.socket, padding: int = 0) -> None:
@@ -96,9 +94,7 @@ def ask(connection: socket.socket, padding: int = 0) -> None:
 
 
 def visit(lab: Lab, version: int, port: int, padding: int) -> None:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with connect(lab, version, port) as plain, context.wrap_socket(plain) if port == NGINX_TLS else plain as connection:
+    with connect_to_port(lab, version, port) as plain, start_tls(plain) if port == NGINX_TLS else plain as connection:
         ask(connection, padding)
 
 
@@ -111,8 +107,7 @@ def visit_all(lab: Lab, times: int = 1) -> None:
 def explained(lab: Lab, port: int) -> str:
     ends = f"{lab.topology.client.public}:40000", f"{dict(lab.topology.lbs[0].serves)[4]}:{port}"
     # The first call compiles a program.
-    result = lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", "explain", *ends], 120)
-    return result.stdout + result.stderr
+    return Ctl.of(lab)("explain --timeout 100", *ends, code=None)
 
 
 def routing_nodes(lab: Lab) -> Counter[str]:
@@ -136,64 +131,56 @@ def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
         (folder / "queue").mkdir()
         for name, text in FILES.items():
             (folder / name).write_text(text.replace("HERE", str(folder)))
-        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=gale -out crt -keyout key"
-        subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+        self_signed(folder)
         for command in (
             ["nginx", "-e", "stderr", "-c", f"{folder}/nginx.conf"],
-            ["haproxy", "-db", "-n", "500", "-f", f"{folder}/haproxy.cfg"],
+            haproxy.command(folder / "haproxy.cfg", "-n", "500"),
             ["postfix", "-c", str(folder), "start-fg"],
         ):
             stack.enter_context(serving(lab, node, command, logs / command[0]))
-        addresses = [address for _, address in lab.topology.lbs[0].serves]
+        addresses = service_addresses(lab)
         tables = "".join(
-            f'[[service]]\nname = "at-{port}"\nport = {port}\naddresses = {addresses}\n'
+            f'[[service]]\nname = "at-{port}"\nport = {port}\naddresses = {addresses}\nnodes = ["{node}"]\n'
             f"proxy_version = {1 if port in TEXT_PORTS else 2}\n"
             f"proxy_protocol = true\ncheck = {{ {check}, timeout = '30s' }}\n"
             for port, check in CHECKS.items()
         )
         edit(lab, lambda text: text + tables)
         until(lambda: mismatch({routing_nodes(lab)[f"at-{port}"] for port in PORTS}, {1}), within_s=30, pause_s=0.2)
+        await_programs(lab)
         until(partial(unserved, lab), within_s=60)
         yield
 
 
-@contextmanager
-def dropping(lab: Lab, name: str, rule: str) -> Iterator[None]:
-    table = f"table inet lossy {{ chain in {{ type filter hook input priority 0; {rule} drop; }}; }}"
-    lab.run(name, ["nft", table]).check_returncode()
-    yield
-    lab.run(name, ["nft", "delete table inet lossy"]).check_returncode()
-
-
 def under_loss(lab: Lab) -> None:
     """Visit all servers while every tenth client packet is dropped. Checks use lower ports and are not affected."""
-    with dropping(lab, "node-0", f"tcp dport {set(PORTS)} tcp sport > 1023 numgen inc mod 10 == 0"):
+    with filtered(lab, "node-0", f"tcp dport {set(PORTS)} tcp sport > 1023 numgen inc mod 10 == 0 drop"):
         visit_all(lab, 6)
 
 
-@pytest.mark.lab(lenient_lab(nodes=1, ipv6=True, floating=True))
+@pytest.mark.lab(LISTED)
 def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
     with servers(lab, tmp_path), ExitStack() as stack:
         wait_for_holder(lab)
         under_loss(lab)
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=2"]).check_returncode()
         for padding in (0, 4000):
-            with dropping(lab, "node-0", "tcp dport { 81, 83 } tcp sport > 1023 tcp flags psh"):
-                headless = [stack.enter_context(connect(lab, 4, port)) for port in (NGINX, NGINX_TEXT)]
+            with filtered(lab, "node-0", "tcp dport { 81, 83 } tcp sport > 1023 tcp flags psh drop"):
+                headless = [stack.enter_context(connect_to_port(lab, 4, port)) for port in (NGINX, NGINX_TEXT)]
             for connection in headless:
                 ask(connection, padding)
         lab.run("node-0", ["sysctl", "net.ipv4.tcp_syncookies=1"]).check_returncode()
 
         def opened() -> list[socket.socket]:
             ends = product((NGINX, NGINX_TEXT, POSTFIX), (4, 6))
-            return [stack.enter_context(connect(lab, version, port)) for port, version in ends]
+            return [stack.enter_context(connect_to_port(lab, version, port)) for port, version in ends]
 
         with_header = opened()
         visit_all(lab)
         gone = wait_for_holder(lab)
-        with dropping(lab, "node-0", "tcp dport { 25, 81, 83 } tcp sport > 1023 tcp flags psh"):
+        with filtered(lab, "node-0", "tcp dport { 25, 81, 83 } tcp sport > 1023 tcp flags psh drop"):
             half_open = opened()
-            without_header = [stack.enter_context(connect(lab, version, HAPROXY)) for version in (4, 6)]
+            without_header = [stack.enter_context(connect_to_port(lab, version, HAPROXY)) for version in (4, 6)]
             lab.kill(gone)
             faults.isolate(gone)
             until(partial(missing_new_holder, lab, gone), within_s=20)
@@ -205,7 +192,8 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
         visit_all(lab)
 
 
-@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, ipv6=True, wireguard=True))
+@pytest.mark.discards
+@pytest.mark.lab(replace(CLUSTER, load_balancers=1, nodes=1, ipv6=True, wireguard=True, checks_timeout="3s"))
 def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) -> None:
     with servers(lab, tmp_path), ExitStack() as stack:
         under_loss(lab)
@@ -216,10 +204,10 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
         until(lambda: mismatch(phases(lab), {"node-0": "routing"}), within_s=30)
         until(partial(unserved, lab), within_s=30)
         until(lambda: mismatch("PROXY header" in explained(lab, POSTFIX), True), within_s=120)
-        assert gale(lab, "lb-0", "ctl", "service", "list").stdout.count("proxy_protocol") == len(PORTS)
-        established = stack.enter_context(connect(lab, 6, POSTFIX))
-        with dropping(lab, "node-0", "tcp dport 25 tcp flags psh"):
-            half_open = stack.enter_context(connect(lab, 4, POSTFIX))
+        assert Ctl.of(lab)("service list").count("proxy_protocol") == len(PORTS)
+        established = stack.enter_context(connect_to_port(lab, 6, POSTFIX))
+        with filtered(lab, "node-0", "tcp dport 25 tcp flags psh drop"):
+            half_open = stack.enter_context(connect_to_port(lab, 4, POSTFIX))
             edit(lab, lambda text: text.replace("proxy_protocol = true\ncheck = { tcp", "check = { tcp"))
             until(lambda: mismatch("PROXY header" in explained(lab, POSTFIX), False), within_s=30)
             lab.kill("lb-0")
@@ -229,18 +217,21 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
         ask(established)
 
 
-@pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True, floating=True))
+@pytest.mark.lab(COLOCATED)
 def test_on_the_load_balancer_itself_beside_a_node_that_refuses(lab: Lab, tmp_path: Path) -> None:
+    ctl = Ctl.of(lab)
+    wait_for_holder(lab)
+    ctl("address move", service_addresses(lab)[0], lab.topology.lbs[0].private)
     file = lab.store.config("lb-0")
-    file.write_text(file.read_text().replace('services = ["default"]\n', "") + UNCHECKED)
+    file.write_text(file.read_text().replace('services = ["default"]\n', "", 1) + UNCHECKED)
     with servers(lab, tmp_path, "lb-0"):
         until(lambda: mismatch(routing_nodes(lab)["unchecked"], 2), within_s=30)
         for client, version in product(("client", "lb-0"), (4, 6)):
             for padding in (0, 4000) * 10:
-                with connect(lab, version, 91, client) as connection:
+                with connect_to_port(lab, version, 91, client) as connection:
                     ask(connection, padding)
-            with dropping(lab, "lb-0", "tcp dport 81 tcp sport > 1023 tcp flags psh"):
-                headless = connect(lab, version, NGINX, client)
+            with filtered(lab, "lb-0", "tcp dport 81 tcp sport > 1023 tcp flags psh drop"):
+                headless = connect_to_port(lab, version, NGINX, client)
             with headless:
                 ask(headless)
-        assert "retry_asked" in gale(lab, "lb-0", "ctl", "counters").stdout
+        assert "retry_asked" in ctl("counters")

@@ -7,23 +7,22 @@ import re
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import ROOT
-from e2e.test_joining import Machine, await_voters, create_token
-from e2e.test_recovery import Server, recovery_section
 from gale.net.certificate_files import read_certificates
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
+from tests.support.disasters import Server, recovery_section
+from tests.support.labs import BARE
+from tests.support.machines import Machine, await_voters, create_token, empty_machines
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = LabOptions(load_balancers=4, members=1, nodes=1, one_arm=True, agentless=True)
-pytestmark = [pytest.mark.thorough("builds a cluster three times"), pytest.mark.discards, pytest.mark.timeout(900)]
+ROOT = Path(__file__).parents[1]
+OPTIONS = BARE
+pytestmark = [pytest.mark.release, pytest.mark.discards, pytest.mark.timeout(900)]
 
 
 SLEEP = "import select, time\ntime.sleep = lambda seconds: select.select([], [], [], seconds)"
@@ -55,12 +54,10 @@ class ClockedServer(Server):
 
 @pytest.fixture
 def machines(lab: Lab, tmp_path: Path) -> Iterator[list[ClockedServer]]:
-    made = [ClockedServer(lab, f"lb-{number}", tmp_path) for number in range(1, 4)]
-    with ExitStack() as cleanup:
+    with empty_machines(lab, tmp_path, ClockedServer) as made:
         for machine in made:
             machine.set_clock(0)
-            cleanup.callback(machine.kill)
-        yield made
+        yield made[:3]
 
 
 def procedure(title: str, replacements: dict[str, str]) -> list[str]:
@@ -144,7 +141,10 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
         await_voters(second, first, second)
         await_agent(second, node, first, second)
         until(
-            lambda: printed if "unreachable" in (printed := second.ctl(check.split(maxsplit=2)[2], None)) else None, 60
+            lambda: (
+                printed if "unreachable" in (printed := second.ctl(check.split(maxsplit=2)[2], code=None)) else None
+            ),
+            60,
         )
         second.type(check)
         soon = (datetime.now(UTC) + timedelta(hours=1)).isoformat()

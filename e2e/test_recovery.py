@@ -4,37 +4,29 @@ One cluster goes through several disasters in turn, because building a cluster t
 fail requests until the floating address has a holder again. From then on, and through the whole procedure, none may.
 """
 
-import os
-import pty
 import re
-import shlex
-import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import ROOT
-from e2e.test_joining import Machine, await_voters, create_token
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.request_stats import sum_of
 from gale_lab.cluster import Lab
-from gale_lab.faults import Faults
-from gale_lab.options import LabOptions
+from tests.support.disasters import Server, recovery_section
+from tests.support.labs import BARE
+from tests.support.machines import await_voters, create_token, empty_machines
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
-pytestmark = [pytest.mark.thorough("goes through several disasters"), pytest.mark.discards, pytest.mark.timeout(900)]
+OPTIONS = BARE
+pytestmark = [pytest.mark.release, pytest.mark.discards, pytest.mark.timeout(900)]
 
 MARKED = re.compile(r"<!-- type on (.+?) -->\n +```\n(.*?) +```", re.DOTALL)
 TOKEN = re.compile(r"[0-9a-f]{8}\.[0-9a-f]{32}\.[0-9a-f]{32}")
 ANSWER_S = 8.0  # A request fails after this time. On a busy machine, a lease can lapse at any moment.
-PLACES = ("etc/gale", "var/lib/gale")
 HAND_WRITTEN = """
 [private_interface]
 net_interface_private = "{interface}"
@@ -46,88 +38,6 @@ addresses = {ips}
 public = ["{address}"]
 source = ["{address}"]
 """
-
-
-def recovery_section(title: str) -> str:
-    """Return the text of a procedure, which is in the guide or among the rare repairs."""
-    pages = "".join((ROOT / "docs" / name).read_text() for name in ("RECOVERY.md", "reference/repairs.md"))
-    return pages.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-
-
-class Server(Machine):
-    """A Server is a machine that can lose its power and its disk, and runs the commands of the manual."""
-
-    def __init__(self, lab: Lab, name: str, folder: Path) -> None:
-        super().__init__(lab, name, folder)
-        self.faults, self.name = Faults(lab), name
-
-    def shell(self, line: str) -> str:
-        """Run a command on a terminal, answer yes if it asks, and return what it prints. It must succeed."""
-        words = shlex.split(re.sub(r"^gale-(ctl|lb)", rf"{sys.executable} -m gale.cli.\1", line))
-        ours, theirs = pty.openpty()
-        try:
-            os.write(ours, b"y\n")
-            command = self._lab.command(self.name, self._inside(*words))
-            process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True)
-            os.close(theirs)
-            printed = b"".join(iter(lambda: _read(ours), b"")).decode().replace("\r\n", "\n")
-        finally:
-            os.close(ours)
-        assert not process.wait(), f"{line}: {printed}\n{self.log.read_text()[-3_000:]}"
-        return printed
-
-    def type(self, line: str) -> str:
-        """Run a line of the manual. There is no systemd, so this starts and stops gale-lb where systemd would."""
-        line = line.removeprefix("sudo ")
-        if line.endswith(("systemctl stop gale-lb", "cluster reset")):
-            self._daemon.terminate()
-            self._daemon.wait()
-        if line == "systemctl start gale-lb":
-            self.boot()
-        if line.startswith("systemctl"):
-            return ""
-        if "replaced-TIME" in line:
-            line = line.replace("replaced-TIME.backup", self.replaced_state().name)
-        printed = self.shell(line)
-        if "runs no systemd" in printed:
-            self.start(printed)
-        return printed
-
-    def replaced_state(self) -> Path:
-        until(lambda: None if any(self.root.glob("var/lib/gale/replaced-*.backup")) else self.log.read_text(), 30)
-        return max(self.root.glob("var/lib/gale/replaced-*.backup"))
-
-    def power_off(self) -> None:
-        """Go silent at once, and lose the BPF programs. The network is back afterwards, but nothing runs."""
-        self.faults.isolate(self.name)
-        self.kill()
-        self.shell("gale-lb --detach")
-        self.faults.repair()
-
-    def boot(self) -> None:
-        self.start(f"  sudo {sys.executable} -m gale.cli.lb")
-
-    def save_disk(self, copy: Path) -> Path:
-        for place in PLACES:
-            shutil.copytree(self.root / place, copy / place)
-        return copy
-
-    def replace_disk(self, copy: Path | None = None, places: tuple[str, ...] = PLACES) -> None:
-        """Put an earlier copy of the disk back, or else an empty disk."""
-        for place in places:
-            shutil.rmtree(self.root / place)
-            if copy:
-                shutil.copytree(copy / place, self.root / place)
-
-    def await_text(self, text: str, command: str = "status") -> None:
-        until(lambda: None if text in (printed := self.ctl(f"{command} -o json", None)) else printed, 60, pause_s=0.3)
-
-
-def _read(terminal: int) -> bytes:
-    try:
-        return os.read(terminal, 4_096)
-    except OSError:  # The command has closed its end.
-        return b""
 
 
 class Operator:
@@ -176,10 +86,7 @@ class Operator:
 
 @pytest.fixture
 def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Server]]:
-    made = [Server(lab, f"lb-{number}", tmp_path) for number in range(1, 5)]
-    with ExitStack() as cleanup:
-        for machine in made:
-            cleanup.callback(machine.kill)
+    with empty_machines(lab, tmp_path, Server) as made:
         yield made
 
 
@@ -278,15 +185,11 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
             await_voters(first, first, second)
 
 
-@pytest.mark.release
 def test_a_hand_written_list_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
     first, second, third = trio = machines[:3]
     address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface
     for machine in trio:
-        (machine.root / "etc/gale").mkdir()
-        text = HAND_WRITTEN.format(interface=interface, ips=[lb.ip for lb in trio], address=address)
-        (machine.root / "etc/gale/lb.toml").write_text(text)
-        machine.boot()
+        machine.boot(HAND_WRITTEN.format(interface=interface, ips=[lb.ip for lb in trio], address=address))
     await_members(*trio)
 
     with serving(lab, first, address, tmp_path) as operator:

@@ -1,15 +1,25 @@
 """Follows the advice of an agent whose cluster was made anew. It uses no systemd."""
 
 import shutil
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from e2e.test_joining import OPTIONS, Machine, await_voters, create_token, machines  # noqa: F401 - for the fixtures
 from gale_lab.cluster import Lab
+from tests.support.labs import BARE
+from tests.support.machines import Machine, await_voters, create_token, empty_machines
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [pytest.mark.thorough("starts daemons"), pytest.mark.discards, pytest.mark.timeout(600)]
+OPTIONS = BARE
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 HEALTH = '\n[health]\ncommand = ["true"]\n'
+
+
+@pytest.fixture
+def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
+    with empty_machines(lab, tmp_path) as made:
+        yield made
 
 
 def await_routing(asked: Machine, node: Machine) -> None:
@@ -20,7 +30,7 @@ def await_routing(asked: Machine, node: Machine) -> None:
     until(missing, STARTS_WITHIN_S, pause_s=0.3)
 
 
-def test_a_node_of_a_former_cluster_is_repaired_by_joining_again(lab: Lab, machines: list[Machine]) -> None:  # noqa: F811
+def test_a_node_of_a_former_cluster_is_repaired_by_joining_again(lab: Lab, machines: list[Machine]) -> None:
     first, _, _, node = machines
     init = f"cluster init --address {first.ip.rpartition('.')[0]}.50"
     first.start(first.ctl(init))

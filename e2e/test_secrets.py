@@ -2,9 +2,6 @@
 
 import base64
 import json
-import os
-import re
-import signal
 import sys
 import tarfile
 from collections.abc import Iterator
@@ -17,25 +14,20 @@ from gale.net.certificates import Pair, issue, write
 from gale.net.identities import Identity, Role
 from gale_lab.cluster import Lab
 from tests.support.commands import gale
-from tests.support.labs import lenient_lab
-from tests.support.listed_nodes import serving
+from tests.support.connections import answering
+from tests.support.ctl import Ctl
+from tests.support.labs import LISTED
+from tests.support.listed_nodes import edit, start_agents
 from tests.support.waiting import until
 from tests.unit import replay
 
-pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.discards]
+pytestmark = [pytest.mark.release, pytest.mark.discards]
 
-OPTIONS = lenient_lab(load_balancers=2, nodes=1, floating=True, tls=True)
+OPTIONS = LISTED
 MARKER = "Sesame"
 BANNED = "198.18.77.1"
 WITH_SECRETS = {"ExportConfig", "GetBackup"}
 """These give operators the whole configuration, so that they can load it again."""
-ECHO = """
-import contextlib, socket
-server = socket.create_server(("", 8099))
-while True:
-    with contextlib.suppress(OSError), server.accept()[0] as connection:
-        connection.sendall(connection.recv(4096))
-"""
 
 
 def services(node: str, version: int) -> str:
@@ -83,18 +75,8 @@ check = {{ command = {command} }}
 """
 
 
-def reload(lab: Lab, name: str, text: str) -> None:
-    before, running = len(re.findall("configuration (?:not )?reloaded", lab.log(name))), lab.running(name)
-    lab.store.config(name).write_text(text)
-    os.kill((running.get("lb") or running["agent"]).pid, signal.SIGHUP)
-    until(
-        lambda: "the reload" * (len(re.findall("configuration (?:not )?reloaded", lab.log(name))) == before) or None, 10
-    )
-
-
-def ctl(lab: Lab, *words: str) -> str:
-    result = gale(lab, "lb-0", "ctl", *words)
-    return result.stdout + result.stderr
+def rewrite(lab: Lab, name: str, text: str) -> None:
+    edit(lab, lambda _: text, name)
 
 
 def await_in(lab: Lab, name: str, *texts: str) -> None:
@@ -104,33 +86,36 @@ def await_in(lab: Lab, name: str, *texts: str) -> None:
 def plant(lab: Lab, folder: Path) -> Iterator[tuple[str, str]]:
     """Put secrets into the cluster and change them, with mistakes too. Yields the outputs of the commands."""
     file, node = lab.store.config("lb-0"), str(lab.topology.instance("node-0").private)
+    ctl = Ctl.of(lab, process=True)  # Whatever the process prints is searched, including its log.
     plain = file.read_text()
-    reload(lab, "lb-0", plain + services(node, 1))
+    rewrite(lab, "lb-0", plain + services(node, 1))
     await_in(lab, "lb-0", "service=members")
     file.write_text(plain + services(node, 2))
-    yield "config diff", ctl(lab, "config", "diff", str(file))
+    yield "config diff", ctl("config diff", str(file), code=None)
     checked = gale(lab, "lb-0", "lb", "--config", str(file), "--check")
     yield "--check", checked.stdout + checked.stderr
-    reload(lab, "lb-0", plain + services(node, 2))
+    rewrite(lab, "lb-0", plain + services(node, 2))
     await_in(lab, "lb-0", "to=changed")
-    reload(lab, "lb-0", plain + services(node, 2) + f'[[node]]\naddress = "10.0.0.9"\ncheck = "pg -W {MARKER}-wrong"\n')
+    rewrite(
+        lab, "lb-0", plain + services(node, 2) + f'[[node]]\naddress = "10.0.0.9"\ncheck = "pg -W {MARKER}-wrong"\n'
+    )
     await_in(lab, "lb-0", "configuration not reloaded")
     # This edit conflicts with the first load balancer's, and the refusal shows both values.
-    reload(lab, "lb-1", lab.store.config("lb-1").read_text() + services(node, 3))
+    rewrite(lab, "lb-1", lab.store.config("lb-1").read_text() + services(node, 3))
 
     for version, check in enumerate((f'"/?key={MARKER}-api1"', f'"/?key={MARKER}-api2"', f'"?key={MARKER}-api3"')):
         (folder / "api.toml").write_text(f'[[service]]\nname = "api"\nport = 8105\ncheck = {{ http = {check} }}\n')
-        yield f"apply {version}", ctl(lab, "apply", str(folder / "api.toml"), "--owner", "team")
+        yield f"apply {version}", ctl("apply", str(folder / "api.toml"), "--owner", "team", code=None)
     for keys in (("check.protocol=redis", f"check.password={MARKER}-first"), (f"check.password={MARKER}-second",)):
-        yield f"change {len(keys)}", ctl(lab, "service", "change", "default", *keys)
-    yield "unset", ctl(lab, "service", "change", "default", "--unset", "check")
-    yield "undo", ctl(lab, "config", "undo")
-    yield "ban", ctl(lab, "client", "ban", BANNED)
+        yield f"change {len(keys)}", ctl("service change default", *keys, code=None)
+    yield "unset", ctl("service change default --unset check", code=None)
+    yield "undo", ctl("config undo", code=None)
+    yield "ban", ctl("client ban", BANNED, code=None)
 
     of_node = lab.store.config("node-0").read_text()
     weight = f'[node]\nweight_command = ["sh", "-c", "echo usage: {MARKER}-weight"]\n'
     health = f'[health]\nhttp = "http://watch:{MARKER}-node@127.0.0.1:8099/?token={MARKER}-node"\n'
-    reload(lab, "node-0", of_node.replace("[node]\n", weight) + health)
+    rewrite(lab, "node-0", of_node.replace("[node]\n", weight) + health)
     await_in(lab, "node-0", "no weight from the command", "not an HTTP answer")
 
 
@@ -151,16 +136,17 @@ def other_secrets(lab: Lab, folder: Path) -> list[str]:
 
 
 def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
-    tls = lab.store.tls
+    start_agents(lab)
+    tls, ctl = lab.store.tls, Ctl.of(lab, process=True)
     authority = Pair((tls / "ca.crt").read_bytes(), (tls / "ca.key").read_bytes())
     write(tls, "reader", issue(authority, Identity(Role.READER, "reader"), datetime.now(UTC)))
-    with serving(lab, "node-0", [sys.executable, "-c", ECHO], tmp_path / "echo.log"):
+    with answering(lab, "node-0", 8099, lambda connection: connection.sendall(connection.recv(4_096))):
         outputs = {("operator", name): text for name, text in plant(lab, tmp_path)}
         until(
-            lambda: None if "not an HTTP answer" in ctl(lab, "service", "show", "echo", "-o", "json") else "a reason",
+            lambda: None if "not an HTTP answer" in ctl("service show echo -o json", code=None) else "a reason",
             30,
         )
-        ctl(lab, "support-bundle", "--file", str(tmp_path / "bundle.tar.gz"))
+        ctl("support-bundle --file", str(tmp_path / "bundle.tar.gz"), code=None)
         addresses = (str(lab.topology.instance(name).private) for name in ("lb-0", "node-0"))
         names = ("url", "echo", "members", "command", "api", "listed", "node-0", "team", "lb.toml")
         result = lab.run(
@@ -172,7 +158,7 @@ def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
     }
     with tarfile.open(tmp_path / "bundle.tar.gz") as bundle:
         outputs |= {("bundle", member.name): bundle.extractfile(member).read().decode() for member in bundle}  # type: ignore[union-attr]
-    outputs |= {("log", name): lab.log(name) for name in ("lb-0", "lb-1", "node-0")}
+    outputs |= {("log", name): lab.log(name) for name in ("lb-0", "lb-1", "lb-2", "node-0")}
 
     # The search would find a secret, and the outputs that once had some are among those that it reads.
     assert f"{MARKER}2-argument" in outputs["operator", "ExportConfig"]

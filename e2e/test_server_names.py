@@ -1,15 +1,12 @@
 """Tests routing by TLS server name with real clients, real TLS servers and a real gale-lb. All tests share one lab."""
 
-import json
 import shutil
 import socket
 import ssl
 import subprocess
-import sys
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,20 +15,22 @@ import pytest
 
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests.packet.network import namespace
 from tests.support import browser
-from tests.support.labs import Labs, lenient_lab
-from tests.support.listed_nodes import edit, mismatch, serving, status_page
+from tests.support.connections import answering, connect, self_signed, serving, start_tls
+from tests.support.ctl import Ctl
+from tests.support.labs import COLOCATED, Labs
+from tests.support.listed_nodes import edit, mismatch, status_page
+from tests.support.startup import start
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
-    pytest.mark.thorough("a lab of its own"),
+    pytest.mark.release,
     pytest.mark.timeout(300),
     pytest.mark.skipif(not all(map(shutil.which, ("nginx", "curl", "openssl"))), reason="apt-get install nginx curl"),
 ]
 
-OPTIONS = lenient_lab(load_balancers=1, nodes=1, colocated=1, ipv6=True)
+OPTIONS = replace(COLOCATED, load_balancers=1, colocated=1, floating=False, one_arm=False)
 SHARED, NAMES_ONLY, CHANGING = 443, 444, 445  # Only the first of these ports has a service without names.
 SHOP, PAY, REST, LOCAL, RECORDED = range(8441, 8446)  # These are the servers' ports.
 X25519_MLKEM768 = bytes.fromhex("11ec04c0")  # This begins a key share of that group, which has 1,216 bytes.
@@ -87,10 +86,9 @@ class Sites:
     def host(self, version: int = 4) -> str:
         return f"[{self.address(version)}]" if version == 6 else self.address(version)
 
-    def ctl(self, *arguments: str) -> Any:
-        result = self.lab.run("lb-0", [sys.executable, "-m", "gale.cli.ctl", *arguments, "-o", "json"], STARTS_WITHIN_S)
-        assert result.returncode == 0, result
-        return json.loads(result.stdout)
+    @property
+    def ctl(self) -> Ctl:
+        return Ctl.of(self.lab)
 
     def curl(self, name: str, *options: str, version: int = 4, client: str = "client", path: str = "/") -> str:
         command = ["curl", "-sSk", "--connect-to", f"::{self.host(version)}:", *options, f"https://{name}{path}"]
@@ -98,11 +96,7 @@ class Sites:
         return (result.stdout + result.stderr).strip()
 
     def connect(self, name: str, port: int = SHARED, version: int = 4) -> ssl.SSLSocket:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        with namespace(self.lab.topology.client.namespace):
-            plain = socket.create_connection((self.address(version), port), WAIT_S)
-        return context.wrap_socket(plain, server_hostname=name)
+        return start_tls(connect(self.lab, "client", (self.address(version), port)), name)
 
     def server_of(self, name: str, port: int = SHARED, version: int = 4) -> str:
         """Return the name of the server that a new connection reaches, or the kind of error."""
@@ -133,8 +127,7 @@ def unready(lab: Lab) -> str | None:
 def sites(labs: Labs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
     lab, folder = labs.get_healthy(OPTIONS), tmp_path_factory.mktemp("sites")
     sites = Sites(lab, folder)
-    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=gale -out crt -keyout key"
-    subprocess.run(request.split(), cwd=folder, check=True, capture_output=True)
+    self_signed(folder)
     (folder / "file").write_text("".join(f"{number}\n" for number in range(300_000)))
     with ExitStack() as stack:
         stack.callback(labs.discard)
@@ -201,24 +194,15 @@ def recording_server(sites: Sites, page: str) -> Iterator[dict[str, bytes]]:
     context.load_cert_chain(sites.folder / "crt", sites.folder / "key")
 
     def answer(plain: socket.socket) -> None:
-        with suppress(OSError, IndexError), plain:
+        with suppress(IndexError):
             head = plain.recv(5, socket.MSG_PEEK | socket.MSG_WAITALL)
             hello = plain.recv(5 + int.from_bytes(head[3:]), socket.MSG_PEEK | socket.MSG_WAITALL)
             with context.wrap_socket(plain, server_side=True) as connection:
                 hellos[connection.recv(4_096).decode().split("\r\nHost: ")[1].partition("\r")[0]] = hello
                 connection.sendall(f"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n{page}".encode())
 
-    def accept() -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=answer, args=(listener.accept()[0],), daemon=True).start()
-
-    with namespace(sites.lab.topology.instance("node-0").namespace):
-        listener = socket.create_server(("::", RECORDED), family=socket.AF_INET6, dualstack_ipv6=True)
-    with listener:
-        threading.Thread(target=accept, daemon=True).start()
+    with answering(sites.lab, "node-0", RECORDED, answer):
         yield hellos
-        listener.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.mark.skipif(browser.CHROMIUM is None, reason="there is no Chromium (Debian: chromium)")
@@ -242,7 +226,7 @@ def test_unknown_and_denied_names_are_reset_and_counted(sites: Sites, version: i
     assert sites.server_of("shop.test", NAMES_ONLY, version) == "shop"
     for name, port in (("Other.test", NAMES_ONLY), ("<b>\x1b[2J.test", NAMES_ONLY), ("office.test", SHARED)):
         assert sites.server_of(name, port, version) == "ConnectionResetError"
-    (counters,) = sites.ctl("counters", "--interval", "0")["load_balancers"]
+    (counters,) = sites.ctl.json("counters --interval 0")["load_balancers"]
     assert counters["unknown_names"].keys() == {"other.test"}
     assert min(counters["verdicts"][verdict]["packets"] for verdict in ("unknown_name", "name_denied")) > 0
 
@@ -257,7 +241,7 @@ def test_a_client_on_the_load_balancer_and_a_member_that_refuses(sites: Sites, v
 
 def test_the_log_and_the_list_of_flows_have_the_service_that_the_name_chose(sites: Sites) -> None:
     def services_of(port: int, *command: str) -> list[str]:
-        (part,) = sites.ctl("flows", *command)["load_balancers"]
+        (part,) = sites.ctl.json("flows", *command)["load_balancers"]
         rows = part["connections" if "history" in command else "flows"]
         return [row["service"] for row in rows if row["client_port"] == port]
 
@@ -271,7 +255,7 @@ def test_the_log_and_the_list_of_flows_have_the_service_that_the_name_chose(site
 def test_explain_says_which_service_a_name_selects(sites: Sites) -> None:
     def explained(port: int, *options: str) -> tuple[str, ...]:
         ends = f"{sites.lab.topology.client.public}:999", f"{sites.address()}:{port}"
-        (part,) = sites.ctl("explain", "--timeout", "100", *ends, *options)["load_balancers"]
+        (part,) = sites.ctl.json("explain --timeout 100", *ends, *options)["load_balancers"]
         return part["verdict"], part["service"], part["node"], part["name_match"]
 
     why = "a.shop.test: service shop has *.shop.test, the longest wildcard that covers it"
@@ -292,10 +276,8 @@ def test_names_are_routed_while_gale_lb_is_down_and_connections_outlive_it(sites
                 (stack.enter_context(sites.connect(name, version=6)), server) for name, server in expected.items()
             ]
             assert all(ask(connection) == server for connection, server in opened)
-            forwarded = sites.lab.log("lb-0").count("forwarding")
         finally:
-            sites.lab.start("lb-0")
-        until(lambda: mismatch(sites.lab.log("lb-0").count("forwarding") > forwarded, True), STARTS_WITHIN_S, 0.2)
+            start(sites.lab, "lb-0")
         sites.lab.wait_routing(STARTS_WITHIN_S)
         assert all(ask(connection) == server for connection, server in opened)
         assert {name: sites.server_of(name) for name in expected} == expected
@@ -341,12 +323,12 @@ def test_only_the_connections_of_a_service_end_when_it_denies_its_client_or_goes
         stack.callback(sites.ctl, "apply", "/dev/null", "--owner", "operator")
         for name in "abc":
             keys = f"--port {SHARED} --target-port {REST} --node node-0 --address {sites.address()}"
-            sites.ctl("service", "set", name, *keys.split(), "--set", f'server_names=["{name}.other.test"]')
+            sites.ctl("service set", name, *keys.split(), "--set", f'server_names=["{name}.other.test"]')
         a, b, c, rest = (stack.enter_context(sites.connect(f"{name}.other.test")) for name in "abcd")
         assert {ask(connection) for connection in (a, b, c, rest)} == {"rest"}
-        sites.ctl("service", "change", "a", f"deny={sites.lab.topology.client.public}")
+        sites.ctl("service change a", f"deny={sites.lab.topology.client.public}")
         wait_for_reset(a)
-        sites.ctl("service", "remove", "b")
+        sites.ctl("service remove b")
         wait_for_reset(b)
         assert (ask(c), ask(rest)) == ("rest", "rest")
         assert [sites.server_of(f"{name}.other.test") for name in "ab"] == ["ConnectionResetError", "rest"]

@@ -8,12 +8,12 @@ import pytest
 from e2e.dataplane import clients
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command, run_command
-from tests.support.floating import ctl
+from tests.support.ctl import Ctl
 from tests.support.helpers import holder, others
 from tests.support.labs import SITE
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("further faults")
+pytestmark = pytest.mark.release
 
 OPTIONS = SITE
 
@@ -38,11 +38,11 @@ def wait_for_findings(lab: Lab, *names: str) -> None:
     """Wait until exactly these load balancers have a problem or a warning about their public link."""
 
     def missing() -> str | None:
-        listed = ctl(lab, "lb-0", "cluster", "status")["load_balancers"]
+        listed = Ctl.of(lab).json("cluster status", code=(0, 1))["load_balancers"]
         found = {f"lb-{number}" for number, lb in enumerate(listed) if "its public interface" in str(lb)}
         return None if found == set(names) else f"a finding on {names}, not on {found}"
 
-    until(missing, STARTS_WITHIN_S)
+    until(missing, STARTS_WITHIN_S, pause_s=0.2)
 
 
 @pytest.mark.parametrize("direction", ["iifname", "oifname"], ids=["sending", "receiving"])
@@ -53,7 +53,7 @@ def test_the_address_leaves_a_link_that_fails_in_one_direction(lab: Lab, directi
         assert holder(lab, other_than=first) != first
         for cell in clients.MATRIX:
             clients.curl(lab, clients.endpoint_of(lab, *cell), 1, "east")
-        listed = ctl(lab, first, "cluster", "status")["load_balancers"]
+        listed = Ctl.of(lab, first).json("cluster status", code=(0, 1))["load_balancers"]
         assert any("gives up its floating addresses" in lb["problems"].get("public link", "") for lb in listed)
     wait_for_findings(lab)
 

@@ -5,21 +5,19 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from functools import partial
 from http.client import HTTPResponse, IncompleteRead
 
 import pytest
 
 from e2e.dataplane import clients
 from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
-from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.site import switch
 from tests.support import helpers
+from tests.support.connections import open_socket, service_endpoint
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_standbys
 from tests.support.labs import SITE
-from tests.support.timeouts import WAIT_S
 
 OPTIONS = SITE
 CLIENTS = ("east", "west", "client")
@@ -29,11 +27,10 @@ LAST_ACK_S = 0.3
 
 def start_download(lab: Lab, client: str, mode: str, version: int) -> HTTPResponse:
     """Start a download with a small receive window, so that most of the data stays on the node until it is read."""
-    family = socket.AF_INET if version == 4 else socket.AF_INET6
-    with netns.inside(lab.topology.instance(client).namespace, partial(socket.socket, family)) as connection:
+    endpoint = service_endpoint(lab, lab.options.service(mode).port, version)
+    with open_socket(lab, client, endpoint[0]) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
-        connection.settimeout(WAIT_S)
-        connection.connect((dict(lab.topology.lbs[0].serves)[version], lab.options.service(mode).port))
+        connection.connect(endpoint)
         connection.sendall(b"GET /bytes/%d HTTP/1.1\r\nHost: gale\r\n\r\n" % SIZE)
         download = HTTPResponse(connection)
     download.begin()
@@ -79,7 +76,7 @@ def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> Non
 
 
 @pytest.mark.discards
-@pytest.mark.parametrize("routers", [1, pytest.param(2, marks=pytest.mark.thorough("another lab"))])
+@pytest.mark.parametrize("routers", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, routers: int) -> None:
     """The load balancers' default route has either one next hop or several."""
     if routers == 1:

@@ -8,31 +8,30 @@ from functools import partial
 
 import pytest
 
-from e2e.test_flow_resets import (
-    COLOCATED,
+from gale_lab.cluster import Lab
+from tests.packet.live import receive, send_both_directions
+from tests.support import helpers
+from tests.support.both_ends import (
     PORT,
     SERVICE,
     Connection,
     accept_client,
-    addresses,
     assert_ended,
     connect_to_each,
-    ctl,
     established,
-    open_socket,
     servers,
     set_service,
 )
-from gale_lab.cluster import Lab
-from tests.packet.live import receive, send_both_directions
-from tests.support import helpers
 from tests.support.client_hello import client_hello
+from tests.support.connections import connect, open_socket, service_addresses, web_page
+from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_standbys
+from tests.support.labs import COLOCATED
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab that other tests share")
+pytestmark = pytest.mark.release
 
 OPTIONS = COLOCATED
 NODES = ["node-0"]
@@ -43,13 +42,14 @@ SERVER_NAME = "shop.example.com"
 @contextmanager
 def named_service(lab: Lab) -> Iterator[None]:
     """Add a service with a server name on another port, with the same server."""
-    where = " ".join(f"--address {address}" for address in addresses(lab))
-    keys = f'--set check={{tcp=80}} --set server_names=["{SERVER_NAME}"]'
-    ctl(lab, f"service set {NAMED} --port {NAMED_PORT} --target-port 7001 --node {NODES[0]} {where} {keys}")
+    ctl = Ctl.of(lab)
+    where = " ".join(f"--address {address}" for address in service_addresses(lab))
+    keys = f"--set check={{tcp=80}} --set server_names={SERVER_NAME}"
+    ctl(f"service set {NAMED} --port {NAMED_PORT} --target-port 7001 --node {NODES[0]} {where} {keys}")
     try:
         yield
     finally:
-        ctl(lab, f"service remove {NAMED}")
+        ctl(f"service remove {NAMED}")
 
 
 def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitStack) -> list[Connection]:
@@ -58,8 +58,7 @@ def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
 
     def try_once(address: str) -> str | None:
         with ExitStack() as ends, suppress(ConnectionRefusedError):
-            client = ends.enter_context(open_socket(lab, "client", address))
-            client.connect((address, NAMED_PORT))
+            client = ends.enter_context(connect(lab, "client", (address, NAMED_PORT)))
             client.sendall(client_hello(SERVER_NAME))
             node, server = accept_client(listening)
             ends.enter_context(server).settimeout(WAIT_S)
@@ -69,8 +68,8 @@ def connect_by_name(lab: Lab, listening: dict[socket.socket, str], stack: ExitSt
             return None
         return f"{address} refuses connections"
 
-    for address in addresses(lab):
-        until(partial(try_once, address), STARTS_WITHIN_S)
+    for address in service_addresses(lab):
+        until(partial(try_once, address), STARTS_WITHIN_S, 0.1)
     return made
 
 
@@ -79,24 +78,20 @@ def wait_for_cookies(lab: Lab, service: str, port: int) -> None:
 
     def missing() -> str | None:
         for lb in lab.topology.lbs:
-            if lab.run(lb.name, ["curl", "-sf", f"http://{lb.private}:5556/readyz"]).returncode:
+            if web_page(lab, lb.name, "/readyz") != "ready\n":
                 return f"{lb.name} is not ready"
-        if f'gale_service_nodes{{service="{service}"}} 1' not in metrics(lab, "lb-0"):
+        if f'gale_service_nodes{{service="{service}"}} 1' not in web_page(lab, "lb-0", "/metrics"):
             return f"{service} has no node"
-        with open_socket(lab, "client", addresses(lab)[0]) as client:
-            client.connect_ex((addresses(lab)[0], port))
+        with open_socket(lab, "client", service_addresses(lab)[0]) as client:
+            client.connect_ex((service_addresses(lab)[0], port))
         return None if cookies_sent(lab) > before else "no SYN has got a cookie"
 
     before = cookies_sent(lab)
-    until(missing, STARTS_WITHIN_S)
-
-
-def metrics(lab: Lab, name: str) -> str:
-    return lab.run(name, ["curl", "-s", f"http://{lab.topology.instance(name).private}:5556/metrics"]).stdout
+    until(missing, STARTS_WITHIN_S, 0.1)
 
 
 def cookies_sent(lab: Lab) -> float:
-    lines = (line for lb in lab.topology.lbs for line in metrics(lab, lb.name).splitlines())
+    lines = (line for lb in lab.topology.lbs for line in web_page(lab, lb.name, "/metrics").splitlines())
     return sum(float(line.split()[-1]) for line in lines if 'verdict="cookie_sent"' in line)
 
 
@@ -108,22 +103,27 @@ def assert_transfers(connections: list[Connection]) -> None:
 
 def test_clients_are_offered_what_the_server_has_and_a_tiny_window_is_reported(lab: Lab) -> None:
     def segment_size(address: str) -> int:
-        with open_socket(lab, "client", address) as client:
-            client.connect((address, NAMED_PORT))
+        with connect(lab, "client", (address, NAMED_PORT)) as client:
             return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
 
     def is_reported() -> bool:
-        return "port 7001, whose connections gale splices, has a window of only" in str(ctl(lab, "cluster status"))
+        return "port 7001, whose connections gale splices, has a window of only" in str(
+            Ctl.of(lab).json("cluster status")
+        )
 
     with servers(lab, NODES) as (listening,):
         with named_service(lab):
             wait_for_cookies(lab, NAMED, NAMED_PORT)
             listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_000)
-            until(lambda: None if max(map(segment_size, addresses(lab))) <= 1_000 else "large segments", WAIT_S)
+            until(
+                lambda: None if max(map(segment_size, service_addresses(lab))) <= 1_000 else "large segments",
+                WAIT_S,
+                0.1,
+            )
             assert not is_reported()
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-            until(lambda: None if is_reported() else "no warning", WAIT_S)
-        until(lambda: "the warning outlasts its service" if is_reported() else None, WAIT_S)
+            until(lambda: None if is_reported() else "no warning", WAIT_S, 0.1)
+        until(lambda: "the warning outlasts its service" if is_reported() else None, WAIT_S, 0.1)
 
 
 def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: HostFaults) -> None:
@@ -135,7 +135,7 @@ def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: H
         wait_for_standbys(lab)
         cookies = cookies_sent(lab)
         connections = [*connect_to_each(lab, listening, stack), *connect_by_name(lab, listening, stack)]
-        until(lambda: None if cookies_sent(lab) >= cookies + len(connections) else "too few cookies", WAIT_S)
+        until(lambda: None if cookies_sent(lab) >= cookies + len(connections) else "too few cookies", WAIT_S, 0.1)
         assert_transfers(connections)
         assert established(lab) == {connection.client.getsockname()[1] for connection in connections[:2]}
 
@@ -150,21 +150,21 @@ def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: H
         faults.repair()
         lab.start(holder)
         lab.wait_routing(STARTS_WITHIN_S)
-        ctl(lab, f"service change {SERVICE} idle_timeout=1s")
+        Ctl.of(lab)(f"service change {SERVICE} idle_timeout=1s")
         assert_ended(lab, connections[:2], "idle_timeout")
         assert_transfers(connections[2:])
 
 
 def test_a_flood_is_absorbed_and_reported(lab: Lab) -> None:
     def flood_until_reported() -> str | None:
-        at = f"{addresses(lab)[0]}:{PORT}"
+        at = f"{service_addresses(lab)[0]}:{PORT}"
         assert not lab.run(
             "client", [sys.executable, "-m", "e2e.faults.flood", "--at", at, "--count", "500"]
         ).returncode
         return None if reported() else "no flood is reported"
 
     def reported() -> bool:
-        return f'gale_service_syn_flood{{service="{SERVICE}"}} 1' in metrics(lab, holder)
+        return f'gale_service_syn_flood{{service="{SERVICE}"}} 1' in web_page(lab, holder, "/metrics")
 
     with servers(lab, NODES) as listening, ExitStack() as stack:
         set_service(lab, NODES, "--set syn_cookies=auto")
@@ -172,8 +172,8 @@ def test_a_flood_is_absorbed_and_reported(lab: Lab) -> None:
         holder = helpers.holder(lab)
         ended = helpers.logged(lab, holder, "SYN flood has ended")
         assert not reported()
-        until(flood_until_reported, STARTS_WITHIN_S)
-        assert f"SYN flood: many clients of service {SERVICE}" in str(ctl(lab, "cluster status"))
+        until(flood_until_reported, STARTS_WITHIN_S, 0.1)
+        assert f"SYN flood: many clients of service {SERVICE}" in str(Ctl.of(lab).json("cluster status"))
         assert_transfers([*before, *connect_to_each(lab, listening, stack)])
-        until(lambda: "the flood is still reported" if reported() else None, STARTS_WITHIN_S)
+        until(lambda: "the flood is still reported" if reported() else None, STARTS_WITHIN_S, 0.1)
         assert helpers.logged(lab, holder, "SYN flood has ended") == ended + 1

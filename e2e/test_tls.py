@@ -1,7 +1,6 @@
 """Tests a cluster with TLS: which clients each port accepts, and a change of the authority while it runs."""
 
 import shutil
-import sys
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -12,18 +11,21 @@ from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates
 from gale_lab.cluster import Lab
-from gale_lab.options import LabOptions
-from tests.support.commands import assert_one_line_error, gale
+from tests.support.commands import assert_one_line_error
+from tests.support.ctl import Ctl
 from tests.support.handshakes import handshake
+from tests.support.labs import LISTED
+from tests.support.listed_nodes import start_agents
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("a lab of its own")
+pytestmark = pytest.mark.thorough("it needs a lab with TLS")
 
 
-OPTIONS = LabOptions(tls=True)
+OPTIONS = LISTED
 PORTS = {"checks": 7070, "API": 5555, "Raft": 9090}
 
 
+@pytest.mark.leaves_healthy
 @pytest.mark.parametrize("port", PORTS)
 def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     lab: Lab, port: str, tmp_path: Path
@@ -45,24 +47,24 @@ def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     until(lambda: None if log in lab.log("lb-0") else "a line in the log", within_s=8)
 
 
+@pytest.mark.leaves_healthy
 def test_an_operator_is_known_by_the_certificate(lab: Lab) -> None:
-    assert "3 healthy" in gale(lab, "lb-0", "ctl", "cluster", "status").stdout
-    bare = lab.run("lb-0", ["env", "-u", "GALE_CA", "-u", "GALE_CERT", "-u", "GALE_KEY", *ask()])
+    operator = Ctl.of(lab, process=True)
+    assert "3 healthy" in operator("cluster status")
+    bare = Ctl("127.0.0.1", operator.program).run("cluster status", code=3)
     assert_one_line_error(bare, "gale-ctl", "it closes the connection", codes=(3,))
 
 
-def ask() -> list[str]:
-    return [sys.executable, "-m", "gale.cli.ctl", "cluster", "status"]
-
-
 def unanswered(lab: Lab, name: str) -> str | None:
-    result = gale(lab, name, "ctl", "cluster", "status")
+    result = Ctl.of(lab, name, process=True).run("cluster status", code=None)
     return None if "3 healthy" in result.stdout else f"an answer: {result.stderr or result.stdout}"
 
 
+@pytest.mark.release
 @pytest.mark.discards
 def test_replacing_the_authority_fails_no_request_and_no_check(lab: Lab, tmp_path: Path) -> None:
     """This is the remedy for a stolen key. It also covers the renewal of certificates under the same authority."""
+    start_agents(lab)
     tls = lab.store.tls
     certificates.issue_all(tmp_path, lab.topology)
     old, new = (tls / "ca.crt").read_bytes(), (tmp_path / "ca.crt").read_bytes()

@@ -1,14 +1,16 @@
-"""Runs gale's commands in a lab, and checks their error messages."""
+"""Runs commands on the machines of a lab, and checks gale's error messages. For gale-ctl, see ctl.py."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from subprocess import CompletedProcess
 
 from gale_lab.cluster import Lab
+from tests.support.timeouts import WAIT_S
 
 
 def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedProcess[str]:
-    return lab.run(instance, [sys.executable, "-m", f"gale.cli.{program}", *arguments])
+    return lab.run(instance, [sys.executable, "-m", f"gale.cli.{program}", *arguments], 2 * WAIT_S)
 
 
 def assert_one_line_error(result: CompletedProcess[str], program: str, words: str, codes: Sequence[int] = (1,)) -> None:
@@ -18,3 +20,29 @@ def assert_one_line_error(result: CompletedProcess[str], program: str, words: st
     assert len(lines) == 1, result.stderr
     assert lines[0].startswith(f"{program}: ")
     assert words in lines[0]
+
+
+def run(lab: Lab, name: str, line: str, *words: str) -> str:
+    """Run a command that must succeed, and return its output. `line` is split, and `words` are added unchanged."""
+    result = lab.run(name, [*line.split(), *words])
+    assert not result.returncode, f"{line}: {result.stderr}"
+    return result.stdout
+
+
+@contextmanager
+def filtered(lab: Lab, name: str, *rules: str) -> Iterator[None]:
+    """Apply these nftables rules to the packets that a machine receives. They are in the chain `inet fault input`."""
+    chain = f"chain input {{ type filter hook input priority 0; {'; '.join(rules)}; }}"
+    run(lab, name, "nft", f"table inet fault {{ {chain}; }}")
+    yield
+    run(lab, name, "nft delete table inet fault")
+
+
+@contextmanager
+def further_addresses(lab: Lab, name: str, *addresses: str) -> Iterator[None]:
+    """Give a machine these addresses too, so that it can stand for several."""
+    for address in addresses:
+        run(lab, name, f"ip address add {address}/32 dev lo")
+    yield
+    for address in addresses:
+        run(lab, name, f"ip address del {address}/32 dev lo")

@@ -6,16 +6,13 @@ from contextlib import suppress
 from functools import cache, partial
 
 from gale.errors import LabError
-from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
-from tests.support import helpers
+from tests.support.restoration import Baseline
 from tests.support.timeouts import TIMEOUT_FACTOR
-from tests.support.waiting import until
 
 log = logging.getLogger(__name__)
 UP_WITHIN_S = 60.0 * TIMEOUT_FACTOR
-REPAIRED_WITHIN_S = 15.0
 lenient_lab = partial(LabOptions, checks_timeout="3s", checks_before_routing=1)
 """These options suit tests that are not about health checks. A node that waits for the CPU does not fail."""
 ALL_MODES = ("l4", "l2", "l3")
@@ -34,8 +31,8 @@ LISTED = lenient_lab(agentless=True, floating=True, ipv6=True, tls=True)
 """This is the recommended cluster: a floating address, TLS, and listed servers that run no agent."""
 COLOCATED = lenient_lab(nodes=1, colocated=3, udp=True, floating=True, one_arm=True, ipv6=True)
 """Three load balancers with one interface and a floating address also run the servers."""
-BARE = LabOptions(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
-"""The machines lb-1 to lb-4 are empty, so that tests can set them up as a user would."""
+BARE = lenient_lab(load_balancers=5, members=1, nodes=2, one_arm=True, agentless=True)
+"""Only lb-0 runs, with listed servers. The machines lb-1 to lb-4 are empty, for tests to set up as a user would."""
 
 
 def lab_prefix(name: str) -> str:
@@ -58,23 +55,25 @@ def _run_number() -> int:
 class Labs:
     """Labs keeps at most one lab, for as long as the next test wants the same options.
 
-    `is_healthy` says whether the last test has left the lab intact. If not, the lab is repaired for the next test.
+    `is_healthy` says whether the last test has left the lab intact. If not, the lab is restored for the next test,
+    as far as restoration.py describes. After a failed test, the `lab` fixture discards it instead.
     """
 
     def __init__(self, prefix: str) -> None:
         self._lab = Lab(prefix)
         self._options: LabOptions | None = None
+        self._baseline: Baseline | None = None
         self._startup_errors: dict[LabOptions, str] = {}
         self.is_healthy = False
 
     def get_healthy(self, options: LabOptions) -> Lab:
         """Return a lab in which all programs run and all nodes receive traffic, whatever the previous test did."""
-        if self._options == options:
+        if self._baseline and self._options == options:
             try:
                 if self.is_healthy:
                     self._lab.check_running()
                 else:
-                    self._repair()
+                    self._baseline.restore()
                 return self._lab
             except (AssertionError, LabError) as error:
                 log.warning("what the test before left is of no use, there will be a new lab: %s", error)
@@ -87,20 +86,8 @@ class Labs:
         except LabError as error:
             self._startup_errors[options] = f"a lab with these options did not come up before: {error}"
             raise
-        self._options = options
+        self._options, self._baseline = options, Baseline(self._lab)
         return self._lab
-
-    def _repair(self) -> None:
-        for instance in self._lab.status():
-            if not instance.running and self._lab.started(instance.name):
-                self._lab.start(instance.name)
-        with self._lab.watch() as watch:
-            helpers.undrain(self._lab, watch)
-            until(lambda: self._missing(watch), REPAIRED_WITHIN_S)
-
-    def _missing(self, watch: StatusFeed) -> str | None:
-        self._lab.check_running()
-        return helpers.missing_routing(self._lab, watch)
 
     def discard(self) -> None:
         self._options = None

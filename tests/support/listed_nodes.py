@@ -1,19 +1,19 @@
-"""Helps tests of listed nodes to read phases, edit the configuration, and run third-party servers."""
+"""Reads the phases of a lab's nodes, and edits its configuration while it runs."""
 
 import json
-import os
-import signal
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 from gale_lab.cluster import Lab
+from tests.support.connections import serving as serving
+from tests.support.connections import web_page
+from tests.support.ctl import Ctl
+from tests.support.reconfigure import reconfigure, reload
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 
 def status_page(lab: Lab, name: str = "lb-0") -> Any:
-    return json.loads(lab.run(name, ["curl", "--silent", "http://127.0.0.1:5556/page.json"]).stdout)
+    return json.loads(web_page(lab, name, "/page.json"))
 
 
 def phases(lab: Lab) -> dict[str, str]:
@@ -25,22 +25,40 @@ def mismatch(found: object, wanted: object) -> str | None:
     return None if found == wanted else f"{wanted}: it is {found}"
 
 
-def edit(lab: Lab, change: Callable[[str], str]) -> None:
-    """Change the configuration file of lb-0, and make it reload the file."""
-    file = lab.store.config("lb-0")
+def edit(lab: Lab, change: Callable[[str], str], name: str = "lb-0") -> None:
+    """Change a machine's configuration file, and wait until its gale-lb or gale-node has read it."""
+    file = lab.store.config(name)
     file.write_text(change(file.read_text()))
-    os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
+    reload(lab, name)
 
 
-@contextmanager
-def serving(lab: Lab, name: str, command: Sequence[str], log: Path) -> Iterator[None]:
-    """Run a server on a machine, in its own PID namespace so that its children end with it."""
-    apart = ["unshare", "--pid", "--ipc", "--fork", "--mount-proc", "--kill-child", "sh", "-c", '"$@" & wait', "sh"]
-    with (
-        log.open("w") as output,
-        subprocess.Popen(lab.command(name, [*apart, *command]), stdout=output, stderr=output, cwd="/") as running,
-    ):
-        try:
-            yield
-        finally:
-            running.kill()
+def relax_checks(lab: Lab) -> None:
+    """Give the lab CLUSTER the `checks_timeout` of the others, until it is restored for the next test."""
+    edit(lab, lambda text: text.replace('checks_timeout = "1s"', 'checks_timeout = "3s"'))
+    ctl = Ctl.of(lab)
+    until(lambda: None if 'checks_timeout = "3000ms"' in ctl("config export") else "the new timeout", 10, 0.1)
+
+
+def start_agents(lab: Lab) -> None:
+    """Let the listed nodes run gale-node instead. The lab cannot be shared afterwards."""
+    reconfigure(lab, agentless=False)
+    for node in lab.topology.node_instances:
+        lab.start(node.name)
+
+    def missing() -> str | None:
+        nodes = Ctl.of(lab).json("node list")
+        return mismatch(
+            {(node["phase"], node["checked_by"] == "load balancers") for node in nodes}, {("routing", False)}
+        )
+
+    until(missing, STARTS_WITHIN_S, pause_s=0.2)
+
+
+def await_programs(lab: Lab) -> None:
+    """Wait until no load balancer is still loading BPF programs for a change that it has applied."""
+    ctl = Ctl.of(lab)
+    until(
+        lambda: status if "loading new programs" in (status := ctl("status -o json", code=None)) else None,
+        STARTS_WITHIN_S,
+        0.2,
+    )

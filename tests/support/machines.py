@@ -7,7 +7,9 @@ the test starts the daemons as they tell it to.
 import re
 import shlex
 import shutil
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -28,6 +30,7 @@ class Machine:
         self.name = name
         self.ip = str(lab.topology.instance(name).private)
         self.root = folder / name
+        self.config = self.root / "etc/gale/lb.toml"
         self.log = lab.store.log(name)
         self.log.write_text("")
         self._lab = lab
@@ -61,6 +64,26 @@ class Machine:
         if re.search(r"gale(-|\.cli\.)lb\b", line):
             processes.raise_priority(self._daemon.pid)
 
+    def boot(self, config: str = "") -> None:
+        """Start gale-lb, with this text as its lb.toml if one is given."""
+        if config:
+            self.config.parent.mkdir(exist_ok=True)
+            self.config.write_text(config)
+        self.start(f"  sudo {sys.executable} -m gale.cli.lb")
+
+    def reload(self) -> None:
+        assert self._daemon
+        self._daemon.send_signal(signal.SIGHUP)
+
+    def await_routing(self) -> None:
+        """Wait until the log shows that gale-lb forwards to all of the lab's nodes."""
+
+        def missing() -> str | None:
+            text = self.log.read_text()
+            return None if text.count("to=routing") >= self._lab.options.nodes and "event=forwarding" in text else text
+
+        until(missing, STARTS_WITHIN_S, pause_s=0.1)
+
     def stop(self) -> None:
         assert self._daemon
         self._daemon.terminate()
@@ -77,12 +100,16 @@ class Machine:
 
 @contextmanager
 def empty_machines(lab: Lab, folder: Path, kind: type[Machine] = Machine) -> Iterator[list[Any]]:
-    """Yield the machines from lb-1 on, with their directories in `folder`, and kill their daemons afterwards."""
+    """Yield the machines from lb-1 on, with their directories in `folder`, and leave them empty again."""
     made = [kind(lab, lb.name, folder) for lb in lab.topology.lbs[1:]]
     with ExitStack() as cleanup:
         for machine in made:
             cleanup.callback(machine.kill)
         yield made
+    for machine in made:
+        if machine.config.exists():
+            detached = machine.run([sys.executable, "-m", "gale.cli.lb", "--detach"])
+            assert not detached.returncode, detached.stderr
 
 
 def await_voters(asked: Machine, *voters: Machine) -> None:
