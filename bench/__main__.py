@@ -19,38 +19,17 @@ PARTS = {
     "failover": 240,
     "cpu": 200,
     "idle": 130,
-    "traffic": 280,
-    "handshake": 170,
     "packet": 200,
-    "quiet_flows": 70,
-    "capacity": 20,
-    "chaos": 1500,
-    "change": 120,
-    "failures": 100,
-    "proxy_protocol": 40,
-    "connection_log": 50,
-    "access": 60,
-    "anywhere": 80,
-    "kubernetes": 120,
-    "addresses": 120,
     "control": 330,
-    "services": 200,
     "scale": 300,
-    "agentless": 50,
-    "joining": 400,
-    "wireguard": 50,
-    "replication": 180,
-    "sharing": 20,
-    "spread": 60,
-    "first_start": 200,
+    "floods": 100,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 
-Every benchmark is a program that accepts `--json FILE` and `--quick`. The other modules of bench/ support them: they
-build labs, generate load, or turn the stored results into tables (page.py).
+Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, quiet_flows.py and capacity.py are
+tools for tuning, whose results are not stored. The other modules of bench/ build labs, generate load, or turn the
+stored results into tables (page.py).
 """
-INCLUDED = {"change": ["failures"]}  # Asking for the key also runs these parts.
-UNTIMED = {"spread"}  # These parts measure no time, so a busy machine does not affect them.
 TRIALS = ROOT / "build/bench"
 STORED = "stored"
 GRACE_S = 30
@@ -68,10 +47,7 @@ def main() -> int:
     # Otherwise the benchmarks could inherit an ignored SIGINT from the shell.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     outcomes = {}
-    requested = []
-    for part in arguments.parts or PARTS:
-        requested += [part, *INCLUDED.get(part, ())]
-    for part in dict.fromkeys(requested):
+    for part in dict.fromkeys(arguments.parts or PARTS):
         if part not in arguments.without:
             print(f"=== {part}", flush=True)
             began_s = time.monotonic()
@@ -94,7 +70,7 @@ def measure(part: str, quick: bool) -> str:
     if quick:
         command.append("--quick")
     metadata = about(" ".join(["python", *command]))
-    timed = not quick and part not in UNTIMED
+    timed = not quick
     busy = timed and not is_quiet()
     with TemporaryDirectory() as folder:
         file = Path(folder, "result.json")

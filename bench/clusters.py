@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.contestants import HAPROXY_DEFAULTS
 from bench.growth import tree_of
 from bench.keepalived import start_keepalived
 from gale.core.checks.tally import usual_interval_s
@@ -19,13 +18,16 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import IPERF, IPERF_NODE, LabOptions
-from tests.support.floating import ctl, holder, is_leader, wait_for_holder
+from tests.support import haproxy
+from tests.support.ctl import Ctl
+from tests.support.floating import holder, is_leader, wait_for_holder
+from tests.support.released import COMMITS
 from tests.support.waiting import until
 
 GALE, HAPROXY = "gale", "HAProxy"
 CHECKS_TIMEOUT = f"{HealthPolicy().checks_timeout_ms}ms"  # This is gale's default. That of a lab is shorter.
 RECOMMENDED = LabOptions(floating=True, tls=True, agentless=True, checks_timeout=CHECKS_TIMEOUT)
-PREVIOUS_RELEASE = "10c1a33e"
+PREVIOUS_RELEASE = COMMITS["0.5.0"]
 WITHIN_S = 180.0  # The first start of gale-lb has to compile the BPF programs.
 
 
@@ -123,7 +125,7 @@ class GaleCluster(Cluster):
         leader = self.leader()
         for name in (*self.others(leader), leader):
             if name == leader:
-                ctl(self.lab, name, "cluster", "transfer")
+                Ctl.of(self.lab, name)("cluster transfer")
             with self.lab.edit_record() as record:
                 del record.environments[name]
             self.restart(name)
@@ -139,7 +141,7 @@ class GaleCluster(Cluster):
         """Move the floating address to a load balancer, and wait until it holds it."""
 
         def missing() -> str | None:
-            ctl(self.lab, to, "address", "move", self.address, str(self.lab.topology.instance(to).private))
+            Ctl.of(self.lab, to)("address move", self.address, self.lab.topology.instance(to).private, code=(0, 1, 3))
             return None if holder(self.lab) == to else f"{to} to hold the address"
 
         until(missing, within_s=30)
@@ -155,11 +157,9 @@ class HAProxyCluster(Cluster):
     restart_delay_s = 0.1
 
     def start(self, name: str) -> None:
-        config, pid_file, probe = (self._file(name, suffix) for suffix in ("cfg", "pid", "sh"))
+        pid_file, probe = (self._file(name, suffix) for suffix in ("pid", "sh"))
         if not self._named(name, "haproxy"):
-            config.write_text(self._configuration(name))
-            command = ["haproxy", "-W", "-db", "-f", str(config), "-p", str(pid_file)]
-            processes.spawn(self.lab.topology.instance(name).namespace, command, self.lab.store.log(f"{name}-haproxy"))
+            haproxy.start(self.lab, name, self._configuration(name), "-W", "-p", str(pid_file))
             until(lambda: None if len(self._named(name, "haproxy")) > 1 else "a master and a worker", within_s=10)
         if not self._named(name, "keepalived"):
             probe.write_text(f"read pid <{pid_file} && kill -0 $pid\n")
@@ -223,7 +223,13 @@ global
     nbthread 1
     maxconn 4000
     stats socket {self._file(name, "sock")} mode 600 level admin expose-fd listeners
-{HAPROXY_DEFAULTS}
+defaults
+    mode tcp
+    balance roundrobin
+    option splice-auto
+    timeout connect 5s
+    timeout client 60s
+    timeout server 60s
 """
         for service in self.lab.options.services:
             text += f"listen {service.name}\n    bind :{service.port} backlog 4096\n"

@@ -14,17 +14,20 @@ import click
 
 from bench import packages
 from bench.clusters import CLUSTERS, GALE, HAPROXY, RECOMMENDED, Cluster
-from bench.contestants import Target
 from bench.figures import report
 from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab, forwarder_lab, pin
 from bench.idle import activity, daemons
-from bench.load_generators import CPU, client_cases, cpu_sample
+from bench.load_generators import CPU, Target, client_cases, cpu_sample
 from bench.records import Records
-from bench.tables import TRAFFIC
 
 ROUNDS, SECONDS = 5, 2
 SETTLE_S = 2.0  # The daemons still have work to do after their start.
-CASES = {case: label for (case, _), label in TRAFFIC.items()}
+CASES = {
+    "requests, kept": "a request on an open connection, µs",
+    "requests, one per request": "a new connection with one request, µs",
+    "bulk to the node, 1 stream": "an upload, ms per GB",
+    "bulk from the node, 1 stream": "a download, ms per GB",
+}
 RATIO, DAEMONS = "gale ÷ HAProxy", "gale-lb's part of gale's time, %"
 OPTIONS = replace(RECOMMENDED, iperf=True, agentless=False)
 """The nodes run the agent, because iperf3 would take an active health check for a client."""
@@ -38,7 +41,7 @@ def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Re
         pin(pid, FORWARDER_CORE)
     testbed.tune_links()
     time.sleep(SETTLE_S)
-    target = Target(product, (f"{cluster.address}:{testbed.port('l4')}",), (cluster.address, testbed.bulk_port("l4")))
+    target = Target(cluster.address, testbed.port("l4"), testbed.bulk_port("l4"))
     measurements = client_cases()
     for case in sorted(CASES):  # New connections come last, so that no other case pays for expiring them.
         core, own_s = cpu_sample(), sum(activity(pid).cpu_s for pid in pids)
@@ -71,7 +74,7 @@ def measure(rounds: int) -> Iterator[dict[str, dict[str, float]]]:
 def main(quick: bool, file: Path | None) -> None:
     packages.install()
     rounds = 1 if quick else ROUNDS
-    report(measure(rounds), file, rounds)
+    report(measure(rounds), file, rounds, packages.versions())
 
 
 if __name__ == "__main__":

@@ -9,11 +9,16 @@ import click
 from gale.errors import GaleError
 
 
-def report(parts: Iterable[Mapping[str, float | Mapping[str, float]]], file: Path | None, rounds: int = 1) -> None:
+def report(
+    parts: Iterable[Mapping[str, float | Mapping[str, float]]],
+    file: Path | None,
+    rounds: int = 1,
+    versions: Mapping[str, str] | None = None,
+) -> None:
     """Print all rows, and write them to `file` if one is given.
 
     Each part maps the labels of some rows to either one figure or one figure per column. Counts must be ints and
-    measurements floats, because the tables round only the latter.
+    measurements floats, because the tables round only the latter. `versions` names other programs that took part.
     """
     results = {}
     try:
@@ -25,4 +30,5 @@ def report(parts: Iterable[Mapping[str, float | Mapping[str, float]]], file: Pat
     except GaleError as error:
         raise click.ClickException(str(error)) from error
     if file:
-        file.write_text(json.dumps({"results": results, "rounds": rounds}, indent=1) + "\n")
+        stored = {"about": {"versions": versions or {}}, "results": results, "rounds": rounds}
+        file.write_text(json.dumps(stored, indent=1) + "\n")

@@ -11,41 +11,21 @@ from pathlib import Path
 from gale.errors import HostError
 from gale_lab import processes
 from gale_lab.cluster import Lab
-from gale_lab.options import IPERF, IPERF_NODE, LabOptions
+from gale_lab.options import IPERF, LabOptions
 from gale_lab.processes import namespace_command
 from gale_lab.topology import NODE_HTTP_PORT, Instance
 
 LOAD_CORE, FORWARDER_CORE = 0, 1
-FORWARDER = "lb-0"
-SINGLE = LabOptions(load_balancers=1, modes=("l4", "l2", "l3"), iperf=True)
 WITHIN_S = 10.0
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
 
 class ForwarderLab:
-    """A ForwarderLab is a lab with one load balancer machine, the forwarder, on which the contestants take turns."""
+    """A ForwarderLab is a lab on whose load balancer machines, the forwarders, the contestants take turns."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        topology = lab.topology
         self.options = lab.options
-        self.forwarder = topology.instance(FORWARDER)
-        self.nodes = topology.node_instances
-        self.bulk_node = topology.instance(IPERF_NODE)
-        self.client = topology.client
-
-    @property
-    def address(self) -> str:
-        """Return the address that clients connect to."""
-        return str(self.forwarder.public)
-
-    def run(self, name: str, command: Sequence[str], stdin: str = "") -> str:
-        """Run a command in an instance's namespace and return its output. Raises HostError if it fails."""
-        return _run(self.lab.command(name, command), stdin)
-
-    def sysctl(self, setting: str) -> None:
-        """Set a sysctl on the forwarder."""
-        self.run(FORWARDER, ["sysctl", "-qw", setting])
 
     def port(self, mode: str) -> int:
         return self.options.service(mode).port
@@ -53,26 +33,19 @@ class ForwarderLab:
     def bulk_port(self, mode: str) -> int:
         return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
 
-    def tune_links(self, realtime: bool = False) -> None:
-        """Configure the forwarder's links as `forwarder_lab` describes. Repeat it after attaching or detaching a
-        program. With `realtime`, their receive work preempts every process at once, as a card's interrupts would.
-        """
+    def tune_links(self) -> None:
+        """Configure the links as `forwarder_lab` describes. Repeat it after attaching or detaching a program."""
         switch = self.lab.topology.switch_namespace
         for lb in self.lab.topology.lbs:
             # The client's frames have complete checksums, and the switch must not compute them again.
-            _run(namespace_command(switch, ["ethtool", "-K", f"{lb.name}-pub", "tx", "on"]), "")
+            _run(namespace_command(switch, ["ethtool", "-K", f"{lb.name}-pub", "tx", "on"]))
             for interface in ("public", "private"):
-                _pin_receive_work(lb.namespace, interface, FORWARDER_CORE, realtime)
-                _pin_receive_work(switch, f"{lb.name}-{interface[:3]}", LOAD_CORE, realtime)
-
-    def pin(self, name: str = FORWARDER) -> None:
-        """Pin the programs of a load balancer to the forwarder's core."""
-        for process in self.lab.running(name).values():
-            pin(process.pid, FORWARDER_CORE)
+                _pin_receive_work(lb.namespace, interface, FORWARDER_CORE)
+                _pin_receive_work(switch, f"{lb.name}-{interface[:3]}", LOAD_CORE)
 
 
 @contextmanager
-def forwarder_lab(prefix: str = "gale-traffic", options: LabOptions = SINGLE) -> Iterator[ForwarderLab]:
+def forwarder_lab(prefix: str, options: LabOptions) -> Iterator[ForwarderLab]:
     """Run the lab, with nginx on its nodes. Raises HostError unless cores 0 and 1 are available.
 
       client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
@@ -95,10 +68,9 @@ def forwarder_lab(prefix: str = "gale-traffic", options: LabOptions = SINGLE) ->
     try:
         lab.up(options)
         lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
-        testbed = ForwarderLab(lab)
-        for node in testbed.nodes:
+        for node in lab.topology.node_instances:
             start_nginx(lab, node)
-        yield testbed
+        yield ForwarderLab(lab)
     finally:
         lab.down()
         os.sched_setaffinity(0, allowed_cores)
@@ -147,7 +119,7 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
         time.sleep(0.02)
 
 
-def _pin_receive_work(namespace: str, interface: str, core: int, realtime: bool) -> None:
+def _pin_receive_work(namespace: str, interface: str, core: int) -> None:
     """Make one core process everything that an interface receives. Raises HostError if the kernel cannot do that."""
     _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
     features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
@@ -162,8 +134,6 @@ def _pin_receive_work(namespace: str, interface: str, core: int, realtime: bool)
         raise HostError(f"{interface} in {namespace}: no NAPI thread has started; Linux 5.12 or newer is needed")
     for pid in threads:
         os.sched_setaffinity(pid, {core})
-        if realtime:
-            os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(1))
 
 
 def _napi_threads(interface: str) -> set[int]:
@@ -180,8 +150,8 @@ def _inside(namespace: str, script: str) -> str:
     return _run(["ip", "netns", "exec", namespace, "sh", "-ec", script])
 
 
-def _run(command: Sequence[str], stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+def _run(command: Sequence[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WITHIN_S, check=False)
     if done.returncode:
         raise HostError(f"{' '.join(command)}: {' '.join(done.stderr.split()) or f'exit code {done.returncode}'}")
     return done.stdout

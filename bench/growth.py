@@ -116,20 +116,12 @@ def revision_of_figures() -> str:
 @contextmanager
 def tree_of(revision: str) -> Iterator[Path]:
     """Extract a revision's packet path, its loader and its benchmarks into a temporary directory."""
+    from tests.support.released import make_loadable  # A child process must not import this tree's modules.
+
     with tempfile.TemporaryDirectory(prefix="gale-growth-") as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", revision, *FOLDERS), check=True)
         make_loadable(Path(folder))
         yield Path(folder)
-
-
-def make_loadable(tree: Path) -> None:
-    """Replace a constant for which some kernels reject the programs of 0.2.0 and 0.3.0.
-
-    The new value affects no map and no packet.
-    """
-    header = tree / "bpf" / "parse.h"
-    if header.exists():  # Later versions keep it in a folder, and need no change.
-        header.write_text(header.read_text().replace("MALFORMED_FRAME -1", "MALFORMED_FRAME 0x10000"))
 
 
 def _git(*arguments: str) -> bytes:
@@ -139,8 +131,8 @@ def _git(*arguments: str) -> bytes:
 class PathProcess:
     """A PathProcess is a child process that has loaded the packet path of one source tree."""
 
-    def __init__(self, tree: Path, mode: str, capacity: int = 0, server_name: str = "") -> None:
-        command = [sys.executable, "-P", __file__, "--serve", str(tree), mode, str(capacity), server_name]
+    def __init__(self, tree: Path, mode: str, capacity: int = 0) -> None:
+        command = [sys.executable, "-P", __file__, "--serve", str(tree), mode, str(capacity)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdin
         assert self._process.stdout
@@ -182,12 +174,11 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> l
     return [compare_pairs(case, *both) for case, both in runs.items()]
 
 
-def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS, server_name: str = "") -> list[Ratio]:
+def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Ratio]:
     """Compare the packets of open flows in one mode between this tree and the tree `then`.
 
     The two take very short turns (turns.py), so other work on the machine hardly matters. What remains is the position
-    of the programs and maps in memory, so both are loaded many times. With `server_name`, this tree also has a service
-    with that name, which gets no packets.
+    of the programs and maps in memory, so both are loaded many times.
     """
     from bench.turns import SIDE_PACKETS, Turns  # A child process must not import this tree's modules.
 
@@ -199,10 +190,7 @@ def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS, server_name
         return turns.run(hook, (first, second), bytes.fromhex(frame))
 
     with ExitStack() as stack:
-        sides = [
-            stack.enter_context(closing(PathProcess(tree, mode, OPEN_FLOWS_CAPACITY, name)))
-            for tree, name in ((then, ""), (ROOT, server_name))
-        ]
+        sides = [stack.enter_context(closing(PathProcess(tree, mode, OPEN_FLOWS_CAPACITY))) for tree in (then, ROOT)]
         for load in range(loads):
             for side in sides if load else ():
                 side.call("load")
@@ -261,13 +249,11 @@ class PathRunner:
     this class uses in them must stay the same in every revision.
     """
 
-    def __init__(self, packet: Any, packet_rig: Any, mode: str, capacity: int, server_name: str = "") -> None:
+    def __init__(self, packet: Any, packet_rig: Any, mode: str, capacity: int) -> None:
         self._packet = packet
         self._family = packet_rig.Family
         options = {"floating": True} if mode == "floating" else {}
         self._new_rig = partial(packet_rig.Rig, "l4" if options else mode, capacity or packet.CAPACITY, **options)
-        if server_name:
-            self._new_rig = partial(self._new_rig, server_name=server_name)
         self._rig = self._new_rig()
         self._sources = [self._rig.sources] if options else []
         self._counters: dict[str, int] = {}
@@ -343,12 +329,12 @@ class PathRunner:
             raise SystemExit(f"{name}: the packets ended in {dict(item for item in counted.items() if item[1])}")
 
 
-def serve(tree: str, mode: str, capacity: str, server_name: str) -> None:
+def serve(tree: str, mode: str, capacity: str) -> None:
     """Load the packet path of a tree, and carry out the calls that arrive on standard input."""
     sys.path.insert(0, tree)
     from bench import packet, packet_rig
 
-    served = PathRunner(packet, packet_rig, mode, int(capacity), server_name)
+    served = PathRunner(packet, packet_rig, mode, int(capacity))
     for line in sys.stdin:
         request, *arguments = json.loads(line)
         print(json.dumps(getattr(served, request)(*arguments)), flush=True)

@@ -31,6 +31,7 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import NODE_HTTP_PORT, Instance
+from tests.support import haproxy
 
 CLUSTER_ROWS = {GALE: "gale, mean of three", HAPROXY: "HAProxy with keepalived, mean of three"}
 BUSIEST, CLUSTER_AIM = "gale, the busiest of three", "aim for each of three"
@@ -110,7 +111,9 @@ def start_gale(lab: Lab, machine: Instance) -> int:
         f'[state]\ndirectory = "{state}"\n[api]\nsocket = "{state}.sock"\n'
     )
     command = [sys.executable, "-P", "-m", "gale.cli.lb", "--config", str(file)]
-    return processes.spawn(machine.namespace, command, lab.store.log(machine.name)).pid
+    pid = processes.spawn(machine.namespace, command, lab.store.log(machine.name)).pid
+    processes.raise_priority(pid)
+    return pid
 
 
 def start_haproxy(lab: Lab, machine: Instance) -> int:
@@ -120,12 +123,11 @@ def start_haproxy(lab: Lab, machine: Instance) -> int:
         f"    server {node.name} {node.private}:{NODE_HTTP_PORT} check inter {interval_ms}ms\n"
         for node in lab.topology.node_instances
     )
-    file = lab.store.config(machine.name).with_suffix(".cfg")
-    file.write_text(
+    config = (
         "defaults\n    mode tcp\n    timeout connect 1s\n    timeout client 60s\n    timeout server 60s\n"
         f"listen web\n    bind :{NODE_HTTP_PORT}\n{servers}"
     )
-    return processes.spawn(machine.namespace, ["haproxy", "-db", "-f", str(file)], lab.store.log(machine.name)).pid
+    return haproxy.start(lab, machine.name, config).pid
 
 
 def wait_for_reply(lab: Lab, at: str) -> None:

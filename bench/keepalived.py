@@ -1,4 +1,4 @@
-"""Runs keepalived on a lab's load balancer, to move the lab's floating addresses between machines that run HAProxy."""
+"""Runs keepalived on a lab's load balancer, to move the lab's floating address between machines that run HAProxy."""
 
 from pathlib import Path
 
@@ -10,26 +10,19 @@ ADVERTISEMENT_S = 0.2
 
 
 def start_keepalived(lab: Lab, name: str, probe: str) -> processes.Process:
-    """Start keepalived. It runs the command `probe` once a second, and gives up the addresses while that fails."""
-    set_priority(lab, name, 0)
-    _file(lab, name, "conf").write_text(_configuration(lab, name, probe))
+    """Start keepalived. It runs the command `probe` once a second, and gives up the address while that fails."""
+    _file(lab, name, "conf").write_text(_configuration(lab, probe))
     command = ["keepalived", "--dont-fork", "--log-console", "--no-syslog", f"--use-file={_file(lab, name, 'conf')}"]
     command += [f"--{option}={_file(lab, name, option)}" for option in ("pid", "vrrp_pid")]
     return processes.spawn(lab.topology.instance(name).namespace, command, lab.store.log(f"{name}-keepalived"))
-
-
-def set_priority(lab: Lab, name: str, extra: int) -> None:
-    """Add to the priority that all machines have by default. The machine with the highest one takes the addresses."""
-    _file(lab, name, "priority").write_text(f"{extra}\n")
 
 
 def _file(lab: Lab, name: str, suffix: str) -> Path:
     return lab.store.config(name).with_suffix(f".{suffix}")
 
 
-def _configuration(lab: Lab, name: str, probe: str) -> str:
+def _configuration(lab: Lab, probe: str) -> str:
     addresses = dict(lab.topology.lbs[0].serves)
-    ipv6 = f"virtual_ipaddress_excluded {{\n        {addresses[6]}/64\n    }}" if 6 in addresses else ""
     return f"""\
 global_defs {{
     vrrp_version 3
@@ -42,10 +35,6 @@ vrrp_script haproxy {{
     fall 1
     rise 1
 }}
-track_file operator {{
-    file {_file(lab, name, "priority")}
-    weight 1
-}}
 vrrp_instance clients {{
     state BACKUP
     interface public
@@ -55,12 +44,8 @@ vrrp_instance clients {{
     virtual_ipaddress {{
         {addresses[4]}/24
     }}
-    {ipv6}
     track_script {{
         haproxy
-    }}
-    track_file {{
-        operator
     }}
 }}
 """

@@ -8,7 +8,6 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from gale.linux.bpf.by_id import program_by_id, program_name
 from gale.linux.bpf.syscall import OBJ_GET_INFO_BY_FD, bpf
 
 MAP_LOOKUP = 1
@@ -44,18 +43,6 @@ class NodeTable:
         os.close(self._fd)
 
 
-def held_since_ns(pid: int, number: int = 1) -> int:
-    """Return when this gale-lb last acquired the lease of a floating address, or 0 if it never did."""
-    descriptor = map_of(pid, b"leases")
-    key = ctypes.c_uint32(number)
-    lease = (ctypes.c_uint64 * 2)()  # This is a struct lease.
-    try:
-        bpf(MAP_LOOKUP, struct.pack("=IIQQQ", descriptor, 0, ctypes.addressof(key), ctypes.addressof(lease), 0))
-    finally:
-        os.close(descriptor)
-    return int(lease[1])
-
-
 def map_bytes(pid: int) -> int:
     """Return the kernel memory of all BPF maps that a process holds."""
     return sum(_open_maps(pid).values())
@@ -83,12 +70,3 @@ def map_of(pid: int, name: bytes) -> int:
                 return descriptor
             os.close(descriptor)
     raise LookupError(f"process {pid} holds no map {name.decode()}")
-
-
-def program_of(pid: int, name: str) -> int:
-    """Open the newest program with this name that a process holds."""
-    numbers = set[int]()
-    for entry in Path(f"/proc/{pid}/fdinfo").iterdir():
-        with suppress(FileNotFoundError):
-            numbers.update(map(int, re.findall(r"^prog_id:\s+(\d+)", entry.read_text(), re.MULTILINE)))
-    return program_by_id(max(number for number in numbers if program_name(number) == name))

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.contestants import Target
 from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab
 from gale.errors import HostError
 
@@ -25,6 +24,15 @@ NICE, IDLE, IOWAIT, STEAL = 1, 3, 4, 7
 
 Figures = dict[str, tuple[str, float]]
 """Figures maps the name of a metric to its unit and its value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A Target says where clients reach a load balancer: requests go to all nodes, and bulk transfers to one."""
+
+    address: str
+    web_port: int
+    bulk_port: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +51,8 @@ class CpuSample:
         return max(0.0, (self.at_s - since.at_s) - (self.unused_s - since.unused_s))
 
 
-def cpu_sample(core: int = FORWARDER_CORE) -> CpuSample:
-    return CpuSample(time.monotonic(), unused_s(STAT.read_text(), core))
+def cpu_sample() -> CpuSample:
+    return CpuSample(time.monotonic(), unused_s(STAT.read_text(), FORWARDER_CORE))
 
 
 def unused_s(stat: str, core: int) -> float:
@@ -68,9 +76,8 @@ def requests(testbed: ForwarderLab, target: Target, seconds: int, *, kind: str) 
     one runs. The context switches show that.
     """
     wrk = ["wrk", f"-t{THREADS}", f"-c{CONNECTIONS}", f"-d{seconds}s", "-s", str(SCRIPT), *KINDS[kind]]
-    targets = "TARGETS=" + " ".join(target.web)
     before = context_switches(STAT.read_text())
-    output, busy_s = _run_client(testbed, ["env", targets, *wrk, f"http://{target.web[0]}/"], seconds)
+    output, busy_s = _run_client(testbed, [*wrk, f"http://{target.address}:{target.web_port}/"], seconds)
     switches = context_switches(STAT.read_text()) - before
     summary = wrk_summary(output)
     return {**request_figures(summary, busy_s), "context switches": ("per request", switches / summary["requests"])}
@@ -99,8 +106,7 @@ def request_figures(wrk: Mapping[str, float], busy_s: float) -> Figures:
 
 def bulk(testbed: ForwarderLab, target: Target, seconds: int, *, direction: str) -> Figures:
     """Measure the throughput of one TCP stream with iperf3."""
-    host, port = target.bulk
-    iperf = ["iperf3", "--client", host, "--port", str(port), *DIRECTIONS[direction], "--json"]
+    iperf = ["iperf3", "--client", target.address, "--port", str(target.bulk_port), *DIRECTIONS[direction], "--json"]
     output, busy_s = _run_client(testbed, [*iperf, "--time", str(seconds)], seconds)
     return bulk_figures(json.loads(output), busy_s)
 

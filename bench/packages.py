@@ -5,6 +5,7 @@ the programs themselves.
 """
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -19,7 +20,6 @@ PACKAGES = {
     "wrk": "wrk",
     "iperf3": "iperf3",
     "ethtool": "ethtool",
-    "taskset": "util-linux",
     "ss": "iproute2",
     "sysctl": "procps",
 }
@@ -56,3 +56,20 @@ def install() -> None:
     finally:
         if created_policy:
             NO_SERVICES.unlink()
+
+
+def versions() -> dict[str, str]:
+    """Return the versions of the programs that are measured or that generate load."""
+    commands = {
+        "haproxy": ["haproxy", "-v"],
+        "keepalived": ["keepalived", "--version"],
+        "nginx": ["nginx", "-v"],
+        "wrk": ["wrk", "-v"],
+        "iperf3": ["iperf3", "--version"],
+    }
+    programs = {}
+    for name, command in commands.items():
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        number = re.search(r"\d+\.\d+[\w.+~-]*", done.stdout + done.stderr)
+        programs[name] = number[0] if number else "unknown"
+    return programs

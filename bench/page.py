@@ -10,7 +10,7 @@ from typing import Any
 
 from bench import tables
 from bench.headline import headline
-from bench.sizing import agentless, sizing, sizing_aims
+from bench.sizing import sizing, sizing_aims
 from tests.support.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
@@ -23,19 +23,13 @@ Results = Mapping[str, Any]
 SUMMARIES: dict[str, Callable[[Results], str]] = {
     "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
-    "traffic_aims": lambda results: tables.aims(results["traffic"]["aims"]),
     "sizing": sizing,
     "sizing_aims": sizing_aims,
 }
 TABLES: dict[str, Callable[[Any], str]] = {
     "packet": tables.packets,
-    "traffic": tables.traffic,
-    "change": tables.change,
     "control": tables.control,
-    "spread": tables.spread,
     "idle": tables.idle,
-    "agentless": agentless,
-    "connection_log": lambda figures: tables.by_row({name: {"measured": value} for name, value in figures.items()}),
 }
 """TABLES formats the parts whose results have a form of their own. All others have rows of named cells."""
 

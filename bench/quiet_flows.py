@@ -14,8 +14,7 @@ from statistics import median
 
 from bench import packet
 from bench.figures import report
-from bench.handshake_packets import open_named_flows, stamped
-from bench.honest_clients import SERVER_NAME
+from bench.named_flows import SERVER_NAME, open_named_flows, stamped
 from bench.packet_rig import NAMED_PORT, PORT, SERVICES, TO_NODE, Family, Rig, client, fast_frames
 
 TCP = Family(4, "tcp")

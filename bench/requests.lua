@@ -1,18 +1,4 @@
--- This wrk script spreads the threads over the addresses in TARGETS, and prints the results as a last line of JSON.
-
-local started = 0
-local targets = {}
-
-function setup(thread)
-    if #targets == 0 then
-        for target in (os.getenv("TARGETS") or ""):gmatch("%S+") do
-            targets[#targets + 1] = target
-        end
-    end
-    local host, port = targets[started % #targets + 1]:match("(.+):(%d+)")
-    thread.addr = wrk.lookup(host, port)[1]
-    started = started + 1
-end
+-- This wrk script prints the results as a last line of JSON.
 
 function done(summary, latency)
     local errors = summary.errors

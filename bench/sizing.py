@@ -8,14 +8,6 @@ from bench.control import target
 from bench.scale import NOT_ROUTING, checks_timeout_s
 from bench.tables import grid, origin, short
 
-AGENTLESS = {
-    "nodes": "nodes",
-    "cores": "cores",
-    "resident_mb": "memory, MB",
-    "removed_ms": "time to remove a dead node, median, ms",
-    "removed_most_ms": "worst, ms",
-    "deaths": "nodes killed",
-}
 FIGURES = "checks each second", "CPU", "resident"
 MANY_FIGURES = {
     "nodes": "nodes",
@@ -80,8 +72,3 @@ def _floor(many: Mapping[str, float]) -> str:
         f" A bare gRPC server in Python, which only answers the same checks, needs {short(many['floor_check_us'])} µs"
         f" for each, and {short(many['floor_resident_mb'], 'MB')} MB."
     )
-
-
-def agentless(measured: Mapping[str, float]) -> str:
-    """Return the table for nodes without gale-node."""
-    return grid(list(AGENTLESS.values()), [[short(measured[key], label) for key, label in AGENTLESS.items()]])

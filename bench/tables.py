@@ -5,9 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from bench import offloads
 from bench.control import target
-from bench.load_generators import CPU
 from bench.packet import FLOWS, MODES, RANDOM_READ, REFERENCE_READ, SHUFFLED, SHUFFLED_FLOWS, compare_shuffled
 
 Figure = Mapping[str, Any]
@@ -25,18 +23,6 @@ PACKETS = (
     ("l4", "new", "l4, first packet of a flow"),
     ("l4", "no service", "l4, to no service"),
 )
-WITH_OFFLOADS = {
-    (f"{offloads.PREFIX}bulk {direction}", metric): f"{name}, {unit}"
-    for direction, name in (("to the node", "upload"), ("from the node", "download"))
-    for metric, unit in (("throughput", "Gbit/s"), (offloads.CPU, "s of CPU time per GB"))
-}
-TRAFFIC = {
-    ("requests, kept", CPU): "a request on an open connection, µs",
-    ("requests, one per request", CPU): "a new connection with one request, µs",
-    ("bulk to the node, 1 stream", CPU): "an upload, ms per GB",
-    ("bulk from the node, 1 stream", CPU): "a download, ms per GB",
-}
-CHANGE = {"failed requests": "failed requests", "broken connections of living nodes": "broken connections"}
 CONTROL = {
     ("commit on the leader", "p50_ms"): "commit, median, ms",
     ("commit on the leader", "p99_ms"): "commit, p99, ms",
@@ -103,57 +89,10 @@ def packets(figures: Sequence[Figure]) -> str:
     return f"{table}\n{compare_shuffled(ns)}\n"
 
 
-def traffic(figures: Sequence[Figure]) -> str:
-    """Return a table of medians, with a row for each contestant and a column for each measurement."""
-    offloaded = [record for record in figures if record["case"].startswith(offloads.PREFIX)]
-    table = _by_contestant([record for record in figures if record not in offloaded], "CPU time for", TRAFFIC)
-    return f"{table}\n{_by_contestant(offloaded, 'veths with offloads', WITH_OFFLOADS)}" if offloaded else table
-
-
-def aims(verdicts: Sequence[Figure]) -> str:
-    """Return the stored verdicts. Their ratios were taken round by round, which the medians of a table cannot show."""
-    return grid(
-        ["case", "ratio", "median", "range", "aim, at most", "result"],
-        (
-            [
-                *(verdict["case"], verdict["aim"], f"{verdict['median']:.2f}"),
-                *(f"{verdict['low']:.2f} to {verdict['high']:.2f}", f"{verdict['at most']:g}"),
-                "met" if verdict["held"] else "MISSED",
-            ]
-            for verdict in verdicts
-        ),
-    )
-
-
-def _by_contestant(figures: Sequence[Figure], corner: str, columns: Mapping[tuple[str, str], str]) -> str:
-    medians = {(record["contestant"], record["case"], record["metric"]): record["median"] for record in figures}
-    return grid(
-        [corner, *columns.values()],
-        (
-            [name, *(short(medians[name, *column]) if (name, *column) in medians else "" for column in columns)]
-            for name in dict.fromkeys(record["contestant"] for record in figures)
-        ),
-    )
-
-
 def idle(figures: Mapping[str, Figure]) -> str:
     """Return one table for the daemons and one for gale-ctl, whose rows have other columns."""
     commands = {name: row for name, row in figures.items() if name.startswith("gale-ctl")}
     return by_row([{name: row for name, row in figures.items() if name not in commands}, commands])
-
-
-def change(figures: Sequence[Figure]) -> str:
-    """Return a table of median counts, with a row for each event and a column for each metric and contestant."""
-    medians = {(record["case"], record["metric"], record["contestant"]): record["median"] for record in figures}
-    contestants = dict.fromkeys(record["contestant"] for record in figures)
-    columns = [(metric, contestant) for metric in CHANGE for contestant in contestants]
-    return grid(
-        ["event", *(f"{CHANGE[metric]}, {contestant}" for metric, contestant in columns)],
-        (
-            [case, *(f"{medians[case, *column]:,g}" if (case, *column) in medians else "" for column in columns)]
-            for case in dict.fromkeys(record["case"] for record in figures)
-        ),
-    )
 
 
 def control(figures: Mapping[str, Mapping[str, float]]) -> str:
@@ -163,25 +102,6 @@ def control(figures: Mapping[str, Mapping[str, float]]) -> str:
         verdict = {} if aim is None else {"aim, at most": aim, "result": "met" if value <= aim else "MISSED"}
         rows[label] = {"measured": value, **verdict}
     return by_row(rows)
-
-
-def spread(figures: Sequence[Figure]) -> str:
-    """Return the table of the hashing schemes, for nodes of equal weight."""
-    medians = {
-        (record["nodes"], record["figure"], record["contestant"]): record["median"]
-        for record in figures
-        if record["weights"] == "equal"
-    }
-    contestants = dict.fromkeys(record["contestant"] for record in figures)
-    columns = [(figure, contestant) for figure in ("worst share", "removal") for contestant in contestants]
-    labels = {"worst share": "largest share", "removal": "moved flows"}
-    return grid(
-        ["nodes", *(f"{labels[figure]}, {contestant}" for figure, contestant in columns)],
-        (
-            [f"{nodes:,}", *(f"{medians[nodes, *column]:.2f}" for column in columns)]
-            for nodes in sorted({nodes for nodes, *_ in medians})
-        ),
-    )
 
 
 def by_row(figures: Mapping[str, Figure] | list[Mapping[str, Figure]]) -> str:
@@ -200,8 +120,7 @@ def _cell(value: float | str | None, *labels: str) -> str:
 def origin(part: str, result: Figure) -> str:
     """Return the line below a table, which says how it was measured and on which version of gale."""
     about = result["about"]
-    rows = result["results"]
-    rounds = result.get("rounds") or (isinstance(rows, list) and rows[0].get("runs"))
+    rounds = result.get("rounds")
     words = [f"`python -m bench {part}`"]
     if rounds:
         words.append("1 round" if rounds == 1 else f"{rounds} rounds")

@@ -1,4 +1,7 @@
-"""Sends hostile data to every port of a load balancer, and tests that no code runs and commands still commit."""
+"""Sends hostile data to every port of a load balancer, and tests that no code runs and commands still commit.
+
+bench/floods.py measures how long the commands take meanwhile.
+"""
 
 import json
 import resource
@@ -7,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -16,81 +19,20 @@ from e2e.faults.results import Results
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command
 from tests.support import helpers
+from tests.support.attacker import PORTS, Attacker, nice
 from tests.support.clients import OperatorFeed, run_operators
-from tests.support.faults import HostFaults
+from tests.support.labs import CLUSTER
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("repeated faults under load")
+pytestmark = pytest.mark.release
 
-
-PORTS = {"raft": 9090, "checks": 7070, "api": 5555}
+OPTIONS = CLUSTER
 MAX_GROWTH = 64 << 20
-WRITE_P99_S = 0.020
 RECOVERS_WITHIN_S = 3.0
 OFFERED_PER_S = 50_000
 FLOODED_P99_S = 0.050
 DESCRIPTORS = 256
-
-
-def nice(long: bool) -> list[str]:
-    """Return a prefix that lowers the attacker's priority, so that its CPU use does not distort measured times.
-
-    Linux divides CPU time among sessions first, so the attacker gets a session with a low priority. The short form
-    does without that, because the attacker would starve beside other tests.
-    """
-    in_low_session = 'echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 "$@"'
-    return ["setsid", "sh", "-c", in_low_session, "sh"] if long else ["nice", "-n", "5"]
-
-
-@pytest.fixture
-def journals_in_memory(lab: Lab, faults: HostFaults, long: bool) -> None:
-    """Keep the journals on a tmpfs while times are judged, even on a machine whose /run is on a disk.
-
-    A virtual disk can become slow whenever all cores are busy. Processes that only compute, and send nothing, then
-    double the 99th percentile of commands, so the test would measure the disk rather than the attack.
-    """
-    if long:
-        helpers.restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=65_536))
-
-
-@dataclass(slots=True)
-class Attacker:
-    """An Attacker runs attack processes against one load balancer, and collects their reports.
-
-    An unknown peer attacks from the operators' machine. An attacker with a listed address runs on another load
-    balancer, beside its gale-lb, and can start with that load balancer's first frame.
-    """
-
-    lab: Lab
-    target: str
-    canary: Path
-    long: bool
-    running: list[subprocess.Popen[str]] = field(default_factory=list)
-
-    def start(self, namespace: str, port: int, kind: str, **settings: object) -> None:
-        at = f"{self.lab.topology.instance(self.target).private}:{port}"
-        options = {"kind": kind, "at": at, "canary": self.canary, **settings}
-        arguments = [f"--{key}={value}" for key, value in options.items()]
-        command = namespace_command(
-            namespace, [*nice(self.long), sys.executable, "-P", str(helpers.ATTACKS), *arguments]
-        )
-        self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-
-    def finish(self, within_s: float) -> int:
-        """Wait for all attack processes, and return how many connections they made."""
-        connected = 0
-        try:
-            for process in self.running:
-                output, _ = process.communicate(timeout=within_s)
-                assert process.returncode == 0
-                connected += json.loads(output)["connected"]
-        finally:
-            for process in self.running:
-                process.kill()
-                process.wait()
-            self.running.clear()
-        return connected
 
 
 @dataclass(slots=True)
@@ -100,7 +42,6 @@ class Baseline:
     before: helpers.Usage
     term: int
     calls: OperatorFeed
-    began_s: float
 
 
 @contextmanager
@@ -115,7 +56,7 @@ def attacked(lab: Lab, tmp_path: Path, target: str, long: bool) -> Iterator[tupl
         run_operators(lab, ["node-2"], names=[target], interval_s=0.01, keep=True) as calls,
     ):
         until(lambda: None if len(calls.done()) >= 10 else "ten orders", within_s=STARTS_WITHIN_S)
-        baseline = Baseline(helpers.usage(lab, target), term, calls, time.monotonic())
+        baseline = Baseline(helpers.usage(lab, target), term, calls)
         try:
             yield attacker, baseline
         finally:
@@ -129,74 +70,52 @@ def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: B
         recovered_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
         term = max(report.status["term"] for report in watch.last_reply.values() if report.status)
     growth = helpers.usage(lab, target).resident - baseline.before.resident
-    took = [call.took_s for call in baseline.calls.all if call.began_s >= baseline.began_s]
     failed = sum(call.error is not None for call in baseline.calls.all)
-    percent, latency_s = helpers.latency_s(took)
     executed = attacker.canary.exists() or bool(helpers.children(lab, target))
     lab.check_running(target)
     results.check(
         "hostile bytes",
         f"{what}: {connected} connections",
-        f"no code runs, memory grows ≤ 64 MiB, commands take p{percent} ≤ {1000 * WRITE_P99_S:.0f} ms and none fails,"
-        f" no term change,"
+        f"no code runs, memory grows ≤ 64 MiB, no command fails, no term change,"
         f" healthy within {RECOVERS_WITHIN_S:g} s",
         f"{'CODE' if executed else 'no code'} ran, memory {growth / (1 << 20):+.0f} MiB,"
-        f" p{percent} {1000 * latency_s:.1f} ms of {len(took)} commands, {failed} failed,"
+        f" {failed} of {len(baseline.calls.all)} commands failed,"
         f" term {baseline.term} before, {term} after, healthy after {recovered_s:.1f} s",
         not executed
         and growth <= MAX_GROWTH
-        and results.in_time(latency_s <= WRITE_P99_S)
         and not failed
         and results.in_time(term == baseline.term)  # A leader also loses its role when the machine stalls.
         and results.in_time(recovered_s <= RECOVERS_WITHIN_S),
     )
 
 
-@pytest.mark.usefixtures("journals_in_memory")
 def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
     count = 100_000 if long else 1_000
     with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
-        for port in PORTS.values():
-            attacker.start(lab.topology.switch_namespace, port, "gadgets")
-            attacker.start(lab.topology.switch_namespace, port, "bytes", count=count)
+        attacker.send_random_bytes(count)
         connected = attacker.finish(within_s=1_200)
         what = f"a stranger at every port at once, {count} random messages each and pickled code"
         check(lab, results, what, attacker, baseline, connected)
 
 
-def follower_to_pose_as(lab: Lab) -> tuple[str, str]:
-    """Return a follower's name and its first frame. Posing as the leader could cause an election."""
-    with lab.watch(0.1, local=True) as watch:
-        name = "lb-1" if helpers.leader(lab, watch) == "lb-2" else "lb-2"
-    return name, helpers.hello_frame(lab, name, "lb-0").hex()
-
-
-@pytest.mark.usefixtures("journals_in_memory")
 def test_garbage_from_a_listed_address_does_nothing_either(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     count = 20_000 if long else 300
-    posed, hello = follower_to_pose_as(lab)
+    with lab.watch(0.1, local=True) as watch:
+        follower = "lb-1" if helpers.leader(lab, watch) == "lb-2" else "lb-2"
     with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
-        namespace = lab.topology.instance(posed).namespace
-        attacker.start(namespace, PORTS["raft"], "bytes", count=count)
-        attacker.start(namespace, PORTS["raft"], "gadgets")
-        attacker.start(namespace, PORTS["raft"], "gadgets", hello=hello)
-        attacker.start(namespace, PORTS["raft"], "bytes", count=count, seed=2, hello=hello)
-        attacker.start(namespace, PORTS["raft"], "oversize", count=2, hello=hello)
+        attacker.send_garbage_as(follower, count)
         connected = attacker.finish(within_s=600)
         check(lab, results, "raft port, from a listed address", attacker, baseline, connected)
 
 
-@pytest.mark.usefixtures("journals_in_memory")
 def test_oversized_frames_and_slow_connections_do_nothing(
     lab: Lab, results: Results, long: bool, tmp_path: Path
 ) -> None:
     seconds = 20 if long else 3
     with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
-        for port in PORTS.values():
-            attacker.start(lab.topology.switch_namespace, port, "oversize", count=2)
-            attacker.start(lab.topology.switch_namespace, port, "slow", count=100, seconds=seconds)
+        attacker.hold_connections(seconds)
         connected = attacker.finish(within_s=120)
         what = f"64 MiB frames, and 100 slow connections for {seconds} s, at every port at once"
         check(lab, results, what, attacker, baseline, connected)

@@ -17,7 +17,7 @@ from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
 from bench.page import RESULTS
 
-pytestmark = pytest.mark.thorough("benchmarks")
+pytestmark = pytest.mark.release
 
 
 ROOT = Path(__file__).parents[2]
@@ -42,7 +42,6 @@ def test_a_packet_of_an_open_flow_may_cost_3_percent_more(ns: float, ratio: floa
     assert compared.too_much == too_much
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("bpf")
 def test_the_revision_of_the_recorded_figures_is_measured_beside_this_one() -> None:
     with tree_of(revision_of_figures()) as then:

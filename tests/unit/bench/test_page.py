@@ -7,8 +7,7 @@ import pytest
 
 from bench import failover, page
 from bench.__main__ import PARTS
-from bench.load_generators import CPU
-from bench.tables import TRIAL, by_row, machines, short, traffic
+from bench.tables import TRIAL, by_row, machines, short
 from e2e.faults.page import markdown, read
 from e2e.faults.results import Results
 
@@ -37,8 +36,9 @@ def test_a_typed_number_would_be_found() -> None:
 
 def test_a_changed_result_makes_a_page_stale() -> None:
     results = page.load()
-    for figure in (*results["traffic"]["results"], *results["scale"]["results"]):
+    for figure in results["scale"]["results"]:
         figure["median"] *= 2
+    results["control"]["results"]["commands"]["per_s"] *= 2
     results["failover"]["results"][failover.DIES]["gale: connections lost, %"] += 1
     assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md", "bench/results/README.md"}
 
@@ -65,11 +65,6 @@ def test_the_readme_shows_the_worse_death_whether_or_not_the_leader_died() -> No
     events[failover.DIES] |= {"HAProxy: connections lost, %": 100.0, "HAProxy: pause, s": 0.8}
     events[failover.LEADER_DIES] |= {"gale: connections lost, %": 0, "gale: pause, s": 1.7}
     assert "the active machine dies | 0.3 % lost, 1.7 s | 100 % lost, 0.8 s |" in page.section("headline", results)
-
-
-def test_a_cell_that_was_not_measured_is_empty() -> None:
-    figure = {"case": "requests, kept", "contestant": "none", "metric": CPU, "median": 0.94}
-    assert "| none | 0.94 |  |" in traffic([figure])
 
 
 def test_a_machine_is_named_once() -> None:
@@ -113,6 +108,10 @@ def test_every_benchmark_has_one_table() -> None:
     """`scale` is shown in the table `sizing`."""
     shown = [marked[2] for text in page.rendered(page.load()).values() for marked in page.MARKED.finditer(text)]
     assert sorted(shown) == sorted((PARTS.keys() | page.SUMMARIES.keys()) - {"scale"})
+
+
+def test_every_stored_result_has_a_benchmark() -> None:
+    assert page.load().keys() <= PARTS.keys()
 
 
 def test_the_page_of_faults_follows_from_its_results() -> None:

@@ -1,18 +1,13 @@
-"""Tests the arithmetic of bench/traffic.py and bench/change.py: parsed output, CPU time, medians and aims."""
+"""Tests the arithmetic of bench/cpu.py: parsed output, CPU time, medians and ratios."""
 
 import json
 
 import pytest
 
-from bench import change, load_generators, minimal_endpoints, offloads, tables, traffic
-from bench.contestants import Target
+from bench import load_generators
 from bench.load_generators import CpuSample
 from bench.records import Records, rounded, spread
-from bench.scenarios import scenarios
-from gale.dataplane.packets import checksum
 from gale.errors import HostError
-from gale_lab.clients.request_stats import Failure, RequestCounts
-from tests.support.flows import Broken
 
 STAT = """\
 cpu  200 20 300 4000 50 6 70 8 0 0
@@ -30,12 +25,6 @@ def test_a_core_is_unused_while_idle_waiting_nice_or_stolen() -> None:
 
 def test_context_switches_are_read() -> None:
     assert load_generators.context_switches(STAT) == 123_456
-
-
-def test_each_mode_is_measured_first_in_turn() -> None:
-    l2, l3, l4 = (Target(f"gale {mode}", (), ("", 0)) for mode in ("l2", "l3", "l4"))
-    orders = [traffic.rotated([l2, l3, l4], number) for number in range(4)]
-    assert orders == [[l2, l3, l4], [l3, l4, l2], [l4, l2, l3], [l2, l3, l4]]
 
 
 def test_a_missing_core_is_named_in_the_error() -> None:
@@ -114,49 +103,6 @@ def test_records_keep_their_order_and_their_rounds() -> None:
     ]
 
 
-@pytest.mark.parametrize(("gale", "held"), [([9.0, 22.0, 27.0], True), ([11.0, 19.0, 33.0], False)])
-def test_ratios_are_taken_round_by_round(gale: list[float], held: bool) -> None:
-    """The ratio of the two medians would give the opposite verdict, in the result and in its table."""
-    verdict = traffic.Aim("requests, kept", "requests", "gale l4", "none", 1.0).evaluate(
-        records(none=[10, 20, 30], gale_l4=gale)
-    )
-    assert verdict is not None
-    assert verdict["held"] is held
-    assert tables.aims([verdict]).endswith(
-        "| 0.90 | 0.90 to 1.10 | 1 | met |\n" if held else "| 1.10 | 0.95 to 1.10 | 1 | MISSED |\n"
-    )
-
-
-def test_an_aim_that_was_not_measured_has_no_verdict() -> None:
-    assert traffic.Aim("requests, kept", "requests", "gale l4", "none", 0.9).evaluate(records(gale_l4=[1.0])) is None
-
-
-def test_aims_refer_to_existing_cases() -> None:
-    assert {aim.case for aim in traffic.aims()} <= {*load_generators.client_cases(), *offloads.CASES}
-    assert {aim.case for aim in change.aims()} == {scenario.name for scenario in scenarios()}
-
-
-def test_connections_of_a_dead_node_are_counted_apart() -> None:
-    counts = RequestCounts()
-    for _ in range(99):
-        counts.answered("node-0", 0.001)
-    counts.answered("node-0", 0.5)
-    counts.fail(Failure(100.25, "refused"))
-    broken = [Broken(100.1, "node-2", "reset"), Broken(100.2, "node-1", "closed")]
-    figures = {
-        name: value for name, (_, value) in change.figures([RequestCounts(), counts], broken, 100.0, "node-2").items()
-    }
-    assert figures["failed requests"] == 1
-    assert figures["last failed request"] == pytest.approx(0.25)
-    assert figures["p99"] < 1.1
-    assert figures["slowest"] > 490
-    assert (figures["broken connections"], figures["broken connections of living nodes"]) == (2, 1)
-    alive = change.figures([RequestCounts(), counts], broken, 100.0, "")
-    assert alive["broken connections of living nodes"] == ("", 2.0)
-
-
-def test_a_syn_has_the_checksum_that_a_receiver_expects() -> None:
-    header = minimal_endpoints.syn("10.77.1.200", 20_000, "10.77.1.10", 8080)
-    pseudo = bytes([10, 77, 1, 200, 10, 77, 1, 10, 0, 6, 0, len(header)])
-    assert checksum(pseudo + header) == 0xFFFF  # This is how gale writes a checksum of zero.
-    assert header[13] == minimal_endpoints.SYN
+def test_ratios_are_taken_round_by_round() -> None:
+    measured = records(none=[10, 20, 30], gale_l4=[9, 22, 27])
+    assert list(measured.ratios("requests, kept", "requests", "gale l4", "none")) == [0.9, 1.1, 0.9]
