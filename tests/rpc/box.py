@@ -1,4 +1,4 @@
-"""Provides a test load balancer with real gRPC servers on loopback, and helpers that run a node and gale-ctl."""
+"""Provides a test load balancer with real gRPC servers on loopback, and a node that talks to it."""
 
 import asyncio
 import sys
@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import grpc
+import structlog
 
 import gale
 from gale.clock import SystemClock
@@ -34,6 +35,7 @@ from gale.rpc.management.wireguard import WireGuardControl
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from tests.support.ctl import keep_grpc_running
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S
 
@@ -86,6 +88,9 @@ async def load_balancer(
     directory: Path | None = None,
 ) -> AsyncIterator[Box]:
     """Run a load balancer for the duration of the block. `configures` lets it accept configuration changes."""
+    keep_grpc_running()
+    # gale-ctl replaces sys.stdout and sys.stderr while it runs in this process. The log must not mix with its output.
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     controller = Controller(announce, consensus, dataplane, SystemClock())
@@ -114,8 +119,10 @@ async def load_balancer(
         yield Box(ports[0], ports[1], controller, operator, consensus, dataplane)
     finally:
         loop.cancel()
-        await nodes.stop(None)
-        await api.stop(None)
+        stopping = [asyncio.create_task(server.stop(None)) for server in (nodes, api)]
+        _, unfinished = await asyncio.wait([loop, *stopping], timeout=WAIT_S)
+        assert not unfinished, f"the load balancer has not stopped within {WAIT_S:g} s: {unfinished}"
+        await asyncio.gather(*stopping)
 
 
 @asynccontextmanager
@@ -138,14 +145,3 @@ async def node(
 
 
 GONE = "127.0.0.1:9091"
-
-
-async def ctl(server: Server, *arguments: str, code: int = 0) -> str:
-    """Run gale-ctl as a process and check its exit code. Return its output, or its errors if there is no output."""
-    command = [sys.executable, "-m", "gale.cli.ctl", *arguments, "--server", str(server)]
-    program = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    out, err = await asyncio.wait_for(program.communicate(), WAIT_S)
-    assert program.returncode == code, err.decode()
-    return (out or err).decode()

@@ -13,5 +13,5 @@ def _no_wait_for_checks(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _no_clock_steps(monkeypatch):
-    """The monotonic clock skips stalls of the process (tests/support/steady_clock.py), which looks like a step of the other."""
+    """The steady clock skips stalls of the process, which gale would take for a step of the wall clock."""
     monkeypatch.setattr("gale.core.cluster_time.STEP_MS", math.inf)

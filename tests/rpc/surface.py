@@ -7,7 +7,6 @@ The file also runs as a program with the source and the tests of a release, and 
 
 import asyncio
 import json
-import shlex
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -16,16 +15,14 @@ from importlib import import_module
 from pathlib import Path
 
 import click
-from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
 from gale.config import EffectiveConfig
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import Phase
 from gale.types import Flow
 from gale.web.exposition import Family
 from tests.rpc.box import load_balancer, node
+from tests.rpc.ctl import run_ctl
 from tests.rpc.floating import FLOATING, PUBLIC
 from tests.rpc.web import shown
 from tests.support.timeouts import eventually
@@ -168,17 +165,15 @@ async def output_lines(folder: Path) -> set[str]:
         box.dataplane.flows.all = [Flow("192.0.2.7", 4, "tcp", "default", PUBLIC, 8080, number, 5, "established", 0.1)]
         lines.update(_shape("page /page.json ", json.loads((await site.get("/page.json?service=default"))[2])))
         for line in COMMANDS:
-            words = [*shlex.split(line.replace("FOLDER", str(folder))), "-o", "json", "--server", str(box.api)]
-            done = await asyncio.to_thread(CliRunner().invoke, main, [*words, "--timeout", "60"])
-            lines.add(f"exit {line}: {done.exit_code}")
+            done = await run_ctl(box, line.replace("FOLDER", str(folder)), "-o", "json", "--timeout", "60")
+            lines.add(f"exit {line}: {done.returncode}")
             if (printed := done.stdout or done.stderr).startswith(("{", "[")):
                 lines.update(_shape(f"json {line} ", json.loads(printed)))
     return lines
 
 
 async def surface(folder: Path) -> set[str]:
-    with capture_logs():  # The load balancer would log into the output of gale-ctl.
-        return {*command_lines(), *grpc_lines(), *metric_lines(), *await output_lines(folder)}
+    return {*command_lines(), *grpc_lines(), *metric_lines(), *await output_lines(folder)}
 
 
 if __name__ == "__main__":

@@ -12,7 +12,8 @@ from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign
 from gale.rpc.management import addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM, ctl
+from tests.rpc.ctl import run_ctl
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM
 from tests.support.timeouts import eventually
 
 
@@ -34,12 +35,12 @@ def holding(box: Box):
 
 
 async def test_address_list_has_the_documented_fields_and_fails_without_a_lease(box: Box) -> None:
-    without = await ctl(box, "address", "list", "-o", "json")
-    assert without.exit_code == 1  # nobody answers: there is no lease yet
+    without = await run_ctl(box, "address", "list", "-o", "json")
+    assert without.returncode == 1  # nobody answers: there is no lease yet
     box.consensus.leases.ends_ms[holding(box).index] = SystemClock().monotonic_ms() + 60_000
     await eventually(lambda: bool(box.controller.local_status().leases))
-    listed = await ctl(box, "address", "list", "-o", "json")
-    assert listed.exit_code == 0
+    listed = await run_ctl(box, "address", "list", "-o", "json")
+    assert listed.returncode == 0
     (address,) = json.loads(listed.stdout)
     promised = {"address": PUBLIC, "public": [PUBLIC], "source": [SOURCE], "holder": ADDRESS, "to": "", "prefer": ""}
     assert promised.items() <= address.items()
@@ -49,10 +50,10 @@ async def test_address_list_has_the_documented_fields_and_fails_without_a_lease(
 
 
 async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> None:
-    moving = asyncio.create_task(ctl(box, "address", "move", PUBLIC, OTHER))
+    moving = asyncio.create_task(run_ctl(box, "address", "move", PUBLIC, OTHER))
     await eventually(lambda: holding(box).holder == OTHER)  # the controller releases it, as it does without a lease
     moved = await moving
-    assert moved.exit_code == 0
+    assert moved.returncode == 0
     assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
 
 
@@ -65,6 +66,6 @@ async def test_a_move_to_a_load_balancer_that_does_not_answer_is_refused(
     state = box.consensus.state
     other = replace(state.load_balancers[OTHER], alive=alive)
     box.consensus.state = replace(state, load_balancers={**state.load_balancers, OTHER: other})
-    refused = await ctl(box, "address", "move", PUBLIC, OTHER)
-    assert (refused.exit_code, holding(box).holder, holding(box).to) == (1, ADDRESS, "")
+    refused = await run_ctl(box, "address", "move", PUBLIC, OTHER)
+    assert (refused.returncode, holding(box).holder, holding(box).to) == (1, ADDRESS, "")
     assert f"{OTHER} has not received the flows of {ADDRESS}" in refused.stderr

@@ -1,16 +1,13 @@
 """Tests admin commands and linearizable reads over real gRPC, including their one-line errors."""
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
-from click.testing import CliRunner, Result
 
 from gale.cli.command import Session
-from gale.cli.ctl import main
 from gale.cli.subcommands import events
 from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.commands import Announce
@@ -21,6 +18,8 @@ from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
+from tests.rpc.ctl import run_ctl
+from tests.support.ctl import PROGRAM, Ctl, Finished
 from tests.support.timeouts import WAIT_S, eventually
 
 OTHER = "127.0.0.1:9091"
@@ -57,12 +56,11 @@ async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
     flow = Flow("198.51.100.7", 40_000, "tcp", "default", "192.0.2.1", 8080, web, 40_000, "established", 0.1)
     box.dataplane.flows.all = [flow, replace(flow, state="ended"), replace(flow, node=web + 1)]
 
-    async def wait(within: str) -> Result:
-        command = ["node", "drain", "web", "--wait", "--within", within, "--server", str(box.api)]
-        return await asyncio.to_thread(CliRunner().invoke, main, command)
+    async def wait(within: str) -> Finished:
+        return await run_ctl(box, "node drain web --wait --within", within)
 
     late = await wait("2s")
-    assert late.exit_code == 1
+    assert late.returncode == 1
     assert late.stdout.endswith(f"node web: some flows have not ended in time\n{ADDRESS}: 1 flows left\n")
     waiting = asyncio.create_task(wait("20s"))
     await asyncio.sleep(0.5)
@@ -231,20 +229,13 @@ CASES = (
 async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:
     box.consensus.host_names[box.consensus.leader] = "lb-0.example"
     for arguments, code, words in CASES:
-        command = [*arguments.split(), "--server", str(box.api)]
-        result = await asyncio.to_thread(CliRunner().invoke, main, command)
+        result = await run_ctl(box, arguments, code=code)
         output = result.stderr if code else result.stdout
-        assert result.exit_code == code, (arguments, result.output)
         assert words.replace("SERVER", str(box.api)) in output, (arguments, output)
-        own = [line for line in output.splitlines() if not line.startswith("level=")]  # the load balancer is here too
-        assert code != 1 or len(own) == 1
+        assert code != 1 or len(output.splitlines()) == 1
 
 
 async def test_gale_ctl_as_a_program(box: Box) -> None:
-    command = [sys.executable, "-m", "gale.cli.ctl", "node", "drain", "wbe", "--server", str(box.api)]
-    program = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    out, err = await asyncio.wait_for(program.communicate(), WAIT_S)
-    assert (program.returncode, out) == (1, b"")
-    assert err.decode() == f"gale-ctl: {box.api}: no node is called wbe\n"
+    done = await asyncio.to_thread(Ctl(str(box.api), PROGRAM).run, "node drain wbe", code=1)
+    assert done.stdout == ""
+    assert done.stderr == f"gale-ctl: {box.api}: no node is called wbe\n"

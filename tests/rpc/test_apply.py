@@ -1,22 +1,18 @@
 """Tests configuration changes through the gRPC API and through gale-ctl."""
 
-import asyncio
 import json
-import shlex
 from pathlib import Path
 from unittest import mock
 
 import pytest
-from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
 from gale.core.commands import Announce, Barrier, Configure
 from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.box import load_balancer
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import WAIT_S, eventually
 
 SAMPLE = load_lb(Path(__file__).parents[2] / "cmd/lb.toml")
@@ -29,24 +25,11 @@ check = { http = "/up", headers = { Authorization = "[bold]secret" } }
 """
 
 
-@pytest.fixture(autouse=True)
-def _quiet():
-    """gale-ctl runs in this process, and the log must not mix with its output."""
-    with capture_logs():
-        yield
-
-
 @pytest.fixture
 async def box():
     async with load_balancer(configures=True, in_force=EffectiveConfig(own_tables=SAMPLE.own_tables)) as box:
         await eventually(lambda: box.consensus.state.revision == 1)
         yield box
-
-
-async def ctl(box, line, code=0):
-    done = await asyncio.to_thread(CliRunner().invoke, main, [*shlex.split(line), "--server", str(box.api)])
-    assert done.exit_code == code, done.output
-    return done.stderr if code and not done.stdout else done.stdout
 
 
 async def applied(box, **request):
@@ -132,7 +115,7 @@ async def test_a_wrong_change_is_refused_in_one_line(box):
         ("config undo", 1, "there was none before it"),
         ("config export --owner shop", 1, "the owners are lb.toml"),
     ):
-        (error,) = (await ctl(box, line, code)).splitlines()
+        (error,) = (await ctl(box, line, code=code)).splitlines()
         assert reason in error
     for request, reason in (
         ({"tables": "[" * 100_000}, "a JSON object"),

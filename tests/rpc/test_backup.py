@@ -1,17 +1,12 @@
 """Tests gale-ctl backup and restore, and the paging of responses that exceed gRPC's default size limit."""
 
-import asyncio
 import json
-import shlex
 from dataclasses import replace
 from pathlib import Path
 
 import grpc
 import pytest
-from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
 from gale.codec.backup import pack_backup
 from gale.core.backup import Origin
 from gale.core.ban_table import BanTable, ClientBan
@@ -23,14 +18,8 @@ from gale.rpc.management.pages import PAGE_BYTES, paginate, truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
 from tests.rpc.box import Box, load_balancer
+from tests.rpc.ctl import ctl, run_ctl
 from tests.support.timeouts import WAIT_S, eventually
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """gale-ctl runs in this process, and the log must not mix with its output."""
-    with capture_logs():
-        yield
 
 
 @pytest.fixture
@@ -40,19 +29,13 @@ async def box(tmp_path: Path):
         yield box
 
 
-async def ctl(box: Box, line: str, code: int = 0) -> str:
-    done = await asyncio.to_thread(CliRunner().invoke, main, [*shlex.split(line), "--server", str(box.api)])
-    assert done.exit_code == code, done.output
-    return done.stderr if code else done.stdout
-
-
 async def test_a_restore_over_a_cluster_in_use_needs_force_and_can_be_undone(box: Box, tmp_path: Path) -> None:
     file = tmp_path / "[bold] gale.backup"
     await ctl(box, "service set shop --port 81 --owner team")
     assert f"saved in {file}: revision 2, 2 services" in await ctl(box, f"backup '{file}'")
     assert file.stat().st_mode & 0o777 == 0o600
     await ctl(box, "service set later --port 82")
-    assert "--force" in await ctl(box, f"restore '{file}'", code=1)
+    assert "--force" in (await run_ctl(box, f"restore '{file}'", code=1)).stderr
     assert "service later: removed\ndry run" in await ctl(box, f"restore '{file}' --force --dry-run")
     assert "later" in box.consensus.state.shared.by_name
     answer = json.loads(await ctl(box, f"restore '{file}' --force --why mistake -o json"))
@@ -65,24 +48,24 @@ async def test_a_restore_over_a_cluster_in_use_needs_force_and_can_be_undone(box
 async def test_unusable_files_are_refused_in_one_line(box: Box, tmp_path: Path) -> None:
     file, state = tmp_path / "lb.toml", box.consensus.state
     file.write_text("[node_health]\n")
-    assert "exists and is not a backup" in await ctl(box, f"backup {file}", code=2)
+    assert "exists and is not a backup" in (await run_ctl(box, f"backup {file}", code=2)).stderr
     assert file.read_text() == "[node_health]\n"
-    assert "not a regular file" in await ctl(box, f"backup {tmp_path}", code=2)
-    assert "cannot be written" in await ctl(box, f"backup {tmp_path}/missing/file", code=1)
-    assert "not a backup of gale" in await ctl(box, f"restore {file}", code=2)
-    assert "No such file" in await ctl(box, f"restore {tmp_path}/missing", code=2)
+    assert "not a regular file" in (await run_ctl(box, f"backup {tmp_path}", code=2)).stderr
+    assert "cannot be written" in (await run_ctl(box, f"backup {tmp_path}/missing/file", code=1)).stderr
+    assert "not a backup of gale" in (await run_ctl(box, f"restore {file}", code=2)).stderr
+    assert "No such file" in (await run_ctl(box, f"restore {tmp_path}/missing", code=2)).stderr
     file.write_bytes(at_once(pack_backup(state, Origin(1, "lb", "9.0.0"))))
-    assert "gale 9.0.0 made it" in await ctl(box, f"restore {file}", code=1)
+    assert "gale 9.0.0 made it" in (await run_ctl(box, f"restore {file}", code=1)).stderr
     wrong = replace(state, owners={FILE: SharedConfig(services=(Service("web", 70_000, 80),))})
     file.write_bytes(at_once(pack_backup(wrong, Origin(1, "lb", "0.5.0"))))
-    assert "service web: port" in await ctl(box, f"restore {file}", code=1)
+    assert "service web: port" in (await run_ctl(box, f"restore {file}", code=1)).stderr
     assert box.consensus.state.owners is state.owners
 
 
 async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0)
     box.consensus.quorum = False
-    assert "--local" in await ctl(box, f"backup {tmp_path}/file", code=1)
+    assert "--local" in (await run_ctl(box, f"backup {tmp_path}/file", code=1)).stderr
     assert not (tmp_path / "file").exists()
     assert "revision 1" in await ctl(box, f"backup {tmp_path}/file --local")
 

@@ -14,7 +14,8 @@ from gale.core.state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
-from tests.rpc.box import ADDRESS, ctl, load_balancer, node
+from tests.rpc.box import ADDRESS, load_balancer, node
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 ASKED = {"status.json", "counters.json", "configuration.json", "services.json", "events.json"}
@@ -53,9 +54,9 @@ async def test_a_bundle_has_what_a_report_needs_and_no_key(tmp_path: Path, key: 
     file = tmp_path / "bundle.tar.gz"
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
-        output = await ctl(box.api, "support-bundle", "--file", str(file))
+        output = await ctl(box, "support-bundle", "--file", str(file))
         assert "read it before you send it" in output
-        assert "File exists" in await ctl(box.api, "support-bundle", "--file", str(file), code=1)
+        assert "File exists" in await ctl(box, "support-bundle", "--file", str(file), code=1)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     files = texts(file)
     assert files.keys() >= ASKED | FOUND

@@ -1,14 +1,9 @@
 """Tests client bans and access lists, from gale-ctl through gRPC to the log, its snapshots and the data plane."""
 
-import asyncio
 import json
-import shlex
 
 import pytest
-from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
 from gale.cli.subcommands import ban_lists
 from gale.codec.changes import PART_BYTES, parts
 from gale.codec.commands import decode, encode
@@ -23,6 +18,7 @@ from gale.core.log_limits import ENTRY_MAX
 from gale.lb.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
 from tests.rpc.box import SHARED, load_balancer
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(0x1000, 0x1000 + 700)]
@@ -30,16 +26,9 @@ MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(
 
 @pytest.fixture
 async def box():
-    with capture_logs():
-        async with load_balancer(configures=True) as box:
-            await eventually(lambda: box.consensus.state.revision == 1)
-            yield box
-
-
-async def ctl(box, line, code=0):
-    done = await asyncio.to_thread(CliRunner().invoke, main, [*shlex.split(line), "--server", str(box.api)])
-    assert done.exit_code == code, done.output
-    return done.output
+    async with load_balancer(configures=True) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        yield box
 
 
 def restored(state):
@@ -74,7 +63,7 @@ async def test_a_file_of_bans_is_accepted_up_to_the_limit(box, tmp_path, monkeyp
     monkeypatch.setattr(bans, "NETWORKS_MAX", len(MANY))
     (file := tmp_path / "drop").write_text("# März\r\n" + " ; a remark\r\n".join(MANY), "utf-16")
     await ctl(box, "client ban 192.0.2.1")
-    assert "701 bans, and the limit is 700" in await ctl(box, f"client ban --file {file}", 1)
+    assert "701 bans, and the limit is 700" in await ctl(box, f"client ban --file {file}", code=1)
     assert len(box.consensus.state.bans) == 1
     await ctl(box, "client unban 192.0.2.1")
     await ctl(box, f"client ban --file {file}")
@@ -144,7 +133,7 @@ async def test_an_expired_truncated_or_damaged_list_is_reported(box, tmp_path):
         ('{"bans": [{"network": 7}]}', "ban 1: every value"),
     ):
         file.write_text(text)
-        assert words in await ctl(box, f"client ban --file {file}", 2)
+        assert words in await ctl(box, f"client ban --file {file}", code=2)
     file.write_text("no client is banned\n")
     assert "0 in force" in await ctl(box, f"client ban --file {file}")
 
@@ -171,10 +160,12 @@ async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
     assert restored(state) == state
     sizes = [to_message(part, state_pb2.Change).ByteSize() for part in parts(Change.to("x", state.shared))]
     assert max(sizes) <= PART_BYTES < sum(sizes)
-    assert {"allow ::/0", "deny 700 networks"} <= set(map(str.strip, (await ctl(box, "service list", 1)).splitlines()))
+    assert {"allow ::/0", "deny 700 networks"} <= set(
+        map(str.strip, (await ctl(box, "service list", code=1)).splitlines())
+    )
     assert MANY[-1] in await ctl(box, "config export")
     assert "list 702 networks, and the limit is 701" in await ctl(
-        box, "service set web --port 81 --set 'deny=[\"::1\"]'", 1
+        box, "service set web --port 81 --set 'deny=[\"::1\"]'", code=1
     )
 
 
@@ -192,7 +183,7 @@ async def test_invalid_bans_and_lists_are_refused_in_one_line(box):
         ("service set db --port 1 --set allow=[]", 2, "allow = []: name a network"),
         ("service set db --port 1 --set 'deny=[\"10.0.0.256\"]'", 2, 'deny[0] = "10.0.0.256": not an address'),
     ):
-        (error,) = (await ctl(box, line, code)).splitlines()
+        (error,) = (await ctl(box, line, code=code)).splitlines()
         assert words in error
     await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.3.0", SHARED, False, False))
-    assert "runs gale 0.3.0" in await ctl(box, "client ban 10.0.0.1", 1)
+    assert "runs gale 0.3.0" in await ctl(box, "client ban 10.0.0.1", code=1)

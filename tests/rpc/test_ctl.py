@@ -5,7 +5,6 @@ import json
 import os
 import pty
 import socket
-import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -25,7 +24,9 @@ from gale.core.state import Phase
 from gale.errors import NoAnswerError
 from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
-from tests.rpc.box import Box, ctl, load_balancer, node
+from tests.rpc.box import Box, load_balancer, node
+from tests.rpc.ctl import ctl, run_ctl
+from tests.support.ctl import PROGRAM, Ctl
 from tests.support.timeouts import WAIT_S, eventually
 
 HOME = b"\x1b[H"
@@ -40,9 +41,9 @@ async def box() -> AsyncIterator[Box]:
 
 
 async def test_json_and_yaml_say_the_same(box: Box) -> None:
-    plain = json.loads(await ctl(box.api, "node", "list", "-o", "json"))
+    plain = json.loads(await ctl(box, "node", "list", "-o", "json"))
     assert plain[0]["id"] == "web"
-    assert yaml.safe_load(await ctl(box.api, "node", "list", "-o", "yaml")) == plain
+    assert yaml.safe_load(await ctl(box, "node", "list", "-o", "yaml")) == plain
 
 
 @pytest.mark.parametrize("output", ["json", "yaml"])
@@ -50,8 +51,8 @@ async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(out
     async with load_balancer() as box:
         words = ["cluster", "status", "--watch=0.1", "--timeout", "5", "-o", output, "--server", str(box.api)]
         program = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *("-m", "gale.cli.ctl", *words),
+            *PROGRAM,
+            *words,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
@@ -71,10 +72,10 @@ async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(out
 
 async def test_exit_codes_distinguish_unhealthy_wrong_usage_and_no_answer(box: Box) -> None:
     box.consensus.quorum = False
-    assert "NO QUORUM" in await ctl(box.api, "cluster", "status", code=1)
+    assert "NO QUORUM" in await ctl(box, "cluster", "status", code=1)
     box.consensus.quorum = True
-    assert "no node is called wbe" in await ctl(box.api, "node", "drain", "wbe", code=1)
-    assert "'xml' is not one of" in await ctl(box.api, "node", "list", "-o", "xml", code=2)
+    assert "no node is called wbe" in await ctl(box, "node", "drain", "wbe", code=1)
+    assert "'xml' is not one of" in await ctl(box, "node", "list", "-o", "xml", code=2)
     nowhere = Server(free_addresses(1)[0])
     error = await ctl(nowhere, "node", "list", code=3)
     assert error == f"gale-ctl: {nowhere}: no connection: is gale-lb running there?\n"
@@ -102,10 +103,10 @@ def test_a_starting_gale_lb_is_distinguished_from_one_that_refuses(
         monkeypatch.setattr("gale.cli.command.is_gale_lb_running", lambda: True)
         timeout_s = WAIT_S if peer == "closes" else 0.5
         words = ["cluster", "status", "--server", address, "--timeout", str(timeout_s)]
-        ended = CliRunner().invoke(gale_ctl, words)
+        ended = Ctl().run(*words, code=None)
         if peer == "closes":
             server.shutdown(socket.SHUT_RDWR)  # This ends the thread.
-    assert ended.exit_code == NoAnswerError.exit_code
+    assert ended.returncode == NoAnswerError.exit_code
     assert ended.stderr.startswith(f"gale-ctl: {address}: {expected}")
 
 
@@ -120,7 +121,7 @@ def close_each(server: socket.socket) -> None:
 
 async def test_an_error_is_one_line_of_json_for_scripts(box: Box) -> None:
     for output in ("json", "yaml"):
-        error = await ctl(box.api, "node", "drain", "wbe", "-o", output, code=1)
+        error = await ctl(box, "node", "drain", "wbe", "-o", output, code=1)
         assert yaml.safe_load(error) == {"error": f"{box.api}: no node is called wbe", "code": 1}
         assert error.count("\n") == 1
 
@@ -159,14 +160,14 @@ async def test_shared_options_may_come_before_the_command(box: Box, monkeypatch:
     host, _, port = box.api.address.partition(":")
     monkeypatch.setattr("gale.cli.command.API_PORT", int(port))
     for words in (f"--server {box.api} -o json cluster status", f"cluster --server={host} status -o json"):
-        result = await asyncio.to_thread(CliRunner().invoke, gale_ctl, words.split())
-        assert '"quorum": true' in result.stdout, result.output
-    assert "leader" in (await asyncio.to_thread(CliRunner().invoke, gale_ctl, ["--server", host, "status"])).stdout
-    assert CliRunner().invoke(gale_ctl, ["--server", host, "completion", "bash"]).exit_code == 0
+        result = await run_ctl(None, words)
+        assert '"quorum": true' in result.stdout, result
+    assert "leader" in (await run_ctl(None, f"--server {host} status")).stdout
+    await ctl(None, f"--server {host} completion bash")
 
 
 async def test_a_duration_may_be_in_days(box: Box) -> None:
-    await ctl(box.api, "client", "ban", "203.0.113.7", "--for", "2d")
+    await ctl(box, "client", "ban", "203.0.113.7", "--for", "2d")
     ((_, ban),) = box.consensus.state.bans.items()
     assert ban.until_ms - ban.since_ms == 48 * 3_600_000
 
@@ -181,8 +182,8 @@ async def test_watch_overwrites_the_previous_output_without_clearing_the_termina
     master, slave = pty.openpty()
     try:
         program = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *("-m", "gale.cli.ctl", "node", "list", "--watch=0.1", "--server", str(box.api)),
+            *PROGRAM,
+            *("node", "list", "--watch=0.1", "--server", str(box.api)),
             stdout=slave,
             env={**os.environ, "TERM": "xterm-256color", "COLUMNS": "200"},
         )
@@ -208,8 +209,8 @@ async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], co
     master, slave = pty.openpty()
     try:
         program = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *("-m", "gale.cli.ctl", "node", "list", "--server", str(box.api)),
+            *PROGRAM,
+            *("node", "list", "--server", str(box.api)),
             stdout=slave,
             env={**plain, "TERM": "xterm-256color", "COLUMNS": "200", **variables},
         )
@@ -220,7 +221,7 @@ async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], co
         os.close(slave)
     assert b"web" in shown
     assert (b"\x1b[32m" in shown) == coloured
-    assert b"\x1b[" not in (await ctl(box.api, "node", "list")).encode()
+    assert b"\x1b[" not in (await ctl(box, "node", "list")).encode()
 
 
 @pytest.mark.parametrize(
@@ -234,19 +235,13 @@ async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], co
 )
 async def test_names_are_completed(box: Box, verb: str, begun: str, name: str) -> None:
     words = ["gale-ctl", *verb.split()[:2], "--server", str(box.api), *verb.split()[2:], begun]
-    program = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *("-m", "gale.cli.ctl"),
-        stdout=asyncio.subprocess.PIPE,
-        env={
-            **os.environ,
-            "_GALE_CTL_COMPLETE": "bash_complete",
-            "COMP_WORDS": " ".join(words),
-            "COMP_CWORD": str(len(words) - 1),
-        },
-    )
-    out, _ = await asyncio.wait_for(program.communicate(), WAIT_S)
-    assert out.decode() == f"plain,{name}\n"
+    variables = {
+        "_GALE_CTL_COMPLETE": "bash_complete",
+        "COMP_WORDS": " ".join(words),
+        "COMP_CWORD": str(len(words) - 1),
+    }
+    done = await asyncio.to_thread(Ctl(environment=variables).run, "")
+    assert done.stdout == f"plain,{name}\n"
 
 
 @pytest.mark.parametrize(
@@ -259,29 +254,28 @@ async def test_names_are_completed(box: Box, verb: str, begun: str, name: str) -
     ],
 )
 def test_an_argument_that_is_not_utf8_is_a_usage_error(words: tuple[str, ...], named: str) -> None:
-    ended = CliRunner().invoke(gale_ctl, words)
-    assert ended.exit_code == 2
+    ended = Ctl().run(*words, code=None)
+    assert ended.returncode == 2
     assert f"invalid value for '{named}'" in ended.stderr
     assert "is not UTF-8" in ended.stderr
 
 
 def test_gale_server_must_be_utf8_too() -> None:
-    ended = CliRunner(env={"GALE_SERVER": "unix:/tmp/gr\udcfcn"}).invoke(gale_ctl, ["cluster", "status"])
-    assert ended.exit_code == 2
+    ended = Ctl(environment={"GALE_SERVER": "unix:/tmp/gr\udcfcn"}).run("cluster status", code=None)
+    assert ended.returncode == 2
     assert "is not UTF-8" in ended.stderr
 
 
 def test_a_path_need_not_be_utf8(tmp_path: Path) -> None:
     directory = tmp_path / "gr\udcfcn"
-    made = CliRunner(charset="utf-8").invoke(gale_ctl, ["tls", "init", "--directory", str(directory)])
-    assert made.exit_code == 0, made.output
+    Ctl().run("tls init --directory", directory)
     assert (directory / "ca.crt").exists()
 
 
 @pytest.mark.parametrize("user", ["jürgen", "j\udcfcrgen", "o neill\n"])
 async def test_any_user_name_works(box: Box, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
     monkeypatch.setenv("SUDO_USER", user)
-    assert "web" in await ctl(box.api, "node", "list")
+    assert "web" in await ctl(box, "node", "list")
 
 
 async def test_host_names_are_resolved_by_the_system_resolver(box: Box) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import socket
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -18,7 +17,9 @@ from gale.rpc.management.dataplane import explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Explanation, FlowEntry, Header, PacketQuery, Traffic
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer, node
+from tests.rpc.ctl import ctl
+from tests.support.ctl import PROGRAM
 from tests.support.fakes import MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -200,7 +201,7 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
         assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == missing
         reason = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]
         assert reason == f"does not serve: port 80: refused; {missing}"
-        assert "does not serve: port 80: refused" in await ctl(box.api, "node", "list")
+        assert "does not serve: port 80: refused" in await ctl(box, "node", "list")
         await eventually(is_healthy)
         assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
 
@@ -209,7 +210,7 @@ async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -
 async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     v6 = PacketQuery("2001:db8::1", 1, "2001:db8::10", 53, "udp")
     box.dataplane.explanations = {MIDDLE: replace(NO_FLOW, verdict=flowless), FIRST: OPENED, v6: KNOWN}
-    table = await ctl(box.api, "explain", "192.0.2.1:40000", "203.0.113.10:8080")
+    table = await ctl(box, "explain", "192.0.2.1:40000", "203.0.113.10:8080")
     for words in (
         "opened",
         "first packet of a new flow",
@@ -221,7 +222,7 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
         assert words in table
     assert "no connection" in table
     result = json.loads(
-        await ctl(box.api, "explain", "[2001:db8::1]:1", "[2001:DB8:0::10]:53", "--protocol", "udp", "-o", "json")
+        await ctl(box, "explain", "[2001:db8::1]:1", "[2001:DB8:0::10]:53", "--protocol", "udp", "-o", "json")
     )
     assert [part["verdict"] for part in result["load_balancers"]] == ["forwarded", ""]
 
@@ -245,9 +246,9 @@ async def test_gale_ctl_refuses_an_invalid_endpoint(ends: tuple[str, str], words
 
 async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     box.dataplane.counted = Counters({"forwarded": 9, "opened": 0}, {"default": Traffic(9, 900)}, {1: Traffic(9, 900)})
-    once = json.loads(await ctl(box.api, "counters", "--interval", "0", "-o", "json"))["load_balancers"]
+    once = json.loads(await ctl(box, "counters", "--interval", "0", "-o", "json"))["load_balancers"]
     assert once[0]["verdicts"]["forwarded"] == {"packets": 9, "per_s": None}
-    asking = asyncio.create_task(ctl(box.api, "counters", "--interval", "2"))
+    asking = asyncio.create_task(ctl(box, "counters", "--interval", "2"))
     await asyncio.sleep(0.1)
     counted = [9]
 
@@ -266,7 +267,7 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
 
 
 async def test_gale_ctl_watches_until_it_is_stopped(box: Box) -> None:
-    command = [sys.executable, "-m", "gale.cli.ctl", "counters", "--watch", "0.1", "-o", "json"]
+    command = [*PROGRAM, "counters", "--watch", "0.1", "-o", "json"]
     program = await asyncio.create_subprocess_exec(
         *command, "--server", str(box.api), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
@@ -283,11 +284,11 @@ async def test_gale_ctl_verifies_and_its_exit_code_says_whether_something_differ
     async with load_balancer() as box:
         await eventually(lambda: bool(box.dataplane.attachments))  # it has verified by then
         box.dataplane.differences = ("node 1: gone",)
-        assert f"{ADDRESS}: repaired: node 1: gone" in await ctl(box.api, "dataplane", "verify", code=1)
-        assert f"{ADDRESS}: no differences" in await ctl(box.api, "dataplane", "verify")
-        result = json.loads(await ctl(box.api, "dataplane", "verify", "-o", "json"))
+        assert f"{ADDRESS}: repaired: node 1: gone" in await ctl(box, "dataplane", "verify", code=1)
+        assert f"{ADDRESS}: no differences" in await ctl(box, "dataplane", "verify")
+        result = json.loads(await ctl(box, "dataplane", "verify", "-o", "json"))
         assert result == {"load_balancers": [{"address": ADDRESS, "error": "", "differences": []}]}
 
 
 async def test_a_load_balancer_that_does_not_answer_is_not_verified(box: Box) -> None:
-    assert f"{GONE}: " in await ctl(box.api, "dataplane", "verify", code=1)
+    assert f"{GONE}: " in await ctl(box, "dataplane", "verify", code=1)

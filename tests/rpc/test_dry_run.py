@@ -16,12 +16,11 @@ from gale.rpc.management.previews import PreviewMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
 from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.ctl import ctl
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
-from tests.rpc.test_members import TEN_LINES, A, B, C, _quiet, box, ctl, passes  # noqa: F401  two are fixtures
-from tests.rpc.test_wireguard import FakeWireGuard
+from tests.rpc.members import TEN_LINES, A, B, C, passes, two_services
+from tests.rpc.wireguard import FakeWireGuard
 from tests.support.timeouts import WAIT_S, eventually
-
-# ruff: noqa: F811  The tests take the imported fixture.
 
 LAST = "has no member left that takes new connections"
 HARMLESS = {
@@ -59,6 +58,12 @@ DRY_RUNS = {
     "service remove": ("api", "service api is removed"),
     "service set": ("new --port 82", "service new"),
 }
+
+
+@pytest.fixture
+async def box(monkeypatch):
+    async with two_services(monkeypatch) as box:
+        yield box
 
 
 def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, set[str]]]:

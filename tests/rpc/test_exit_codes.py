@@ -14,7 +14,8 @@ from gale.rpc.calls import PreconditionError
 from gale.rpc.client import ask
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM, ctl
+from tests.rpc.ctl import run_ctl
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
 from tests.support.timeouts import WAIT_S, eventually
 
 PATIENT = ("--timeout", str(WAIT_S))
@@ -29,7 +30,7 @@ async def box() -> AsyncIterator[Box]:
 
 @pytest.mark.parametrize("command", ["service set db --port 5432", "client ban 192.0.2.7", "config undo"])
 async def test_a_command_waits_for_the_end_of_an_election(box: Box, command: str) -> None:
-    await ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
+    await run_ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
     propose, refused = box.consensus.propose, []
 
     async def elect_after_two_attempts(command):
@@ -40,8 +41,8 @@ async def test_a_command_waits_for_the_end_of_an_election(box: Box, command: str
 
     box.consensus.propose = elect_after_two_attempts
     before = box.consensus.state
-    done = await ctl(box, *command.split(), *PATIENT)
-    assert (done.exit_code, len(refused)) == (0, 2), done.output
+    done = await run_ctl(box, *command.split(), *PATIENT)
+    assert (done.returncode, len(refused)) == (0, 2), done
     assert (box.consensus.state.revision, len(box.consensus.state.bans)) != (before.revision, len(before.bans))
 
 
@@ -66,8 +67,8 @@ async def test_only_a_temporary_refusal_is_repeated(box: Box, monkeypatch, reaso
         return await commit(command)
 
     box.operator.commit_command = refuse_once
-    done = await ctl(box, "client", "ban", "192.0.2.7", *PATIENT)
-    assert (done.exit_code, len(commands)) == (code, attempts)
+    done = await run_ctl(box, "client", "ban", "192.0.2.7", *PATIENT)
+    assert (done.returncode, len(commands)) == (code, attempts)
 
 
 async def test_a_change_before_the_first_configuration_may_be_repeated_by_new_and_released_clients() -> None:
@@ -83,7 +84,7 @@ async def test_a_change_before_the_first_configuration_may_be_repeated_by_new_an
 
 
 async def test_an_undo_with_an_unknown_outcome_is_not_undone_again(box: Box) -> None:
-    await ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
+    await run_ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
     propose, revision = box.consensus.propose, box.consensus.state.revision
 
     async def lose_the_outcome(command):
@@ -93,27 +94,27 @@ async def test_an_undo_with_an_unknown_outcome_is_not_undone_again(box: Box) -> 
         return outcome
 
     box.consensus.propose = lose_the_outcome
-    assert (await ctl(box, "config", "undo", *PATIENT)).exit_code == 1
+    assert (await run_ctl(box, "config", "undo", *PATIENT)).returncode == 1
     assert box.consensus.state.revision == revision + 1
 
 
 async def test_a_change_returns_when_the_new_programs_are_loaded(box: Box) -> None:
     box.dataplane.loading = True
-    changing = asyncio.create_task(ctl(box, "service", "set", "web", "--port", "81", "-o", "json", *PATIENT))
+    changing = asyncio.create_task(run_ctl(box, "service", "set", "web", "--port", "81", "-o", "json", *PATIENT))
     await eventually(lambda: box.consensus.state.revision == 2)
     await asyncio.sleep(0.2)
     assert not changing.done()
     box.dataplane.loading = False
     done = await changing
-    assert (done.exit_code, json.loads(done.stdout)["pending"]) == (0, {})
+    assert (done.returncode, json.loads(done.stdout)["pending"]) == (0, {})
 
 
 @pytest.mark.thorough("it waits for a timeout")
 async def test_a_change_that_the_kernel_refuses_has_failed_also_when_it_is_repeated(box: Box) -> None:
     box.dataplane.refuse = lambda write: True
     for first_line in ("committed as revision 2", "nothing changes"):
-        done = await ctl(box, "service", "set", "web", "--port", "81", "--timeout", "3")
-        assert done.exit_code == 1
+        done = await run_ctl(box, "service", "set", "web", "--port", "81", "--timeout", "3")
+        assert done.returncode == 1
         assert first_line in done.stdout
         assert f"{ADDRESS}: not applied yet" in done.stdout
 
@@ -130,8 +131,8 @@ async def test_a_change_does_not_wait_for_a_load_balancer_that_is_down() -> None
     async with load_balancer(quorum=(ADDRESS, OTHER), configures=True) as box:
         await eventually(lambda: box.consensus.state.config_in_log)
         await announce_other(box, SHARED, "127.0.0.1:1", alive=False)
-        done = await ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
-    assert done.exit_code == 0
+        done = await run_ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
+    assert done.returncode == 0
     assert f"{OTHER}: not applied yet: it is down" in done.stdout
 
 
@@ -141,8 +142,8 @@ async def test_a_slow_load_balancer_is_not_called_unreachable() -> None:
     async with silent, load_balancer(quorum=(ADDRESS, OTHER), configures=True) as box:
         await eventually(lambda: box.consensus.state.config_in_log)
         await announce_other(box, SHARED, f"127.0.0.1:{silent.sockets[0].getsockname()[1]}", alive=True)
-        done = await ctl(box, "service", "set", "web", "--port", "81", "--timeout", "3")
-    assert done.exit_code == 1
+        done = await run_ctl(box, "service", "set", "web", "--port", "81", "--timeout", "3")
+    assert done.returncode == 1
     assert f"{OTHER}: not applied yet: it is running" in done.stdout
 
 
@@ -164,10 +165,10 @@ async def test_a_drain_needs_the_count_of_every_load_balancer_that_forwards(shar
         if holder:
             index = box.consensus.state.floating[PUBLIC].index
             await box.consensus.propose(Assign(0, PUBLIC, index, holder, TERM, True, "it is new"))
-        await ctl(box, "node", "drain", "web")
+        await run_ctl(box, "node", "drain", "web")
         await eventually(lambda: box.operator.flows_left("web") == 0)
-        done = await ctl(box, "node", "drain", "web", "--wait", "--within", "1ms")
-    assert done.exit_code == code, done.output
+        done = await run_ctl(box, "node", "drain", "web", "--wait", "--within", "1ms")
+    assert done.returncode == code, done
     assert ("flows may be left" if code else "all flows have ended") in done.stdout
 
 
@@ -188,5 +189,5 @@ async def test_a_transfer_has_failed_if_a_third_load_balancer_was_elected() -> N
         box.consensus.connected |= {OTHER, third}
         await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, SHARED, False, False))
         box.operator.hand_over = lambda to: box.consensus.hand_over(third)
-        done = await ctl(box, "cluster", "transfer", OTHER)
-    assert (done.exit_code, done.stdout) == (1, f"leader {third}: it was elected instead of {OTHER}\n")
+        done = await run_ctl(box, "cluster", "transfer", OTHER)
+    assert (done.returncode, done.stdout) == (1, f"leader {third}: it was elected instead of {OTHER}\n")

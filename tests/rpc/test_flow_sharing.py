@@ -28,7 +28,8 @@ from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlo
 from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.certificates import Folder, echo, serving
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM, ctl
+from tests.rpc.ctl import run_ctl
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
 from tests.support.fakes import MemorySharing
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -116,9 +117,9 @@ async def test_a_receiver_gets_all_flows_then_changes_and_all_again_after_reconn
             await eventually(lambda: received == own.own)
             await eventually(lambda: holder.controller.local_status().sharing.behind == {OTHER: 0})
             assert other.controller.local_status().sharing.received >= 6_000
-            listed = await ctl(holder, "address", "list")
+            listed = await run_ctl(holder, "address", "list")
             assert f"flows to {OTHER}: " in listed.stdout
-            listed = await ctl(holder, "address", "list", "-o", "json")
+            listed = await run_ctl(holder, "address", "list", "-o", "json")
             assert json.loads(listed.stdout)[0]["behind"] == {OTHER: 0}
         await eventually(lambda: not holder.controller.local_status().sharing.behind)
         own.open(*range(6_000, 6_100))

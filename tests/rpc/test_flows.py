@@ -16,7 +16,8 @@ from gale.rpc.management.flows import parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
-from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 FLOW = Flow("198.51.100.7", 40_000, "tcp", "default", "203.0.113.10", 80, 1, 40_001, "established", 2.5)
@@ -41,23 +42,23 @@ async def test_flows_are_listed_by_name_and_of_every_load_balancer(box: Box) -> 
     ]
     assert (mine["address"], mine["more"], gone["address"], gone["flows"]) == (ADDRESS, True, GONE, [])
     assert "no connection" in gone["error"]
-    table = await ctl(box.api, "flows", "list", "--client", "2001:db8::/32")
+    table = await ctl(box, "flows", "list", "--client", "2001:db8::/32")
     assert "[2001:db8::7]:40000" in table
     assert "[2001:db8::80]:80/tcp" in table
     assert "2.5 s" in table
     assert f"{GONE}: " in table
-    assert "gone" in await ctl(box.api, "flows", "list", "--state", "opening")
-    assert "there are more flows" in await ctl(box.api, "flows", "list", "--limit", "1")
+    assert "gone" in await ctl(box, "flows", "list", "--state", "opening")
+    assert "there are more flows" in await ctl(box, "flows", "list", "--limit", "1")
 
 
 async def test_flows_are_counted_by_service_node_and_state(box: Box) -> None:
-    (mine, _) = json.loads(await ctl(box.api, "flows", "count", "--service", "default", "-o", "json"))["load_balancers"]
+    (mine, _) = json.loads(await ctl(box, "flows", "count", "--service", "default", "-o", "json"))["load_balancers"]
     row = {"service": "default", "protocol": "tcp"}
     assert mine["counts"] == [
         {**row, "node": "web", "state": "established", "flows": 2},
         {**row, "node": "", "state": "opening", "flows": 1},
     ]
-    table = await ctl(box.api, "flows", "count", "--node", "web")
+    table = await ctl(box, "flows", "count", "--node", "web")
     assert [line.split() for line in table.splitlines()[1:3]] == [
         ["default", "tcp", "web", "0", "2", "0"],
         ["all", "0", "2", "0"],
@@ -71,11 +72,11 @@ async def test_chosen_flows_are_killed_and_that_is_logged(box: Box) -> None:
     assert (mine["killed"], gone["killed"], box.dataplane.flows.all) == (1, 0, [ORPHAN, SIX])
     (line,) = [line for line in lines if line["event"] == "flows killed by order"]
     assert (line["flows"], line["client"], line["who"]) == (1, "198.51.100.7:40000", "somebody at 127.0.0.1")
-    output = await ctl(box.api, "flows", "kill", "--node", "web", code=1)  # one did not answer
+    output = await ctl(box, "flows", "kill", "--node", "web", code=1)  # one did not answer
     assert f"{ADDRESS}: 1 flows killed" in output
-    assert "or --all for all flows" in await ctl(box.api, "flows", "kill", code=2)
-    assert "cannot be combined" in await ctl(box.api, "flows", "kill", "--all", "--node", "web", code=2)
-    await ctl(box.api, "flows", "kill", "--all", code=1)
+    assert "or --all for all flows" in await ctl(box, "flows", "kill", code=2)
+    assert "cannot be combined" in await ctl(box, "flows", "kill", "--all", "--node", "web", code=2)
+    await ctl(box, "flows", "kill", "--all", code=1)
     assert box.dataplane.flows.all == []
 
 
@@ -103,16 +104,16 @@ async def test_an_operator_learns_why_a_client_was_reset(box: Box) -> None:
     box.dataplane.flows.awaiting_reset = 2
 
     async def reasons(*options: str) -> list[str]:
-        mine, _ = json.loads(await ctl(box.api, "flows", "resets", *options, "-o", "json"))["load_balancers"]
+        mine, _ = json.loads(await ctl(box, "flows", "resets", *options, "-o", "json"))["load_balancers"]
         return [reset["reason"] for reset in mine["resets"]] + ["more"] * mine["more"]
 
     assert await reasons("--client", "198.51.100.0/24") == ["node_failed", "service_removed"]
     assert await reasons("--service", "gone", "--node", "web") == ["service_removed"]
     assert await reasons("--limit", "1") == ["node_failed", "more"]
-    table = await ctl(box.api, "flows", "resets", "--client", "[2001:db8::7]:1")
+    table = await ctl(box, "flows", "resets", "--client", "[2001:db8::7]:1")
     assert "[/b]checks missed" in table
     assert "2 connections will be reset on their servers" in table
-    assert "no such flow was ended" in await ctl(box.api, "flows", "resets", "--client", "198.51.100.7:2")
+    assert "no such flow was ended" in await ctl(box, "flows", "resets", "--client", "198.51.100.7:2")
 
 
 async def test_without_a_quorum_flows_are_killed_and_the_missing_event_is_logged(box: Box) -> None:

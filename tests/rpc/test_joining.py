@@ -1,85 +1,35 @@
 """Tests tokens, the join port and the renewal of certificates, with real TLS on loopback."""
 
 import asyncio
-import socket
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
-from gale.config.lb import LbTls, parse_lb
 from gale.config.node import NodeTls
 from gale.core.commands import AddJoinToken, RevokeJoinToken
-from gale.core.join_tokens import TOKENS_MAX, digest_of
+from gale.core.join_tokens import TOKENS_MAX
 from gale.core.outcome import Rejected
 from gale.errors import HostError, RefusedError, RemoteError
 from gale.lb import joining
 from gale.lb.authority import Authority
-from gale.lb.joining import JoinPort
-from gale.log import Refusals
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, recertify, write
 from gale.net.identities import Identity, Role
-from gale.net.joining import JoinRequest, RenewalRequest, Reply, Token, ask, pinned_context
+from gale.net.joining import JoinRequest, RenewalRequest, Token, ask, pinned_context
 from gale.net.tls import Credentials
 from gale.node.renewal import renew_if_due
-from tests.rpc.box import Box, ctl, load_balancer
+from tests.rpc.box import load_balancer
+from tests.rpc.ctl import ctl
+from tests.rpc.joining import HOUR_MS, LB, WEB, Cluster, ago, joinable_cluster, tls_files
 from tests.support.timeouts import WAIT_S
-
-LB, WEB = Identity(Role.LOAD_BALANCER, "127.0.0.1"), Identity(Role.NODE, "web-1")
-HOUR_MS = 3_600_000
-
-
-def ago(days: int) -> datetime:
-    return datetime.now(UTC) - timedelta(days=days)
-
-
-def tls_files(folder: Path, ca: Pair, issued: datetime) -> LbTls:
-    (ca_cert, ca_key), (cert, key) = write(folder, "ca", ca), write(folder, "lb", issue(ca, LB, issued))
-    return LbTls(ca_cert, cert, key, ca_key=ca_key)
-
-
-@dataclass
-class Cluster:
-    """A Cluster is one load balancer with its join port."""
-
-    box: Box
-    port: JoinPort
-    ca: Pair
-    refusals: Refusals
-
-    async def token(self, role: str = "node", for_ms: int = HOUR_MS) -> Token:
-        token = replace(Token.generate(), authority=self.port.point().authority)
-        await self.box.operator.commit_command(AddJoinToken(0, token.id, role, digest_of(token.secret), for_ms))
-        return token
-
-    async def join(self, token: Token, role: str = "node", name: str = "web-1", key: bytes = b"") -> Reply:
-        address = self.port.point().address
-        request = JoinRequest(role, name, token.id, token.secret, (key or public_key_of(make_key())).decode())
-        return await ask(address, await pinned_context(address, token), request)
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    monkeypatch.setattr(joining, "REFUSED_AFTER_S", 0.0)
-    monkeypatch.setattr(joining, "HANDSHAKE_S", WAIT_S)
-    monkeypatch.setattr(joining, "REQUEST_WITHIN_S", WAIT_S)
-    ca, refusals = make_ca(ago(400)), Refusals("refused")
-    tls = tls_files(tmp_path, ca, ago(0))
-    config = parse_lb(tmp_path, '[public_interface]\nnet_interface_public = "eth0"')
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    port = JoinPort(
-        address, config, Authority(tls, tmp_path / "ca.key"), Credentials(tls.ca, tls.cert, tls.key), refusals
-    )
-    async with load_balancer() as box:
-        running = asyncio.create_task(port.run(box.operator))
-        yield Cluster(box, port, ca, refusals)
-        running.cancel()
-        port.close()
+async def cluster(tmp_path, monkeypatch):
+    async with joinable_cluster(tmp_path, monkeypatch) as cluster:
+        yield cluster
 
 
 async def test_a_node_gets_a_certificate_for_its_own_key_and_no_secret(cluster: Cluster, tmp_path: Path) -> None:
@@ -144,7 +94,7 @@ async def test_the_number_of_tokens_is_limited(cluster: Cluster) -> None:
 
 async def test_tokens_need_an_authority() -> None:
     async with load_balancer() as box:
-        assert "has no tls.ca_key" in await ctl(box.api, "cluster", "token", "create", code=1)
+        assert "has no tls.ca_key" in await ctl(box, "cluster", "token", "create", code=1)
 
 
 async def test_a_node_renews_at_the_first_load_balancer_that_answers(cluster: Cluster, tmp_path: Path) -> None:

@@ -3,69 +3,31 @@
 import asyncio
 import json
 import os
-import shlex
 import sys
 from dataclasses import replace
-from functools import partial
 from unittest import mock
 
 import pytest
-from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
-from gale.core.commands import Admit, Configure, Expel, NotServing, Passed, Report
+from gale.core.commands import Admit, Configure, Expel, NotServing, Report
 from gale.core.config_change import FILE, Change
-from gale.core.hosts import Host
-from gale.core.listed_nodes import info_of
-from gale.core.services.listed_node import ListedNode
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import NodeInfo
 from gale.rpc.client import ask
 from gale.rpc.management.dataplane import explanation_message
-from gale.rpc.management.service import ManagementApi
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Explanation, Flow, Header, PacketQuery
-from tests.rpc.box import ADDRESS, load_balancer
-from tests.rpc.test_top import OWN_TERMINAL, Terminal
+from tests.rpc.box import ADDRESS
+from tests.rpc.ctl import ctl
+from tests.rpc.members import A, B, C, passes, two_services
+from tests.rpc.pseudo_terminal import OWN_TERMINAL, Terminal
+from tests.support.ctl import PROGRAM
 from tests.support.timeouts import WAIT_S, eventually
-
-A, B, C = "10.0.0.5", "10.0.0.6", "10.0.0.7"
-TEN_LINES = SharedConfig(
-    HealthPolicy(3, 600_000), (Service("default", 80, 80),), nodes=(ListedNode(A, A), ListedNode(B, B))
-)
-MACHINE = Host("", "", ("10.0.0.2/24",), ("10.0.0.2",), frozenset({("0.0.0.0", 22, "tcp"), ("127.0.0.1", 25, "tcp")}))
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """gale-ctl runs in this process, and the log must not mix with its output."""
-    with capture_logs():
-        yield
 
 
 @pytest.fixture
 async def box(monkeypatch):
-    """Yield a load balancer with the service `default`, and an operator's service `api` on the same servers."""
-    monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
-    async with load_balancer(shared=TEN_LINES, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        await passes(box)
-        await ctl(box, f"service set api --port 8000 --target-port 8080 --node {A},{B}")
+    async with two_services(monkeypatch) as box:
         yield box
-
-
-async def ctl(box, line, code=0):
-    words = shlex.split(line) + ([] if "--server" in line else ["--server", str(box.api)])
-    done = await asyncio.to_thread(CliRunner().invoke, main, words)
-    assert done.exit_code == code, done.output
-    return done.output
-
-
-async def passes(box, *agents):
-    """Let all listed nodes and these agents pass their checks."""
-    infos = [*(info_of(node, 1) for node in box.consensus.state.shared.listed.values()), *agents]
-    await box.consensus.propose(Report(0, ADDRESS, tuple(Passed(info, 3) for info in infos)))
 
 
 def serving(box, service="default"):
@@ -169,7 +131,7 @@ async def test_wrong_requests_are_refused_in_one_line(box):
         ("""service change api 'more_nodes=[{node="10.0.0.9",check={command=["true"]}}]'""", 1, "only lb.toml"),
         (f"service set api --node {C}", 2, f"gale-ctl member add api {C}"),
     ):
-        (error,) = (await ctl(box, line, code)).splitlines()
+        (error,) = (await ctl(box, line, code=code)).splitlines()
         assert reason in error
     assert box.consensus.state.revision == 2
 
@@ -199,7 +161,9 @@ async def test_a_drained_member_is_shown_and_waited_for(box):
     ]
     box.dataplane.flows.all = flows
     async with asyncio.timeout(WAIT_S):
-        while "1 flows left" not in (output := await ctl(box, f"member drain default {A} --wait --within 10ms", 1)):
+        while "1 flows left" not in (
+            output := await ctl(box, f"member drain default {A} --wait --within 10ms", code=1)
+        ):
             assert "not counted yet" in output
     assert "drained in default" in await ctl(box, "status --details")
     shares = json.loads(await ctl(box, "service show default -o json"))["shares"]
@@ -290,7 +254,9 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     agent = NodeInfo("agent", "10.0.0.8")
     await passes(box, agent)
     assert "stop its gale-node first" in await ctl(box, "node remove agent", code=1)
-    assert f"member remove api {A} first" in await ctl(box, f"node drain {A}") + await ctl(box, f"node remove {A}", 1)
+    assert f"member remove api {A} first" in await ctl(box, f"node drain {A}") + await ctl(
+        box, f"node remove {A}", code=1
+    )
     assert f"node drain {B} --wait first" in await ctl(box, f"node remove {B}", code=1)
     await ctl(box, "node ban agent")
     assert "unban agent first" in await ctl(box, "node remove agent", code=1)
@@ -322,7 +288,7 @@ async def test_a_terminal_is_asked_and_a_script_is_not(box):
     async def run(words, *answers, meanwhile=None, **streams):
         terminal = Terminal(200)
         program = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", OWN_TERMINAL, sys.executable, "-m", "gale.cli.ctl", *words.split()),
+            *(sys.executable, "-c", OWN_TERMINAL, *PROGRAM, *words.split()),
             **{"stdin": terminal.slave, "stdout": terminal.slave, "stderr": terminal.slave, **streams},
             start_new_session=True,
             env={**os.environ, "GALE_SERVER": str(box.api)},

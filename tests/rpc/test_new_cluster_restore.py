@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
 import gale
 from gale.codec.backup import pack_backup, unpack_backup
@@ -20,7 +19,8 @@ from gale.lb import first_restore
 from gale.lb.backups import StateBackups
 from gale.lb.first_restore import FirstRestore
 from gale.lb.founding import START_BACKUP
-from tests.rpc.box import ADDRESS, Box, ctl, load_balancer
+from tests.rpc.box import ADDRESS, Box, load_balancer
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 OLD, NEW = "192.0.2.50", "198.51.100.50"
@@ -40,26 +40,25 @@ async def manage(box: Box) -> None:
 
 @pytest.fixture
 async def backup(tmp_path: Path):
-    """Yield the backup of a lost cluster, which had two services and a drained load balancer."""
-    with capture_logs():
-        async with cluster(tmp_path, OLD) as box:
-            await manage(box)
-            await ctl(box.api, "service", "set", "web", "--port", "80")
-            await ctl(box.api, "service", "set", "shop", "--port", "81", "--owner", "team", "--address", OLD)
-            state = replace(box.consensus.state, drained=frozenset({ADDRESS}))
-        (tmp_path / "gale.backup").write_bytes(at_once(pack_backup(state, ORIGIN)))
-        await asyncio.sleep(0.002)  # Two clusters never begin in the same millisecond.
-        yield tmp_path / "gale.backup"
+    """Return the backup of a lost cluster, which had two services and a drained load balancer."""
+    async with cluster(tmp_path, OLD) as box:
+        await manage(box)
+        await ctl(box, "service", "set", "web", "--port", "80")
+        await ctl(box, "service", "set", "shop", "--port", "81", "--owner", "team", "--address", OLD)
+        state = replace(box.consensus.state, drained=frozenset({ADDRESS}))
+    (tmp_path / "gale.backup").write_bytes(at_once(pack_backup(state, ORIGIN)))
+    await asyncio.sleep(0.002)  # Two clusters never begin in the same millisecond.
+    return tmp_path / "gale.backup"
 
 
 async def test_a_restore_neither_drains_a_new_machine_nor_takes_its_address_unasked(backup: Path) -> None:
     async with cluster(backup.parent, NEW) as box:
         await manage(box)
-        assert f"lacks this cluster's floating address {NEW}" in await ctl(box.api, "restore", str(backup), code=1)
-        assert "not drained, as it is another machine" in await ctl(box.api, "restore", "--force", str(backup))
+        assert f"lacks this cluster's floating address {NEW}" in await ctl(box, "restore", str(backup), code=1)
+        assert "not drained, as it is another machine" in await ctl(box, "restore", "--force", str(backup))
         assert (box.consensus.state.shared.default_addresses, box.consensus.state.drained) == ((OLD,), set())
         # The cluster now has the backup's history, so this is a restore of its own backup.
-        assert f"load balancer {ADDRESS}: drained" in await ctl(box.api, "restore", "--force", str(backup))
+        assert f"load balancer {ADDRESS}: drained" in await ctl(box, "restore", "--force", str(backup))
 
 
 async def test_a_restore_right_after_the_start_waits_for_the_first_configuration(backup: Path) -> None:

@@ -6,10 +6,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
-from gale.cli.ctl import main
 from gale.cli.setup import files, unit
 from gale.cli.setup.files import NODE, node_toml
 from gale.cli.subcommands import node_join
@@ -27,11 +25,19 @@ from gale.node.status_line import has_joined, status_line
 from gale.rpc.client import Server
 from tests.raft.trio import free_addresses
 from tests.rpc.certificates import Folder, serving
-from tests.rpc.test_joining import WEB, Cluster, ago, cluster  # noqa: F401 - `cluster` is a fixture
+from tests.rpc.ctl import run_ctl
+from tests.rpc.joining import WEB, Cluster, ago, joinable_cluster
+from tests.support.ctl import Ctl, Finished
 from tests.support.timeouts import eventually
 
 OWN_SETTINGS = '\n# The shop needs this.\n[health]\nhttp = "http://127.0.0.1:81/up"\n'
 ROUTING = "web-1: routing at 1 of 1 load balancers"
+
+
+@pytest.fixture
+async def cluster(tmp_path, monkeypatch):
+    async with joinable_cluster(tmp_path, monkeypatch) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -54,15 +60,13 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return fake
 
 
-async def join(cluster: Cluster) -> Result:  # noqa: F811
-    words = ["node", "join", cluster.port.point().address, "--token", (await cluster.token()).text]
-    with capture_logs():
-        return await asyncio.to_thread(CliRunner().invoke, main, words)
+async def join(cluster: Cluster) -> Finished:
+    return await run_ctl(None, "node join", cluster.port.point().address, "--token", (await cluster.token()).text)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 async def test_joining_again_repairs_the_node_and_keeps_its_settings(
-    cluster: Cluster,  # noqa: F811
+    cluster: Cluster,
     systemd: SimpleNamespace,
     tmp_path: Path,
     encoding: str,
@@ -75,7 +79,7 @@ async def test_joining_again_repairs_the_node_and_keeps_its_settings(
     systemd.lines.insert(0, "no load balancer answers")
 
     done = await join(cluster)
-    assert (done.exit_code, systemd.lines, systemd.commands[-1]) == (0, [], "restart"), done.output
+    assert (done.returncode, systemd.lines, systemd.commands[-1]) == (0, [], "restart"), done
     config = load_node(NODE.config)
     assert LoadBalancerList(config.load_balancers, tmp_path / "state").addresses == ("127.0.0.1:7070",)
     assert f"127.0.0.1:{config.tls.join_port}" == cluster.port.point().address
@@ -85,32 +89,31 @@ async def test_joining_again_repairs_the_node_and_keeps_its_settings(
 
 
 async def test_a_join_has_failed_until_the_cluster_accepts_the_node(
-    cluster: Cluster,  # noqa: F811
+    cluster: Cluster,
     systemd: SimpleNamespace,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(node_join, "JOINED_WITHIN_S", 0)
     systemd.lines = ["no load balancer answers; is the port open?"]
     done = await join(cluster)
-    assert (done.exit_code, done.stderr.endswith("is the port open?\n")) == (1, True)
+    assert (done.returncode, done.stderr.endswith("is the port open?\n")) == (1, True)
 
 
-async def test_a_join_waits_for_the_end_of_an_election(cluster: Cluster, systemd: SimpleNamespace) -> None:  # noqa: F811
+async def test_a_join_waits_for_the_end_of_an_election(cluster: Cluster, systemd: SimpleNamespace) -> None:
     token, consensus = await cluster.token(), cluster.box.consensus
     cluster.token = lambda: asyncio.sleep(0, token)
     consensus.quorum = False
     joining = asyncio.create_task(join(cluster))
     await eventually(lambda: cluster.refusals.count)
     consensus.quorum = True
-    assert (await joining).exit_code == 0
+    assert (await joining).returncode == 0
 
 
 @pytest.mark.parametrize("line", ["node join {0} --token {0}", "node join 127.0.0.1 {0} --token {0}", "{0}"])
 def test_an_error_does_not_repeat_a_token(line: str) -> None:
     secret = "5ec2e7ab" * 4
-    done = CliRunner().invoke(main, line.format(f"0123abcd.{secret}.{'f' * 32}").split())
-    assert done.exit_code == 2
-    assert secret not in done.output
+    done = Ctl().run(line.format(f"0123abcd.{secret}.{'f' * 32}"), code=2)
+    assert secret not in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(

@@ -188,6 +188,7 @@ async def test_commands_from_other_roles_or_origins_or_with_a_bad_body_are_refus
         assert box.consensus.state is before
 
 
+@pytest.mark.release
 @needs_chromium
 async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Path) -> None:
     async with shown(tmp_path, rights=False) as (box, page, url):
@@ -224,6 +225,7 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
         await page.until(f"{text('#age')} === 'live'")
 
 
+@pytest.mark.release
 @needs_chromium
 async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) -> None:
     async with shown(tmp_path, rights=True) as (box, page, url):
@@ -257,8 +259,8 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         assert page.complaints == []
 
 
+@pytest.mark.release
 @needs_chromium
-@pytest.mark.thorough("a browser with a thousand services")
 @pytest.mark.timeout(300)
 async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(tmp_path: Path) -> None:
     names = "[...document.querySelectorAll('#service-rows th')].map((cell) => cell.textContent)"

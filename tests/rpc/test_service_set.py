@@ -11,10 +11,9 @@ from gale.cli.subcommands.serving import describe
 from gale.core.services.service import Service, read_service
 from gale.core.state import NodeInfo
 from gale.rpc.v1 import api_pb2 as pb
-from tests.rpc.test_members import A, C, _quiet, box, ctl, passes  # noqa: F401  two are fixtures
+from tests.rpc.ctl import ctl
+from tests.rpc.members import A, C, passes, two_services
 from tests.support.timeouts import WAIT_S, eventually
-
-# ruff: noqa: F811  The tests take the imported fixture.
 
 SAMPLES = {
     "addresses": ("192.0.2.1", "2001:db8::1"),
@@ -28,6 +27,12 @@ SAMPLES = {
     "deny": ("192.0.2.7", "2001:db8::/32"),
     "server_names": ("*.example.com", "shop.example.org"),
 }
+
+
+@pytest.fixture
+async def box(monkeypatch):
+    async with two_services(monkeypatch) as box:
+        yield box
 
 
 @pytest.mark.parametrize("key", sorted(LIST_KEYS))

@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from gale.cli.ctl import main
 from gale.config import EffectiveConfig, load_lb
 from gale.core.commands import Configure
 from gale.core.config_change import FILE as FILE_OWNER
@@ -22,7 +20,8 @@ from gale.rpc.client import ask
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Traffic
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, ctl, load_balancer
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer
+from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 DNS = Service("dns", 53, 53, ("203.0.113.53", "2001:db8::53"), ("tcp", "udp"), "l3", "ipv6")
@@ -92,23 +91,23 @@ async def test_a_node_is_returned_with_its_shares_and_next_hops(box: Box) -> Non
 
 
 async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
-    listed = await ctl(box.api, "service", "list")
+    listed = await ctl(box, "service", "list")
     assert "203.0.113.53, [2001:db8::53] port 53/tcp+udp" in listed
     assert "own addresses port 8080/tcp" in listed
-    shown = await ctl(box.api, "service", "show", "default")
+    shown = await ctl(box, "service", "show", "default")
     assert "192.0.2.1:8080/tcp" in shown
     assert "75.00 %" in next(line for line in shown.splitlines() if line.startswith(" two"))
-    node = await ctl(box.api, "node", "show", "one")
+    node = await ctl(box, "node", "show", "one")
     for words in ("routing", "10.1.0.1, 2001:db8::1", "out of memory", "100.00 %", f"{GONE}: "):
         assert words in node
-    assert "no node is called eno" in await ctl(box.api, "node", "show", "eno", code=1)
-    assert "no service is called eno" in await ctl(box.api, "service", "show", "eno", code=1)
+    assert "no node is called eno" in await ctl(box, "node", "show", "eno", code=1)
+    assert "no service is called eno" in await ctl(box, "service", "show", "eno", code=1)
 
 
 async def test_a_service_without_nodes_gives_exit_code_1() -> None:
     async with load_balancer(shared=TWO) as box:
         await eventually(lambda: box.consensus.state.reference is not None)
-        assert "0 healthy" in await ctl(box.api, "service", "list", code=1)
+        assert "0 healthy" in await ctl(box, "service", "list", code=1)
 
 
 async def test_the_effective_configuration_is_returned(box: Box) -> None:
@@ -117,11 +116,11 @@ async def test_the_effective_configuration_is_returned(box: Box) -> None:
     assert (mine["shared"], mine["own"], mine["hash"]) == (EFFECTIVE.shared, EFFECTIVE.own, TWO.hash)
     assert (mine["serves"], mine["machine"]) == ({"default": {"places": ["192.0.2.1:8080/tcp"]}}, {"kernel": "6.1"})
     assert "no connection" in gone["error"]
-    shown = await ctl(box.api, "config", "show", "127.0.0.1:9090")
+    shown = await ctl(box, "config", "show", "127.0.0.1:9090")
     for words in ("service.dns.tunnel", " shared ", "forwarding.flows", "may differ", "warning: an even number"):
         assert words in shown
-    assert "no load balancer has this address" in await ctl(box.api, "config", "show", "192.0.2.7", code=2)
-    assert "no connection" in await ctl(box.api, "config", "show", GONE, code=1)
+    assert "no load balancer has this address" in await ctl(box, "config", "show", "192.0.2.7", code=2)
+    assert "no connection" in await ctl(box, "config", "show", GONE, code=1)
 
 
 FILE = """
@@ -149,7 +148,7 @@ def effective_config(path: Path) -> EffectiveConfig:
 
 
 async def diff(box: Box, *words: str, code: int = 0) -> dict[str, Any]:
-    return dict(json.loads(await ctl(box.api, "config", "diff", *words, "-o", "json", code=code)))
+    return dict(json.loads(await ctl(box, "config", "diff", *words, "-o", "json", code=code)))
 
 
 async def test_config_diff_lists_the_keys_that_differ(tmp_path: Path) -> None:
@@ -177,8 +176,7 @@ async def test_a_file_is_compared_with_what_is_in_force(tmp_path: Path) -> None:
         assert (await diff(box, str(same))).items() >= {"differences": [], "errors": []}.items()
         (difference,) = (await diff(box, str(other), code=1))["differences"]
         assert difference["values"] == {ADDRESS: "5000ms", str(other): "9000ms"}
-    checked = CliRunner().invoke(main, ["config", "check", str(same)])
-    assert (checked.exit_code, "valid; hash of" in checked.output) == (0, True)
+    assert "valid; hash of" in await ctl(None, "config check", same)
 
 
 async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
@@ -187,7 +185,7 @@ async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
     async with load_balancer(shared=running.shared, in_force=in_force, configures=True) as box:
         await eventually(lambda: box.consensus.state.revision == 1)
         file = written(tmp_path / "lb.toml", "9s")
-        shown = await ctl(box.api, "config", "diff", str(file), code=1)
+        shown = await ctl(box, "config", "diff", str(file), code=1)
         assert "would change the cluster's configuration:\n  node_health: checks_timeout 5000ms -> 9000ms" in shown
         await box.consensus.propose(Configure(0, Change(FILE_OWNER, health=HealthPolicy(checks_timeout_ms=7_000))))
         file.write_text(f"# {'x' * 100_000}\n{file.read_text()}flows = 1024")
@@ -224,6 +222,6 @@ async def test_a_share_is_that_of_the_slot_table_of_its_own_service() -> None:
             return box.phase("one") is box.phase("two") is Phase.ROUTING
 
         await eventually(routing)
-        rows = {row.split()[0]: row.split() for row in (await ctl(box.api, "node", "show", "one")).splitlines()}
+        rows = {row.split()[0]: row.split() for row in (await ctl(box, "node", "show", "one")).splitlines()}
     assert rows["s0"][3:5] == ["256", "100.00"]
     assert rows["large"][4] == "99.01"

@@ -1,6 +1,5 @@
 """Tests the management API on the local socket: that gale-ctl finds it, and which permissions it has."""
 
-import asyncio
 import os
 import socket
 import stat
@@ -9,10 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from gale.cli import command
-from gale.cli.ctl import main
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS
@@ -20,6 +17,7 @@ from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.ctl import ctl
 
 
 @asynccontextmanager
@@ -34,18 +32,12 @@ async def at_socket(path: Path) -> AsyncIterator[None]:
             await server.stop(None)
 
 
-async def ctl(*arguments: str) -> str:
-    result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
-    assert result.exit_code == 0, result.output
-    return result.stdout
-
-
 async def test_gale_ctl_finds_the_socket_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "run" / "lb.sock"
     monkeypatch.setattr(command, "SOCKET", path)
     async with at_socket(path):
-        assert "0 healthy" in await ctl("cluster", "status")
-        assert "Load balancer" in await ctl("events", "--server", f"unix:{path}")
+        assert "0 healthy" in await ctl(None, "cluster", "status")
+        assert "Load balancer" in await ctl(None, "events", "--server", f"unix:{path}")
         assert stat.S_IMODE(path.stat().st_mode) in (0o600, 0o660)
 
 
@@ -70,7 +62,7 @@ async def test_a_socket_in_use_is_refused_and_one_left_behind_is_not(tmp_path: P
         with pytest.raises(HostError, match="in use by another program"):
             await listen_on_socket(path, API_LIMITS, Refusals("refused"))
     async with at_socket(path):
-        assert "0 healthy" in await ctl("cluster", "status", "--server", f"unix:{path}")
+        assert "0 healthy" in await ctl(None, "cluster", "status", "--server", f"unix:{path}")
     path.unlink(missing_ok=True)
     path.write_text("mine")
     with pytest.raises(HostError, match="is not a socket"):

@@ -1,23 +1,19 @@
 """Tests that no command's table breaks at 80 columns, while a load balancer and a node are down."""
 
-import asyncio
-import shlex
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from rich.table import Table
-from structlog.testing import capture_logs
 
 from gale.cli import terminal
-from gale.cli.ctl import main
 from gale.config import EffectiveConfig
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import NodeInfo, Phase
 from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, load_balancer, node
+from tests.rpc.ctl import run_ctl
 from tests.rpc.floating import FLOATING, PUBLIC
 from tests.rpc.surface import COMMANDS
 from tests.support.terminal import on_terminal
@@ -53,10 +49,7 @@ async def test_every_table_fits_80_columns_and_loses_nothing(tmp_path: Path, mon
         box.dataplane.flows.all = [Flow(CLIENT, 65_000, "tcp", "default", PUBLIC, 8080, 2, 5, "established", 0.1)]
         for line in ("status --details", f"node show {LONG_NAME}", *COMMANDS):
             if "--wait" not in line:  # That would wait for the load balancer that is down.
-                words = [*shlex.split(line.replace("FOLDER", str(tmp_path))), "--server", str(box.api)]
-                with capture_logs():
-                    done = await asyncio.to_thread(CliRunner().invoke, main, words)
-                assert done.exception is None or isinstance(done.exception, SystemExit), (line, done.exception)
+                await run_ctl(box, line.replace("FOLDER", str(tmp_path)))
     assert len(tables) > 25
     for table in tables:
         narrow, wide = on_terminal([table], 80), on_terminal([table], 1_000)

@@ -1,12 +1,8 @@
 """Tests what gale-ctl top shows on a real terminal, and how it quits."""
 
 import asyncio
-import codecs
-import fcntl
 import os
-import pty
 import re
-import struct
 import sys
 import termios
 from collections.abc import AsyncIterator
@@ -19,40 +15,11 @@ from gale.cli.subcommands.top import amount, busiest
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import Phase
 from gale.types import Counters, Flow, Traffic
-from tests.rpc.box import ADDRESS, GONE, Box, ctl, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
+from tests.rpc.ctl import ctl
+from tests.rpc.pseudo_terminal import OWN_TERMINAL, Terminal
+from tests.support.ctl import PROGRAM
 from tests.support.timeouts import WAIT_S, eventually
-
-OWN_TERMINAL = (
-    "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
-)
-
-
-class Terminal:
-    """A Terminal is a pseudo-terminal of 40 lines. Everything written to it is collected in `text`."""
-
-    def __init__(self, columns: int) -> None:
-        self.master, self.slave = pty.openpty()
-        self.resize(columns, 40)
-        self._decoder = codecs.getincrementaldecoder("utf-8")()
-        self.before = termios.tcgetattr(self.slave)
-        self.text = ""
-        asyncio.get_running_loop().add_reader(self.master, self._read)
-
-    def _read(self) -> None:
-        self.text += self._decoder.decode(os.read(self.master, 1 << 16))
-
-    def resize(self, columns: int, lines: int) -> None:
-        fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
-
-    def screen(self) -> list[str]:
-        """Return the lines of the last picture that was drawn to its end, without colours."""
-        pictures = [part for part in self.text.split("\x1b[H")[-3:] if "press q to quit" in part]
-        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", pictures[-1]).split("\r\n") if pictures else []
-
-    def close(self) -> None:
-        asyncio.get_running_loop().remove_reader(self.master)
-        os.close(self.master)
-        os.close(self.slave)
 
 
 @asynccontextmanager
@@ -60,7 +27,7 @@ async def running(
     box: Box, columns: int = 140, interval_s: float = 0.2
 ) -> AsyncIterator[tuple[Terminal, asyncio.subprocess.Process]]:
     terminal = Terminal(columns)
-    command = [sys.executable, "-m", "gale.cli.ctl", "top", "--interval", str(interval_s), "--server", str(box.api)]
+    command = [*PROGRAM, "top", "--interval", str(interval_s), "--server", str(box.api)]
     command += ["--timeout", str(WAIT_S)]
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", OWN_TERMINAL, *command),
@@ -135,7 +102,7 @@ async def test_services_fill_the_terminal_also_after_it_is_resized() -> None:
 
 
 async def test_without_a_terminal_it_says_what_to_do(box: Box) -> None:
-    assert "gale-ctl counters --watch" in await ctl(box.api, "top", code=2)
+    assert "gale-ctl counters --watch" in await ctl(box, "top", code=2)
 
 
 def test_numbers_are_shortened_to_three_digits() -> None:

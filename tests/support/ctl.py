@@ -10,6 +10,8 @@ real process if the command looks at its own machine, if the connection's user o
 commands must run at the same time.
 """
 
+import asyncio
+import functools
 import json
 import os
 import shlex
@@ -17,11 +19,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Container, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
 from click.testing import CliRunner
 
+import gale.rpc  # noqa: F401 - it sets what grpc reads from the environment
 from gale.cli.ctl import main
 from gale_lab.cluster import Lab
 from tests.support.timeouts import WAIT_S
@@ -33,12 +37,20 @@ ExitCodes = int | Container[int] | None
 _ONE_AT_A_TIME = threading.Lock()  # click's runner replaces the standard streams of the whole process.
 
 
+class Finished(subprocess.CompletedProcess[str]):
+    """This is the result of a command. `output` has both streams, in the order of writing if it ran in this process."""
+
+    def __init__(self, arguments: Sequence[str], code: int, stdout: str, stderr: str, output: str) -> None:
+        super().__init__(arguments, code, stdout, stderr)
+        self.output = output
+
+
 @dataclass(frozen=True)
 class Ctl:
     """A Ctl runs gale-ctl against one load balancer.
 
     `server` is the value of --server, unless a command has its own. With `program`, each command is a process that
-    this command line starts, with `environment` added to its variables.
+    this command line starts. In both cases, `environment` is added to its variables.
     """
 
     server: str = ""
@@ -53,12 +65,12 @@ class Ctl:
             return cls(program=lab.command(name, PROGRAM), environment=lab.environment)
         return cls(f"unix:{lab.store.state(name)}.sock")
 
-    def run(self, line: str, *words: object, code: ExitCodes = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    def run(self, line: str, *words: object, code: ExitCodes = 0, stdin: str | bytes = "") -> Finished:
         """Run a command and check its exit code. `line` is split as by a shell, and `words` are added unchanged."""
         arguments = [*shlex.split(line), *map(str, words)]
         if self.server and "--server" not in arguments:
             arguments += ["--server", self.server]
-        done = self._as_process(arguments, stdin) if self.program else _in_this_process(arguments, stdin)
+        done = self._as_process(arguments, stdin) if self.program else self._in_this_process(arguments, stdin)
         is_expected = code is None or done.returncode in ((code,) if isinstance(code, int) else code)
         assert is_expected, f"gale-ctl {shlex.join(arguments)}: exit code {done.returncode}: {done.stdout}{done.stderr}"
         return done
@@ -73,19 +85,42 @@ class Ctl:
         output = self.run(line, *words, "-o", "json", code=code).stdout
         return json.loads(output) if output else None
 
-    def _as_process(self, arguments: Sequence[str], stdin: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
+    def _as_process(self, arguments: Sequence[str], stdin: str | bytes) -> Finished:
+        done = subprocess.run(
             [*self.program, *arguments],
-            input=stdin,
+            input=stdin if isinstance(stdin, str) else stdin.decode(),
             env={**os.environ, **self.environment},
             capture_output=True,
             text=True,
             timeout=self.timeout_s,
             check=False,
         )
+        return Finished(done.args, done.returncode, done.stdout, done.stderr, done.stdout + done.stderr)
+
+    def _in_this_process(self, arguments: Sequence[str], stdin: str | bytes) -> Finished:
+        if not _ONE_AT_A_TIME.acquire(timeout=self.timeout_s):
+            raise TimeoutError("another gale-ctl is still running in this process: give one of them its own process")
+        try:
+            keep_grpc_running()
+            runner = CliRunner(env=self.environment)
+            result = runner.invoke(main, arguments, stdin, catch_exceptions=False, prog_name="gale-ctl")
+        finally:
+            _ONE_AT_A_TIME.release()
+        return Finished(arguments, result.exit_code, result.stdout, result.stderr, result.output)
 
 
-def _in_this_process(arguments: Sequence[str], stdin: str) -> subprocess.CompletedProcess[str]:
-    with _ONE_AT_A_TIME:
-        result = CliRunner().invoke(main, arguments, stdin, catch_exceptions=False, prog_name="gale-ctl")
-    return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
+@functools.cache
+def keep_grpc_running() -> None:
+    """Keep the polling thread of grpc.aio, which all event loops share, until this process ends.
+
+    Otherwise gRPC stops it whenever the last channel or server is collected as garbage, which can happen in any thread
+    and at any moment. That touches the other threads' loops, and waits for the polling thread without a time limit.
+    See https://github.com/grpc/grpc/pull/40989 for a way in which it hangs.
+    """
+    import grpc
+
+    async def take_reference() -> None:
+        grpc.aio.init_grpc_aio()
+
+    with ThreadPoolExecutor(1) as thread:  # The caller's thread may already have a running loop.
+        thread.submit(asyncio.run, take_reference()).result()

@@ -4,9 +4,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from gale.cli.ctl import main
 from gale.cli.setup import files
 from gale.cli.setup.files import LB, lb_toml
 from gale.config.lb import LbConfig, parse_lb
@@ -15,6 +13,7 @@ from gale.lb.addresses import own_address
 from gale.lb.identity import own_credentials
 from gale.net.certificates import issue, make_ca
 from gale.net.identities import Identity, Role
+from tests.support.ctl import Ctl
 
 OLD, NEW = "192.168.1.2", "192.168.1.7"
 
@@ -45,6 +44,6 @@ def test_a_changed_address(managed: bool, about_list: str, about_certificate: st
 
 
 def test_tls_issue_names_the_authority_of_the_cluster(tmp_path: Path) -> None:
-    done = CliRunner().invoke(main, ["tls", "issue", "operator", "anna", "--directory", str(tmp_path)])
+    done = Ctl().run("tls issue operator anna --directory", tmp_path, code=None)
     assert f"--directory {LB.directory}" in done.stderr
     assert "tls init" not in done.stderr

@@ -1,25 +1,23 @@
 """Tests gale-ctl tls, and the certificate options that all other commands have."""
 
 import stat
+from functools import partial
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 
-from gale.cli.ctl import main
 from gale.net.certificates import CA_DAYS
 from gale.net.identities import Identity, Role
 from gale.net.tls import Credentials
+from tests.support.ctl import Ctl
 
-
-def gale_ctl(*words: object) -> Result:
-    return CliRunner().invoke(main, [str(word) for word in words])
+gale_ctl = partial(Ctl().run, code=None)
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     made = gale_ctl("tls", "init", "--directory", tmp_path / "tls")
-    assert made.exit_code == 0, made.output
+    assert made.returncode == 0, made
     return tmp_path / "tls"
 
 
@@ -28,7 +26,7 @@ def test_an_authority_is_made_once(directory: Path) -> None:
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     before = key.read_bytes()
     again = gale_ctl("tls", "init", "--directory", directory)
-    assert (again.exit_code, key.read_bytes()) == (1, before)
+    assert (again.returncode, key.read_bytes()) == (1, before)
     assert "ca.crt: exists already" in again.stderr
 
 
@@ -37,19 +35,19 @@ def test_an_authority_is_made_once(directory: Path) -> None:
 )
 def test_an_issued_certificate_can_be_used(directory: Path, role: str, name: str) -> None:
     issued = gale_ctl("tls", "issue", role, name, "--directory", directory)
-    assert issued.exit_code == 0, issued.output
+    assert issued.returncode == 0, issued
     own = Credentials(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
     assert own.who == Identity(Role(role), name)
     shown = gale_ctl("tls", "show", directory / f"{name}.crt")
-    assert shown.output.startswith(f"{role} {name}, valid until {own.valid_until:%Y-%m-%d}")
+    assert shown.stdout.startswith(f"{role} {name}, valid until {own.valid_until:%Y-%m-%d}")
     assert stat.S_IMODE((directory / f"{name}.key").stat().st_mode) == 0o600
 
 
 def test_issuing_again_replaces(directory: Path) -> None:
     for _ in range(2):
-        assert gale_ctl("tls", "issue", "node", "web-1", "--directory", directory).exit_code == 0
+        assert gale_ctl("tls", "issue", "node", "web-1", "--directory", directory).returncode == 0
         certificate = (directory / "web-1.crt").read_bytes()
-    assert gale_ctl("tls", "issue", "node", "web-1", "--days", 5, "--directory", directory).exit_code == 0
+    assert gale_ctl("tls", "issue", "node", "web-1", "--days", 5, "--directory", directory).returncode == 0
     assert (directory / "web-1.crt").read_bytes() != certificate
 
 
@@ -60,8 +58,8 @@ def test_renew_within_keeps_a_usable_certificate_until_it_nears_expiry(directory
     def kept(*words: object) -> bool:
         before = certificate.read_bytes() if certificate.exists() else None
         issued = gale_ctl(*lb, "--renew-within", 60, *words)
-        assert issued.exit_code == 0, issued.output
-        assert issued.output.strip().endswith(": kept") is (certificate.read_bytes() == before)
+        assert issued.returncode == 0, issued
+        assert issued.stdout.strip().endswith(": kept") is (certificate.read_bytes() == before)
         return certificate.read_bytes() == before
 
     assert not kept("--days", 60), "nothing was there"
@@ -100,7 +98,7 @@ def test_an_invalid_request_is_refused_and_changes_no_file(
     gale_ctl("tls", "issue", "node", "taken", "--directory", directory)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     refused = gale_ctl("tls", "issue", *words, "--directory", directory)
-    assert (refused.exit_code, complaint in refused.stderr) == (code, True), refused.stderr
+    assert (refused.returncode, complaint in refused.stderr) == (code, True), refused.stderr
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
 
 
@@ -113,14 +111,14 @@ def test_without_an_authority_nothing_is_issued(tmp_path: Path) -> None:
 
 
 def test_show_recognises_an_authority_and_refuses_other_files(directory: Path) -> None:
-    assert gale_ctl("tls", "show", directory / "ca.crt").output.startswith("an authority, valid until 2")
+    assert gale_ctl("tls", "show", directory / "ca.crt").stdout.startswith("an authority, valid until 2")
     assert "not a certificate in PEM form" in gale_ctl("tls", "show", directory / "ca.key").stderr
     assert "cannot be read: No such file" in gale_ctl("tls", "show", directory / "none.crt").stderr
 
 
 def test_ca_cert_and_key_must_be_given_together(directory: Path) -> None:
     two = gale_ctl("cluster", "status", "--ca", directory / "ca.crt", "--cert", directory / "ca.crt")
-    assert two.exit_code == 2
+    assert two.returncode == 2
     assert "go together: give all three" in two.stderr
 
 
@@ -128,7 +126,7 @@ def test_certificate_options_may_come_from_the_environment(directory: Path, monk
     for variable in ("GALE_CA", "GALE_CERT", "GALE_KEY"):
         monkeypatch.setenv(variable, str(directory / "ca.key"))
     asked = gale_ctl("cluster", "status", "--server", "127.0.0.1:1")
-    assert (asked.exit_code, "ca.key: not a certificate in PEM form" in asked.stderr) == (1, True)
+    assert (asked.returncode, "ca.key: not a certificate in PEM form" in asked.stderr) == (1, True)
 
 
 def test_warnings_go_to_standard_error(directory: Path) -> None:

@@ -43,8 +43,9 @@ finally:
 
 @pytest.mark.parametrize("arguments", [("--version",), ("--help",), ("cluster", "--help"), ("completion", "bash")])
 def test_help_and_version_import_no_library_that_is_slow(arguments: tuple[str, ...]) -> None:
-    assert "click" in imported(*arguments)
-    assert not SLOW & imported(*arguments)
+    modules = imported(*arguments)
+    assert "click" in modules
+    assert not SLOW & modules
 
 
 def test_commands_are_completed_without_a_library_that_is_slow() -> None:

@@ -7,7 +7,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from click.testing import CliRunner
 
 from gale.cli.setup import files, network, unit
 from gale.cli.setup.files import LB, lb_toml, node_toml
@@ -22,6 +21,7 @@ from gale.dataplane.services import require_unassigned
 from gale.errors import ConfigError, HostError
 from gale.lb.founding import allow_founding
 from gale.net.joining import Token
+from tests.support.ctl import Ctl
 
 ADDRESS = "192.168.1.50"
 ONE_ADDRESS = {"floating_address": [{"public": [ADDRESS], "source": [ADDRESS]}]}
@@ -111,9 +111,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def init(line: str, code: int) -> str:
-    result = CliRunner().invoke(cluster_init.init, line.split())
-    assert result.exit_code == code, result.output
-    return result.output
+    return Ctl()(f"cluster init {line}", code=code)
 
 
 def test_init_opens_no_control_port_on_a_public_address_unasked(machine: Path) -> None:

@@ -14,7 +14,7 @@ from gale.core.digest import NOT_COMPARED, Digester
 from gale.core.divergence import StateDigest, StateReport, contradicting_majority, difference, last_event
 from gale.core.state import ClusterState
 from gale.core.steps import at_once
-from tests.unit.core.test_backup import NOW_MS, after, used
+from tests.unit.core.sample_clusters import NOW_MS, after, used
 from tests.unit.replay import replayed
 
 

@@ -11,7 +11,7 @@ from gale.core.flow_rules import COPY_AGE_MAX_S, FlowRules, Reason, idle_limit_s
 from gale.core.services.keys import first_version
 from gale.core.services.service import read_service
 from gale.core.state import NodeInfo
-from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
+from tests.unit.service_log import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 
 DNS = {"name": "dns", "port": 53, "protocols": ["tcp", "udp"], "nodes": ["one", "two"], "check": {"http": "/dns"}}

@@ -14,8 +14,8 @@ from gale.core.plan import SetSlots, plan
 from gale.core.services.keys import InvalidKeyError
 from gale.core.shared_config import SharedConfig
 from gale.core.view import ipv6_table
-from tests.unit.core.dns.test_expansion import cluster
-from tests.unit.core.services.test_services import ONE, TWO, WEB, Log, file_of
+from tests.unit.hostnames import cluster
+from tests.unit.service_log import ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 
 SIX, OTHER_SIX, WEB6 = "fd00::6", "fd00::7", ipv6_table("web")

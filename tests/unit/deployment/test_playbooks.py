@@ -54,7 +54,7 @@ raise SystemExit(0 if good else 3)
 @pytest.mark.skipif(not shutil.which("ansible-playbook"), reason="ansible-playbook is not installed")
 @pytest.mark.parametrize("role", WAITS)
 @pytest.mark.parametrize(("good_at", "passes"), [(1, True), (2, True), (TRIES, True), (TRIES + 1, False)])
-@pytest.mark.thorough("runs Ansible")
+@pytest.mark.release
 def test_a_wait_passes_at_its_last_try_and_fails_after_it(
     role: str, good_at: int, passes: bool, tmp_path: Path
 ) -> None:
@@ -127,7 +127,7 @@ exec {python} -m gale.cli.ctl wireguard key --file $(mktemp -d)/key
 @pytest.mark.parametrize(
     ("hosts", "role", "file"), [("load_balancers", "gale_lb", "lb.toml"), ("nodes", "gale_node", "node.toml")]
 )
-@pytest.mark.thorough("runs Ansible")
+@pytest.mark.release
 def test_the_templates_produce_valid_wireguard_configurations(hosts: str, role: str, file: str, tmp_path: Path) -> None:
     (tmp_path / "hosts.ini").write_text(WIREGUARD_HOSTS)
     private_key, roles = new_private_key(), ROLES.absolute()

@@ -9,11 +9,10 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gale.cli.ctl import main as gale_ctl
 from gale.cli.lb import main as gale_lb
 from gale.cli.subcommands import import_config
 from gale.config import load_lb
@@ -22,6 +21,7 @@ from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Note
 from gale.importers.plan import plan
+from tests.support.ctl import Ctl, Finished
 from tests.unit.importing import imported
 
 PAGE = Path(__file__).parents[3] / "docs" / "MIGRATING.md"
@@ -48,8 +48,8 @@ def written(kind: str, sample: str) -> tuple[str, Sequence[Note]]:
     return lb_toml(result), result.notes
 
 
-def run(*arguments: str, stdin: bytes | None = None) -> Result:
-    return CliRunner().invoke(gale_ctl, ["import", *arguments], input=stdin)
+def run(*arguments: str, stdin: bytes = b"") -> Finished:
+    return Ctl().run("import", *arguments, code=None, stdin=stdin)
 
 
 def require_accepted(toml: str, tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
     file = tmp_path / "file"
     file.write_bytes(sample.encode(encoding))
     outcome = run(str(file))
-    assert outcome.exit_code == 0, outcome.output
+    assert outcome.returncode == 0, outcome
     require_accepted(outcome.stdout, tmp_path)
     from_input = run("-", "--from", kind, stdin=sample.encode(encoding))
     assert from_input.stdout.replace("standard input", str(file)) == outcome.stdout
@@ -145,7 +145,7 @@ def test_several_files_become_one(tmp_path: Path) -> None:
     require_accepted(outcome.stdout, tmp_path)
     require_accepted(run(str(haproxy), str(keepalived), "--source", "203.0.113.10").stdout, tmp_path)
     alone = run(str(keepalived))
-    assert alone.exit_code == 1
+    assert alone.returncode == 1
     assert "import them with the haproxy.cfg whose addresses they move" in alone.stderr
 
 
@@ -162,7 +162,7 @@ def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
         "".join(f"listen a{port}\n bind :{port}\n server a 10.0.0.1\n" for port in (5555, 7070, 9090, 5556))
     )
     outcome = run(str(file))
-    assert outcome.exit_code == 0, outcome.output
+    assert outcome.returncode == 0, outcome
     require_accepted(outcome.stdout, tmp_path)
 
 
@@ -182,14 +182,14 @@ def test_refusals(content: bytes, cause: str, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(content)
     outcome = run(str(file))
-    assert outcome.exit_code == 2
+    assert outcome.returncode == 2
     assert cause in outcome.stderr
     assert len(outcome.output.splitlines()) == 1
 
 
 def test_a_source_is_an_address() -> None:
     outcome = run("-", "--source", "eth0", stdin=b"listen a\n")
-    assert outcome.exit_code == 2
+    assert outcome.returncode == 2
     assert "write an IPv4 address" in outcome.stderr
 
 
@@ -198,7 +198,7 @@ def test_names_of_services_stay_text(tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text(f'{first}listen "\x7f\x1b[31m"\n bind :81\n server c 10.0.0.1\n')
     outcome = run(str(file))
-    assert outcome.exit_code == 0, outcome.output
+    assert outcome.returncode == 0, outcome
     assert "\n[tls]" not in outcome.stdout
     assert "\x1b" not in outcome.output
     require_accepted(outcome.stdout, tmp_path)

@@ -1,8 +1,8 @@
 """Compares imports with the real HAProxy: checks send and accept the same, and lists admit the same clients."""
 
 import asyncio
-import shutil
 import socket
+import subprocess
 from contextlib import closing, suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
@@ -13,12 +13,13 @@ import pytest
 
 from gale.core.services.check import TCP
 from gale.net.probe import probe
+from tests.support import haproxy
 from tests.support.timeouts import WAIT_S
 from tests.unit.importing import checks, planned
 
 pytestmark = [
     pytest.mark.thorough("starts HAProxy"),
-    pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs HAProxy: apt-get install haproxy"),
+    haproxy.NEEDS_HAPROXY,
 ]
 
 CONFIGURATION = """
@@ -39,15 +40,11 @@ USUAL = "option httpchk GET /usual\n http-check expect status 401"
 
 async def passes_in_haproxy(configuration: str, folder: Path) -> bool:
     """Run HAProxy until it has logged the result of its first check."""
-    file = folder / "haproxy.cfg"
-    file.write_text(configuration)
-    haproxy = await asyncio.create_subprocess_exec("haproxy", "-f", file, cwd=folder, stdout=asyncio.subprocess.PIPE)
-    try:
-        await haproxy.stdout.readuntil(b"Health check for server a/a ")
-        return (await haproxy.stdout.readline()).startswith(b"succeeded")
-    finally:
-        haproxy.kill()
-        await haproxy.communicate()
+    with haproxy.running(folder, configuration, stdout=subprocess.PIPE) as process:
+        while line := await asyncio.wait_for(asyncio.to_thread(process.stdout.readline), WAIT_S):
+            if result := line.partition(b"Health check for server a/a ")[2]:
+                return result.startswith(b"succeeded")
+    raise AssertionError("HAProxy has ended before its first check")
 
 
 @pytest.mark.parametrize(
@@ -127,14 +124,10 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
     text, clients = f"listen a\n {random_rules(Random(seed))}\n", [f"127.0.0.{last}" for last in range(1, 18)]
     with socket.create_server(("127.0.0.1", 0)) as front:
         async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
-            port, file = server.sockets[0].getsockname()[1], tmp_path / "haproxy.cfg"
-            file.write_text(f"{text} bind fd@0\n server a 127.0.0.1:{port}\n")
-            haproxy = await asyncio.create_subprocess_exec("haproxy", "-n", "50", "-f", file, stdin=front)
-            try:
+            port = server.sockets[0].getsockname()[1]
+            config = f"{text} bind fd@0\n server a 127.0.0.1:{port}\n"
+            with haproxy.running(tmp_path, config, "-n", "50", stdin=front):
                 by_haproxy = [await admitted(client) for client in clients]
-            finally:
-                haproxy.kill()
-                await haproxy.wait()
     (service,) = planned("haproxy", f"{text} bind :80\n server a 10.0.0.1").services
     assert [
         holds(service.allow or ("0.0.0.0/0",), client) and not holds(service.deny, client) for client in clients
@@ -157,16 +150,11 @@ async def test_balance_first_chooses_the_same_server(seed: int, tmp_path: Path) 
     with socket.create_server(("127.0.0.1", 0)) as front:
         port = front.getsockname()[1]
         async with await asyncio.start_server(greet, [f"127.0.1.{n}" for n in range(1, 6)], port):
-            file = tmp_path / "haproxy.cfg"
-            file.write_text(text.format(network="127.0.1", port=port) + " bind fd@0\n")
-            haproxy = await asyncio.create_subprocess_exec("haproxy", "-n", "50", "-f", file, stdin=front)
-            try:
+            config = text.format(network="127.0.1", port=port) + " bind fd@0\n"
+            with haproxy.running(tmp_path, config, "-n", "50", stdin=front):
                 reader, writer = await asyncio.open_connection(*front.getsockname())
                 with closing(writer):
                     chosen = (await asyncio.wait_for(reader.read(), WAIT_S)).decode().rpartition(".")[2]
-            finally:
-                haproxy.kill()
-                await haproxy.wait()
     (service,) = planned("haproxy", text.format(network="10.0.0", port=80) + " bind :80").services
     assert [member.node for member in service.nodes if not member.priority and not member.backup] == [f"s{chosen}"]
 

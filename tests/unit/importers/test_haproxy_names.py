@@ -1,7 +1,6 @@
 """Tests that HAProxy's rules by TLS server name become `server_names`, and that every difference is reported."""
 
 import asyncio
-import shutil
 import socket
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing, suppress
@@ -17,6 +16,7 @@ from gale.core.services.service import Service
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
+from tests.support import haproxy
 from tests.support.client_hello import client_hello
 from tests.support.timeouts import WAIT_S
 from tests.unit.importing import lost, members, planned
@@ -191,7 +191,7 @@ def random_rules(rng: Random, routes: Path) -> str:
 
 
 @pytest.mark.thorough("starts HAProxy")
-@pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs HAProxy: apt-get install haproxy")
+@haproxy.NEEDS_HAPROXY
 async def test_every_name_reaches_the_same_server_as_through_haproxy(tmp_path: Path) -> None:
     async def greet(name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
@@ -206,7 +206,7 @@ async def test_every_name_reaches_the_same_server_as_through_haproxy(tmp_path: P
                 return (await asyncio.wait_for(reader.read(1), WAIT_S)).decode()
         return ""
 
-    routes, file = tmp_path / "routes", tmp_path / "haproxy.cfg"
+    routes = tmp_path / "routes"
     routes.write_text(ROUTES)
     hellos = {name: client_hello(name) for name in (*NAMES, *(f"z.{name}" for name in NAMES), "z.test", "z.org")}
     all_rules = [random_rules(Random(seed), routes) for seed in range(40)]
@@ -219,11 +219,8 @@ async def test_every_name_reaches_the_same_server_as_through_haproxy(tmp_path: P
         for name in "abc":
             server = await stack.enter_async_context(await asyncio.start_server(partial(greet, name), "127.0.0.1", 0))
             text += f"backend {name}\n server {name} 127.0.0.1:{server.sockets[0].getsockname()[1]}\n"
-        file.write_text(text)
         descriptors = [front.fileno() for front in fronts]
-        haproxy = await asyncio.create_subprocess_exec("haproxy", "-q", "-n", "50", "-f", file, pass_fds=descriptors)
-        stack.push_async_callback(haproxy.wait)
-        stack.callback(haproxy.kill)
+        stack.enter_context(haproxy.running(tmp_path, text, "-q", "-n", "50", pass_fds=descriptors))
         for front, rules in zip(fronts, all_rules, strict=True):
             local = rules.replace(str(routes), "routes")
             services = planned("haproxy", f"frontend tls\n bind :443\n {local}\n{BACKENDS}", routes=ROUTES).services

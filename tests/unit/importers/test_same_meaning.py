@@ -5,9 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from gale.cli.ctl import main as gale_ctl
 from gale.cli.subcommands import import_config
 from gale.config.lb import LbConfig, parse_lb
 from gale.core.services.service import Service
@@ -15,6 +13,7 @@ from gale.importers import ImportContext, InputFile, read
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan
 from gale.lb.addresses import api_listen_addresses, node_listen_addresses
+from tests.support.ctl import Ctl
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
 
 SERVER = "server a 10.0.0.1:80 check"
@@ -65,7 +64,7 @@ def test_a_directory_is_read_in_order_and_local_clients_are_mentioned(
     (tmp_path / "20.cfg").write_text(f"listen a\n bind :80\n {SERVER}")
     (tmp_path / "10.cfg").write_text("defaults\n balance leastconn")
     (tmp_path / "30.cfg.old").write_text(f"listen b\n bind :81\n {SERVER}")
-    outcome = CliRunner().invoke(gale_ctl, ["import", str(tmp_path), "--interface", "eth0"])
+    outcome = Ctl().run("import", tmp_path, "--interface", "eth0")
     tables = tomllib.loads(outcome.stdout)
     assert [service["balance"] for service in tables["service"]] == ["least_connections"]
     assert "20.cfg:2: *:80: programs on the load balancer itself must connect to 192.0.2.2 instead" in outcome.stderr

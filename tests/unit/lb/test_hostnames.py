@@ -17,7 +17,7 @@ from gale.lb.missing_members import MissingMembers
 from gale.types import Counters
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from tests.unit.check_rig import FAIL_OPEN, FAILING, PASSING, WEB, A, B, Rig, named, rig_fixture  # noqa: F401
-from tests.unit.core.dns.test_expansion import HOST, NODE, cluster, resolve
+from tests.unit.hostnames import HOST, NODE, cluster, resolve
 
 C = "10.1.0.3"
 BY_NODE = f'{WEB}[[node]]\nname = "pool"\nhostname = "{HOST}"\n'

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import socket
 import ssl
 from collections.abc import AsyncIterator
@@ -130,6 +131,7 @@ def test_a_missing_command_is_named_on_the_programs_own_loop() -> None:
     assert uvloop.run(problem(Check(command=("/no/such",)), WAIT_S)) == "/no/such: no such command"
 
 
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 async def test_verify_accepts_a_private_authority_that_strict_rules_refuse(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

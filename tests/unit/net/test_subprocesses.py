@@ -17,10 +17,12 @@ print(os.nice(0))
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 async def test_a_command_does_not_keep_a_raised_priority() -> None:
     before = os.nice(0)
-    os.setpriority(os.PRIO_PROCESS, 0, -10)
+    try:
+        os.setpriority(os.PRIO_PROCESS, 0, -10)
+    except PermissionError:
+        pytest.skip("needs CAP_SYS_NICE to raise its own priority")
     try:
         assert await first_line((sys.executable, "-I", "-S", "-c", REPORTS_PRIORITY), WAIT_S) == "0\n"
     finally:

@@ -4,7 +4,7 @@ import pytest
 
 from gale.core.checks.failed_members import Reasons
 from gale.rpc.management.slot_shares import service_statuses
-from tests.unit.core.services.test_services import Log, file_of
+from tests.unit.service_log import Log, file_of
 
 
 @pytest.mark.parametrize(

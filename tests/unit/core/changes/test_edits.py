@@ -10,7 +10,7 @@ from gale.core.changes.owners import undo, with_file_defaults
 from gale.core.commands import Announce
 from gale.core.hosts import Host, ban_warnings
 from gale.core.services.keys import InvalidKeyError, first_version
-from tests.unit.core.services.test_services import NODES, ONE, TWO, WEB, Log, file_of
+from tests.unit.service_log import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 
 THREE = "10.1.0.3"

@@ -20,7 +20,7 @@ from gale.core.outcome import Rejected
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.steps import at_once
 from gale.lb.loaded_files import LoadedFiles
-from tests.unit.core.services.test_services import Log
+from tests.unit.service_log import Log
 from tests.unit.states import A, B, C
 
 FIRST = """

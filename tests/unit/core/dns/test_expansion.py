@@ -9,19 +9,17 @@ from gale.config.services import shared_config
 from gale.core.changes.edits import Edit, edited, find_members, node_removal
 from gale.core.changes.validation import Reserved
 from gale.core.checks.failed_members import UNRESOLVED, absent_members
-from gale.core.commands import Announce, Resolve
-from gale.core.config_change import FILE, Change
+from gale.core.commands import Announce
+from gale.core.config_change import FILE
 from gale.core.ip_versions import why_clients_are_unserved
-from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.outcome import Applied, Rejected
 from gale.core.services.keys import InvalidKeyError
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer
 from gale.core.view import ipv6_table
-from tests.unit.core.services.test_services import MAIL, ONE, TWO, WEB, Log, file_of
+from tests.unit.hostnames import HOST, NODE, THREE, cluster, resolve
+from tests.unit.service_log import MAIL, ONE, TWO, WEB, Log
 from tests.unit.states import A, B, C
 
-HOST, THREE = "web.example.com", "10.1.0.3"
-NODE = {"name": "pool", "hostname": HOST}
 FORMS = {
     "a node of all services": (WEB, [NODE]),
     "a node that the service names": (WEB | {"nodes": ["pool"]}, [NODE]),
@@ -29,20 +27,6 @@ FORMS = {
     "a member as a table": (WEB | {"nodes": [{"hostname": "WEB.example.com", "weight": 2}]}, []),
     "a further member": (WEB | {"more_nodes": [f"dns+{HOST}"]}, []),
 }
-
-
-def cluster(*services: dict[str, Any], node: object = ()) -> Log:
-    log = Log(file_of())
-    for address in (A, B, C):
-        log.put(Announce(0, address, "", "0.5.0", SharedConfig(), False, address == A, (A, B, C)))
-    assert not log.change(Change.to(FILE, file_of(*services, node=node)))
-    return log
-
-
-def resolve(log: Log, *addresses: str, name: str = HOST) -> Outcome:
-    outcome = log.put(Resolve(0, {name: Answer(addresses)}))
-    log.admit()
-    return outcome
 
 
 def edit(log: Log, action: str, member: str) -> None:

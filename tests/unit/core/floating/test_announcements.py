@@ -1,61 +1,15 @@
 """Tests when floating addresses are announced, probed for and defended."""
 
-from collections.abc import Container
-
 import pytest
 
 from gale.core.floating.announcements import (
     ARP_PER_SECOND,
     CONFLICT_MS,
     DISCOVERY_MS,
-    AddressOnInterface,
-    AnnouncementScheduler,
     FrameKind,
 )
-from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UnheldAddresses
-
-OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
-
-
-class Port:
-    """A Port simulates a load balancer that has public and source addresses on one interface."""
-
-    def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
-        self.now_ms, self.announcing, self.unheld = (
-            0,
-            AnnouncementScheduler(arp_per_second, 0),
-            UnheldAddresses(count, 0),
-        )
-        self.targets = [
-            AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", identifies_holder)
-            for number in range(count)
-            for network, identifies_holder in (("10.0.0", False), ("203.0.113", True))
-        ]
-        self.announcing.set_addresses(self.targets, (), 0)
-        self.sent: list[tuple[int, str, FrameKind]] = []
-
-    def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_other_machine: bool = False) -> None:
-        for now_ms in range(self.now_ms, self.now_ms + ms, 20):
-            if not quorum and self.unheld.is_probe_due(now_ms):
-                self.unheld.record_responses(self.announcing.search(now_ms), now_ms)
-                for number in self.unheld.held - self.announcing.held.keys():
-                    self.announcing.hold(number, now_ms)
-                for number in self.announcing.held.keys() - self.unheld.held:
-                    self.announcing.release(number)
-            for target, message in self.announcing.due(now_ms):
-                self.sent.append((now_ms, target.address, message))
-                if message is FrameKind.PROBE and target.identifies_holder and target.number in answered:
-                    self.announcing.record_claim(target.address, OTHER, not by_other_machine, now_ms)
-        self.now_ms += ms
-
-    def announced(self, address: str = ADDRESS) -> list[int]:
-        return [
-            at_ms for at_ms, announced, message in self.sent if announced == address and message is not FrameKind.PROBE
-        ]
-
-    @property
-    def most_a_second(self) -> int:
-        return max(sum(begin <= at_ms <= begin + 1_000 for at_ms, *_ in self.sent) for begin, *_ in self.sent)
+from gale.core.floating.without_quorum import ASK_MS, SILENT_MS
+from tests.unit.core.floating.port import ADDRESS, OTHER, Port
 
 
 def holder() -> Port:

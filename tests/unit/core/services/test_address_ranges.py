@@ -20,8 +20,8 @@ from gale.core.log_limits import announced
 from gale.core.services.address_ranges import RANGED_MAX, address_range
 from gale.core.shared_config import HealthPolicy
 from gale.core.state import DOWN, DRAIN, UP
-from tests.unit.core.floating.test_announcements import OTHER, Port
-from tests.unit.core.services.test_services import MAIL, NODES, ONE, TWO, WEB, Log, file_of
+from tests.unit.core.floating.port import OTHER, Port
+from tests.unit.service_log import MAIL, NODES, ONE, TWO, WEB, Log, file_of
 
 POOL = {"ranges": ["2001:db8::/64", "198.18.0.0/16"], "source": ["10.0.0.50"]}
 

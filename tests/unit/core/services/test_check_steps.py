@@ -9,7 +9,7 @@ from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, first_version, from_table, to_table
 from gale.core.services.service import check_text
 from gale.rpc.v1.state_pb2 import HealthCheck
-from tests.unit.core.services.test_services import file_of
+from tests.unit.service_log import file_of
 
 CHECKS = [
     {"protocol": "redis", "role": "master", "user": "me", "password": "Sesame"},

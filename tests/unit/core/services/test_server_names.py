@@ -19,7 +19,7 @@ from gale.core.services.keys import InvalidKeyError
 from gale.core.services.server_names import SERVER_NAMES_MAX, patterns_for
 from gale.core.services.service import Member, read_service
 from gale.core.steps import at_once
-from tests.unit.core.services.test_services import NODES, Log, file_of
+from tests.unit.service_log import NODES, Log, file_of
 from tests.unit.strategies import proposed
 
 REST = {"name": "rest", "port": 443}

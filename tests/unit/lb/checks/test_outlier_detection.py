@@ -19,7 +19,7 @@ from gale.lb.checks.outlier_detection import POLL_MS, OutlierDetection
 from gale.net.probe import Result
 from tests.support.fakes import ManualClock
 from tests.support.timeouts import eventually
-from tests.unit.lb.test_controller import WEB, Box
+from tests.unit.lb.box import WEB, Box
 
 OWN_ADDRESS = "10.0.0.1"
 LISTENER = 1

@@ -1,0 +1,37 @@
+"""Provides a load balancer with two services that share their servers."""
+
+from contextlib import asynccontextmanager
+from functools import partial
+
+from gale.core.commands import Passed, Report
+from gale.core.hosts import Host
+from gale.core.listed_nodes import info_of
+from gale.core.services.listed_node import ListedNode
+from gale.core.shared_config import HealthPolicy, Service, SharedConfig
+from gale.rpc.management.service import ManagementApi
+from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.ctl import ctl
+from tests.support.timeouts import eventually
+
+A, B, C = "10.0.0.5", "10.0.0.6", "10.0.0.7"
+TEN_LINES = SharedConfig(
+    HealthPolicy(3, 600_000), (Service("default", 80, 80),), nodes=(ListedNode(A, A), ListedNode(B, B))
+)
+MACHINE = Host("", "", ("10.0.0.2/24",), ("10.0.0.2",), frozenset({("0.0.0.0", 22, "tcp"), ("127.0.0.1", 25, "tcp")}))
+
+
+@asynccontextmanager
+async def two_services(monkeypatch):
+    """Yield a load balancer with the service `default`, and an operator's service `api` on the same servers."""
+    monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
+    async with load_balancer(shared=TEN_LINES, configures=True) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        await passes(box)
+        await ctl(box, f"service set api --port 8000 --target-port 8080 --node {A},{B}")
+        yield box
+
+
+async def passes(box, *agents):
+    """Let all listed nodes and these agents pass their checks."""
+    infos = [*(info_of(node, 1) for node in box.consensus.state.shared.listed.values()), *agents]
+    await box.consensus.propose(Report(0, ADDRESS, tuple(Passed(info, 3) for info in infos)))
