@@ -1,7 +1,5 @@
 """Tests the commands of the README and of INSTALLING.md in a clone, on a machine with nothing installed yet."""
 
-import sys
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -11,7 +9,7 @@ from e2e.containers.clone import CLONE, copy_clone
 from e2e.containers.doc_commands import blocks
 from e2e.containers.machines import Machine, network
 
-pytestmark = pytest.mark.timeout(5400)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 COMMANDS = ("gale-lb", "gale-node", "gale-ctl", "gale-lab", "gale-kubernetes")
 LINKS = "ls /usr/local/bin"
 
@@ -30,26 +28,28 @@ def machine(suite: str) -> Iterator[Machine]:
             fresh.destroy()
 
 
-def test_a_fresh_clone_runs_the_demo_and_the_tests_and_can_be_installed_and_removed(
-    machine: Machine, capfd: pytest.CaptureFixture[str]
-) -> None:
-    def typed(text: str) -> str:
-        began = time.monotonic()
-        output = machine.run(f"cd {CLONE}\nset -e\n{text}", within_s=3600)
-        with capfd.disabled():
-            sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {text.splitlines()[0]}")
-        return output
+def type_in_clone(machine: Machine, text: str) -> str:
+    return machine.run(f"cd {CLONE}\nset -e\n{text}")
 
-    demo, tests = (block.text for block in blocks(ROOT / "README.md"))
-    assert "The demo has passed" in typed(demo)
-    assert " passed, 0 failed" in typed(tests)
+
+def test_the_demo_passes(machine: Machine) -> None:
+    demo, _ = blocks(ROOT / "README.md")
+    assert "The demo has passed" in type_in_clone(machine, demo.text)
     assert machine.run(LINKS) == ""
 
+
+def test_the_tests_of_the_readme_pass(machine: Machine) -> None:
+    _, tests = blocks(ROOT / "README.md")
+    assert " passed, 0 failed" in type_in_clone(machine, tests.text)
+    assert machine.run(LINKS) == ""
+
+
+def test_the_clone_can_be_installed_and_removed(machine: Machine) -> None:
     install, remove = (block.text for block in blocks(ROOT / "docs/INSTALLING.md"))
-    typed(install)
+    type_in_clone(machine, install)
     assert machine.run(LINKS).split() == sorted(COMMANDS)
     assert "gale-lb, version" in machine.run("runuser -u gale -- gale-lb --version")
     for unit in ("gale-lb", "gale-node"):
         assert f"/usr/local/bin/{unit} --config" in machine.run(f"systemctl show --property=ExecStart {unit}")
-    typed(remove)
+    type_in_clone(machine, remove)
     assert machine.run(LINKS) == ""

@@ -7,7 +7,11 @@ import pytest
 
 from e2e.containers.fleet import NUMBERS, PLAYBOOKS, Fleet, booted
 
-pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("suite", ["bookworm"], indirect=True)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(7200),
+    pytest.mark.parametrize("suite", ["bookworm"], indirect=True),
+]
 INVENTORY = "ansible/e2e-hosts.ini"
 
 

@@ -23,7 +23,7 @@ from gale.files import write_durably
 from gale.net.certificates import Pair
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(5400)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22, "web-3": 23}
 SERVERS = ("web-1", "web-2", "web-3")

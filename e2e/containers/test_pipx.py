@@ -13,7 +13,7 @@ from e2e.containers.base import ROOT, inside, make_base
 from e2e.containers.machines import Machine, alike_machines, in_network
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(3600)]
 NETWORKS = {"eth0": ("private", "192.168.1")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "web-1": 21}
 CTL = "/root/.local/bin/gale-ctl"

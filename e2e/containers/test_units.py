@@ -8,6 +8,7 @@ import pytest
 from e2e.containers.base import ROOT, make_base
 from e2e.containers.machines import Machine, network
 
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 DAEMON = r"""#!/usr/bin/perl
 use Socket;
 sub notify {

@@ -1,4 +1,4 @@
-"""Upgrades a cluster from the Debian package of the latest release, under traffic, with the steps of UPGRADING.md.
+"""Upgrades a cluster from the Debian package of the previous release, under traffic, with the steps of UPGRADING.md.
 
 The cluster comes from that release's `gale-ctl cluster init`, so it has a floating address and TLS.
 """
@@ -24,7 +24,7 @@ from gale_lab.clients.traffic import TrafficPlan
 from tests.support.clients import FlowFeed
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.timeout(5400)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 NETWORKS = {"eth0": ("private", "192.168.1")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22}
 LOAD_BALANCERS = ("lb-0", "lb-1", "lb-2")

@@ -14,7 +14,11 @@ from e2e.containers.machines import NAMESPACE, in_network
 from gale_lab import netns
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("suite", ["bookworm"], indirect=True)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(7200),
+    pytest.mark.parametrize("suite", ["bookworm"], indirect=True),
+]
 SAMPLE = ROOT / "ansible/wireguard-hosts.ini"
 INVENTORY = "ansible/hosts.ini"
 LBS, PORT = ("10.78.1.10", "10.78.1.11", "10.78.1.12"), 51820

@@ -18,10 +18,6 @@ def _machine() -> None:
     """These tests change nothing on the machine that runs them. They need only a user whose SSH keys are accepted."""
 
 
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return None if config.getoption("--inventory") or collection_path.suffix != ".py" else True
-
-
 @pytest.fixture(scope="session")
 def inventory_file(request: pytest.FixtureRequest) -> Path:
     return Path(request.config.getoption("--inventory"))

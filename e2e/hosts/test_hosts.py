@@ -17,7 +17,7 @@ from e2e.hosts.conftest import HEALTHY_WITHIN_S
 from e2e.hosts.hosts import Host, Inventory
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 ROOT = Path(__file__).parents[2]
 PLAYBOOKS = ("lb", "node")
 BACK_WITHIN_S = 120.0

@@ -23,7 +23,7 @@ from gale.linux.bpf.compiler import ARCHITECTURES
 from tests.packet.builds import NAMES, builds, shipped_builds
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.thorough("builds and installs packages"), pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1500)]
 
 PYTHON = os.environ.get("GALE_TEST_PYTHON", "/usr/bin/python3")
 """The wheel is installed for this Python. Set the variable to try another one."""
@@ -131,7 +131,6 @@ def test_the_wheel_forwards_in_a_plain_virtual_environment(venv: Path, machine: 
     assert_forwards(machine, venv / "bin")
 
 
-@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("pipx"), reason="needs pipx: apt-get install pipx")
 def test_pipx_builds_from_a_git_url_and_forwards(
     clone: Path, work: Path, locked_versions: dict[str, str], machine: Machine

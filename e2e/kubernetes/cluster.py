@@ -43,12 +43,6 @@ name = "single"
 ranges = ["10.77.1.60", "fd77:1::60"]
 source = ["10.77.2.112", "fd77:2::112"]
 automatic = false
-
-[[pool]]
-name = "large"
-ranges = ["10.79.0.0/23"]
-source = ["10.77.2.113"]
-automatic = false
 """
 SECOND_TOML = """\
 kubeconfig = "second"
@@ -107,7 +101,6 @@ class Cluster(ControlPlane):
 
     def up(self) -> None:
         super().up()
-        self.sh("client", "ip route add 10.79.0.0/23 dev public")
         (self.folder / "cmd").symlink_to(ROOT / "cmd")
         self.web = {self.add_pod("web", node) for node in NODES}
         self.wait_for_api()

@@ -40,7 +40,7 @@ from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
-    pytest.mark.thorough("starts Kubernetes"),
+    pytest.mark.release,
     pytest.mark.skipif(bool(not_installed()), reason=not_installed()),
     pytest.mark.timeout(900),
 ]

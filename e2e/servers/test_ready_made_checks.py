@@ -26,7 +26,7 @@ from tests.support.labs import lab_prefix
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = pytest.mark.thorough("real servers start, and are checked thousands of times")
+pytestmark = pytest.mark.release
 
 PASSES = "^$"
 DENIED = "Access denied|is not loaded"  # MySQL pretends that an unknown user has one of its plugins.
@@ -254,9 +254,7 @@ def namespace() -> Iterator[str]:
         netns.remove(name)
 
 
-@pytest.mark.parametrize(
-    ("name", "count"), [*SHORT_RUNS, *(pytest.param(name, 300, marks=pytest.mark.release) for name in SERVERS)]
-)
+@pytest.mark.parametrize(("name", "count"), [*SHORT_RUNS, *((name, 300) for name in SERVERS)])
 def test_checks_do_no_harm_and_know_a_live_server(name: str, count: int, namespace: str) -> None:
     scenario, kind, program = SERVERS[name]
     if not (program.exists() and POSTGRESQL and all(map(shutil.which, ("mariadb", "redis-cli")))):
