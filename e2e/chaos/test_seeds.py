@@ -6,34 +6,52 @@ import shutil
 import pytest
 
 from e2e.chaos.cluster import Cluster, Setup
-from e2e.chaos.records import Timeline
+from e2e.chaos.records import Step, Timeline
 from e2e.chaos.run import FOLDER, Schedule, run
 from e2e.chaos.services import SERVICES
+from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans
 from gale.dataplane.flows.inherited import PAUSE_MAX_S, TIME_WAIT_S
 from tests.support.labs import lab_prefix
 
 SETTLE_S = TIME_WAIT_S + 2 * PAUSE_MAX_S
 """A flow whose ends both answer from TIME-WAIT is only removed after that."""
+BRIEF_PLANS: Plans = {
+    **PLANS,
+    "download": lambda random: [REQUEST, *[Step("server", 0.3, 6_000)] * random.randint(5, 12)],
+    "upload": lambda random: [REQUEST, *[Step("client", 0.3, 6_000)] * random.randint(5, 12), ANSWER],
+    "idle": lambda random: [Step("client", random.uniform(1, 4), 200), ANSWER],
+    "slow": lambda random: [REQUEST, Step("server", random.uniform(2, 4), 2_000)],
+}
+"""These connections last up to four seconds, which is still longer than a failover."""
 
-pytestmark = [pytest.mark.thorough("a lab of its own"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 needs_bird = pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)")
 
 
+@pytest.mark.thorough("a lab of its own")
+def test_no_brief_connection_is_harmed() -> None:
+    assert_unharmed("floating", "power pause move", BRIEF_PLANS)
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("setup", "faults"),
     [
-        ("floating", "power kill fail_back"),
-        pytest.param("floating", "kill pause power_twice fail_back cut_public edit", marks=pytest.mark.release),
-        pytest.param("tc+tls+distant", "move_then_power restart node_death", marks=pytest.mark.release),
-        pytest.param("bgp", "power kill", marks=[needs_bird, pytest.mark.release]),
-        pytest.param("upgrade", "power", marks=pytest.mark.release),
-        pytest.param("bgp+upgrade", "power", marks=[needs_bird, pytest.mark.release]),
+        ("floating", "kill pause power_twice fail_back cut_public edit"),
+        ("tc+tls+distant", "move_then_power restart node_death"),
+        pytest.param("bgp", "power kill", marks=needs_bird),
+        ("upgrade", "power"),
+        pytest.param("bgp+upgrade", "power", marks=needs_bird),
     ],
 )
 def test_no_connection_is_harmed(setup: str, faults: str) -> None:
+    assert_unharmed(setup, faults, PLANS)
+
+
+def assert_unharmed(setup: str, faults: str, plans: Plans) -> None:
     cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), SERVICES, Timeline())
-    schedule = Schedule(seed=1, seconds=0, faults=faults.split(), gap_s=1, settle_s=SETTLE_S)
+    schedule = Schedule(seed=1, seconds=0, faults=faults.split(), gap_s=1, settle_s=SETTLE_S, plans=plans)
     result = asyncio.run(run(cluster, schedule, FOLDER / f"test-{setup}"))
     assert result.passed, "\n\n".join([result.summary(), result.details(most=3), result.history()])
     assert result.timeline.moves >= len(schedule.faults) - 1
