@@ -21,13 +21,12 @@ from gale_lab.options import IPERF, IPERF_NODE, LabOptions
 from tests.support import haproxy
 from tests.support.ctl import Ctl
 from tests.support.floating import holder, is_leader, wait_for_holder
-from tests.support.released import COMMITS
+from tests.support.released import COMMITS, PREVIOUS
 from tests.support.waiting import until
 
 GALE, HAPROXY = "gale", "HAProxy"
 CHECKS_TIMEOUT = f"{HealthPolicy().checks_timeout_ms}ms"  # This is gale's default. That of a lab is shorter.
 RECOMMENDED = LabOptions(floating=True, tls=True, agentless=True, checks_timeout=CHECKS_TIMEOUT)
-PREVIOUS_RELEASE = COMMITS["0.5.0"]
 WITHIN_S = 180.0  # The first start of gale-lb has to compile the BPF programs.
 
 
@@ -96,7 +95,7 @@ class GaleCluster(Cluster):
     @contextmanager
     def previous_release(self) -> Iterator[None]:
         """Make every load balancer start as the previous release, until it is upgraded."""
-        with tree_of(PREVIOUS_RELEASE) as tree:
+        with tree_of(COMMITS[PREVIOUS]) as tree:
             with self.lab.edit_record() as record:
                 record.environments = {name: {"PYTHONPATH": str(tree)} for name in self.names}
             yield

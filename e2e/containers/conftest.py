@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 
-import gale
 from e2e.containers.base import CACHE_DIRECTORY, SUITES, inside, make_base
 from e2e.containers.clone import CLONE, copy_clone, copy_commit, digest
 from e2e.containers.doc_commands import GETTING_STARTED, blocks
 from e2e.containers.machines import Machine
-from tests.support.released import COMMITS
+from tests.support.released import COMMITS, PREVIOUS
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -48,11 +47,8 @@ def package(suite: str) -> Path:
 
 @pytest.fixture(scope="session")
 def released_package(suite: str) -> Path:
-    """Build the Debian package of the previous release, from the history of this clone.
-
-    That is the latest one with another version number, because apt and the tests know an upgrade by its version.
-    """
-    *_, commit = (commit for version, commit in COMMITS.items() if version != gale.__version__)
+    """Build the Debian package of the previous release, from the history of this clone."""
+    commit = COMMITS[PREVIOUS]
     folder = CACHE_DIRECTORY / "released" / suite / commit
     return _built(folder, suite, partial(copy_commit, commit), "scripts/deb --no-lintian")
 
