@@ -5,6 +5,8 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
+
 from gale.raft.append_entries import PeerProgress, accepts_reply, incoming_append, outgoing
 from gale.raft.journal_format import Entry
 from tests.support.timeouts import WAIT_S
@@ -98,6 +100,7 @@ def test_an_append_that_was_not_compared_raises_no_commit_index() -> None:
     assert seen["commit_index"] == 3
 
 
+@pytest.mark.thorough("it starts another Python")
 def test_the_librarys_windows_version_of_inet_ntop_is_undone() -> None:
     program = "import gale.raft.replica, socket; print(socket.inet_ntop(socket.AF_INET6, bytes(15) + bytes([1])))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=WAIT_S, check=False)

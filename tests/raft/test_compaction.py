@@ -85,6 +85,7 @@ def abandoned(replica: Replica) -> ClusterState:
     return state
 
 
+@pytest.mark.thorough("it tries every position of a fault")
 def test_death_at_every_step_of_a_compaction_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = filled(tmp_path / "counted")
     with dying_at(None, monkeypatch) as made:

@@ -176,6 +176,7 @@ async def test_a_wiped_replica_is_not_ready_before_it_has_the_whole_log(tmp_path
         assert "kept" in again.state.nodes
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_without_a_majority_a_proposal_ends_with_an_error(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
@@ -207,6 +208,7 @@ async def test_a_port_in_use_is_one_line(tmp_path: Path) -> None:
             TcpStreams(address, (address,), Refusals("refused"))
 
 
+@pytest.mark.thorough("its input is large")
 async def test_proposals_of_one_turn_are_synced_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()

@@ -52,6 +52,7 @@ proposals = st.builds(
 )
 
 
+@pytest.mark.thorough("it tries many generated examples")
 @given(proposals)
 def test_followers_accept_every_entry_that_a_leader_logs(proposal: Proposal) -> None:
     if len(LogCodec.encode_command(proposal)) >= ENTRY_MAX:

@@ -57,6 +57,7 @@ async def stall_streams(cluster: Trio, for_s: float) -> None:
         streams.still = False
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_streams_that_stall_for_two_seconds_depose_no_leader(tmp_path: Path) -> None:
     """Streams stall like this under packet loss. The data that waited must arrive afterwards."""
     async with trio(tmp_path) as cluster:
@@ -101,6 +102,7 @@ def test_a_report_of_silence_right_after_connecting_refers_to_the_previous_strea
     assert _is_stalled(peer, now_s) is still
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_heartbeats_alone_do_not_keep_a_leader_that_no_stream_reaches(tmp_path: Path) -> None:
     """A network that carries datagrams but no connections is broken."""
     async with trio(tmp_path) as cluster:

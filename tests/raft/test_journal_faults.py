@@ -96,6 +96,7 @@ def test_death_at_every_step_of_the_very_first_start_leaves_a_fresh_one(
     assert len(made) < 20
 
 
+@pytest.mark.thorough("it tries every position of a fault")
 def test_any_damaged_byte_of_synced_data_prevents_a_start(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     journal.barrier()

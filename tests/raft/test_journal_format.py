@@ -112,6 +112,7 @@ def test_a_flipped_bit_in_unsynced_data_loses_only_unsynced_entries() -> None:
         assert len(found) >= KEPT
 
 
+@pytest.mark.thorough("it tries many generated examples")
 @given(
     batches, st.lists(st.binary(max_size=3000), max_size=4), st.integers(1, 2**40), st.randoms(use_true_random=False)
 )
@@ -132,6 +133,7 @@ def test_unsynced_sectors_in_any_state_and_order_are_a_torn_tail(
         assert len(found) >= kept
 
 
+@pytest.mark.thorough("it tries many generated examples")
 @given(batches, st.randoms(use_true_random=False))
 def test_synced_sectors_that_the_disk_lost_are_never_taken_for_a_torn_tail(
     synced_batches: list[list[bytes]], rng: random.Random
@@ -167,6 +169,7 @@ metas = st.builds(
 )
 
 
+@pytest.mark.thorough("it tries many generated examples")
 @given(metas)
 def test_meta_is_read_back(meta: Meta) -> None:
     assert decode_meta(encode_meta(meta), FILE) == meta

@@ -15,6 +15,8 @@ from gale.raft.journal import Journal
 from gale.raft.journal_format import Entry
 from tests.raft.disks import SeededDisk
 
+pytestmark = pytest.mark.thorough("it tries many generated examples")
+
 
 class JournalMachine(RuleBasedStateMachine):
     """A JournalMachine keeps a model beside the journal: the entries, how many are synced, and the stored meta."""

@@ -31,6 +31,7 @@ async def compacted(cluster: Trio, address: str) -> None:
     await eventually((cluster.directory_of(address) / "snapshot").exists)
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
@@ -47,6 +48,7 @@ async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(tm
         await cluster.all_know("later")
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_a_follower_that_comes_back_deposes_nobody(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         first = await filled(cluster)
@@ -87,6 +89,7 @@ async def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None
         assert second.status().term == term + 1
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_a_majority_that_lost_its_logs_does_not_start_a_new_one(tmp_path: Path) -> None:
     """The third replica's entries would be lost. Only replicas that never had a log may start one."""
     async with trio(tmp_path) as cluster:
@@ -103,6 +106,7 @@ async def test_a_majority_that_lost_its_logs_does_not_start_a_new_one(tmp_path: 
         assert all(replica.status().learner for replica in cluster.running.values())
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 @pytest.mark.parametrize("loss", ["damaged", "missing", "everything"])
 async def test_a_replica_that_lost_its_log_votes_only_after_catching_up(tmp_path: Path, loss: str) -> None:
     async with trio(tmp_path) as cluster:

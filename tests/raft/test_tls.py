@@ -80,6 +80,7 @@ def trusting_anybody(credentials: Credentials) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.thorough("each case starts a cluster")
 @pytest.mark.parametrize("who", REFUSED_CLIENTS)
 async def test_a_client_without_this_load_balancers_certificate_is_refused(
     cluster: Trio, folder: Folder, tmp_path: Path, who: str
@@ -105,6 +106,7 @@ async def test_a_client_without_this_load_balancers_certificate_is_refused(
     assert cluster.running[victim].status().term == before.term
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_certificates_are_renewed_without_a_restart(cluster: Trio, folder: Folder) -> None:
     leader = await cluster.leader()
     folder.issue(Role.LOAD_BALANCER, "127.0.0.1")

@@ -109,6 +109,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Trio]:
         yield cluster
 
 
+@pytest.mark.thorough("each case starts a cluster")
 @pytest.mark.parametrize("name", NAMES)
 async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_path: Path, name: str) -> None:
     leader = await cluster.leader()
@@ -139,6 +140,7 @@ async def test_an_unlisted_address_is_not_read(cluster: Trio) -> None:
     writer.close()
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_two_hundred_idle_connections_do_not_keep_a_peer_out(cluster: Trio) -> None:
     leader = await cluster.leader()
     victim = next(address for address in cluster.quorum if address != leader.status().leader)
@@ -167,6 +169,7 @@ def test_the_librarys_loaders_refuse(tmp_path: Path) -> None:
     assert not (tmp_path / "executed").exists()
 
 
+@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_path: Path) -> None:
     """A listed peer sends each gadget as an entry, as a snapshot, as a forwarded command and as a bare frame."""
     leader = await cluster.leader()
@@ -200,6 +203,7 @@ def test_the_names_we_rely_on_exist() -> None:
     assert "_SyncObj__raftMatchIndex" in SyncObj._SyncObj__onBecomeLeader.__code__.co_names
 
 
+@pytest.mark.thorough("it tries many generated examples")
 @given(st.binary(max_size=200))
 def test_any_bytes_are_a_message_or_refused(frame: bytes) -> None:
     try:

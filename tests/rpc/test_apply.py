@@ -131,6 +131,7 @@ async def test_a_wrong_change_is_refused_in_one_line(box):
     assert (box.consensus.state.revision, names(box)) == (1, ["default"])
 
 
+@pytest.mark.thorough("its input is large")
 async def test_a_change_can_be_longer_than_a_message(box):
     nodes = [f"10.0.0.{host}" for host in range(1, 101)]
     tables = json.dumps({"service": [{"name": f"s{port}", "port": port, "nodes": nodes} for port in range(100, 160)]})

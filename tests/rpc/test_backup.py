@@ -82,7 +82,7 @@ async def pages(call, request) -> list:
     return result
 
 
-@pytest.mark.thorough("it has 45,000 bans")
+@pytest.mark.release
 async def test_a_plain_client_reads_large_answers_in_pages_and_a_large_state_is_restored(
     box: Box, tmp_path: Path
 ) -> None:

@@ -50,6 +50,7 @@ def texts(file: Path) -> dict[str, str]:
         }
 
 
+@pytest.mark.thorough("it waits for seconds")
 async def test_a_bundle_has_what_a_report_needs_and_no_key(tmp_path: Path, key: str) -> None:
     file = tmp_path / "bundle.tar.gz"
     async with load_balancer() as box, node(box.nodes):

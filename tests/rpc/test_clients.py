@@ -59,6 +59,7 @@ async def test_a_ban_ends_by_itself(box):
     await eventually(lambda: list(dict(box.dataplane.view.bans.items())) == ["192.0.2.1"])
 
 
+@pytest.mark.thorough("its input is large")
 async def test_a_file_of_bans_is_accepted_up_to_the_limit(box, tmp_path, monkeypatch):
     monkeypatch.setattr(bans, "NETWORKS_MAX", len(MANY))
     (file := tmp_path / "drop").write_text("# März\r\n" + " ; a remark\r\n".join(MANY), "utf-16")

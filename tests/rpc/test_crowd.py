@@ -15,7 +15,7 @@ KILOBYTES_MAX = 46
 ANSWERS = 2
 
 
-@pytest.mark.thorough("many connections")
+@pytest.mark.release
 async def test_a_connected_node_needs_little_memory() -> None:
     listening = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.rpc.listening", stdin=PIPE, stdout=PIPE

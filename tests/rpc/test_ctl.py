@@ -46,6 +46,7 @@ async def test_json_and_yaml_say_the_same(box: Box) -> None:
     assert yaml.safe_load(await ctl(box, "node", "list", "-o", "yaml")) == plain
 
 
+@pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize("output", ["json", "yaml"])
 async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(output: str) -> None:
     async with load_balancer() as box:
@@ -178,6 +179,7 @@ def test_the_hints_of_the_lab_have_its_prefix() -> None:
     assert "there is no lab: gale-lab --prefix absent up" in result.stderr
 
 
+@pytest.mark.thorough("it starts another Python")
 async def test_watch_overwrites_the_previous_output_without_clearing_the_terminal(box: Box) -> None:
     master, slave = pty.openpty()
     try:
@@ -203,6 +205,7 @@ async def test_watch_overwrites_the_previous_output_without_clearing_the_termina
     assert all(line.endswith(b"\x1b[K") for line in lines)
 
 
+@pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize(("variables", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False)])
 async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], coloured: bool) -> None:
     plain = {name: value for name, value in os.environ.items() if name not in ("NO_COLOR", "FORCE_COLOR")}

@@ -248,13 +248,13 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     box.dataplane.counted = Counters({"forwarded": 9, "opened": 0}, {"default": Traffic(9, 900)}, {1: Traffic(9, 900)})
     once = json.loads(await ctl(box, "counters", "--interval", "0", "-o", "json"))["load_balancers"]
     assert once[0]["verdicts"]["forwarded"] == {"packets": 9, "per_s": None}
-    asking = asyncio.create_task(ctl(box, "counters", "--interval", "2"))
-    await asyncio.sleep(0.1)
+    asking = asyncio.create_task(ctl(box, "counters", "--interval", "0.5"))
     counted = [9]
 
     def more() -> bool:
         counted[0] += 100
-        box.dataplane.counted = Counters({"forwarded": counted[0]}, {"default": Traffic(counted[0])}, {})
+        traffic = Traffic(counted[0], 100 * counted[0])  # A counter that falls would look like a restart.
+        box.dataplane.counted = Counters({"forwarded": counted[0], "opened": 0}, {"default": traffic}, {1: traffic})
         return asking.done()
 
     await eventually(more)
@@ -266,6 +266,7 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     assert "opened" not in table
 
 
+@pytest.mark.thorough("it starts another Python")
 async def test_gale_ctl_watches_until_it_is_stopped(box: Box) -> None:
     command = [*PROGRAM, "counters", "--watch", "0.1", "-o", "json"]
     program = await asyncio.create_subprocess_exec(

@@ -179,6 +179,7 @@ FLOATING = '[[floating_address]]\npublic = ["10.0.0.50"]\nsource = ["10.0.0.51"]
 API = f'[[service]]\nname = "api"\nport = 8000\ntarget_port = 8080\nnodes = ["{A}", "{B}"]\n'
 
 
+@pytest.mark.thorough("it tries many variations")
 @pytest.mark.parametrize(
     ("line", "text", "warning"),
     [
@@ -283,7 +284,7 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     assert box.consensus.state.shared.entries == before.entries
 
 
-@pytest.mark.thorough("starts gale-ctl several times")
+@pytest.mark.release
 async def test_a_terminal_is_asked_and_a_script_is_not(box):
     async def run(words, *answers, meanwhile=None, **streams):
         terminal = Terminal(200)

@@ -54,6 +54,7 @@ async def checks(address: str, credentials: Credentials, *names: str) -> list[st
         return [reply.phase async for reply in link.checks(words())]
 
 
+@pytest.mark.thorough("it waits for seconds")
 @pytest.mark.parametrize("role", list(Role))
 async def test_every_role_may_query_and_only_operators_and_load_balancers_may_change(
     folder: Folder, role: Role
@@ -118,6 +119,7 @@ async def test_an_unauthenticated_client_is_refused_in_the_handshake(
             await fetch_local_status(Server(address, credentials), 20)
 
 
+@pytest.mark.thorough("it waits for seconds")
 async def test_failed_handshakes_are_counted_and_logged_once_a_second(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ async def box() -> AsyncIterator[Box]:
         yield box
 
 
+@pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize("key", [b"q", b"\x03"], ids=["q", "Ctrl-C"])
 async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) -> None:
     async with running(box) as (terminal, program):
@@ -73,6 +74,7 @@ async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) 
         assert "Traceback" not in terminal.text
 
 
+@pytest.mark.thorough("it starts another Python")
 async def test_top_says_when_the_load_balancer_stops_answering(box: Box) -> None:
     async with running(box, columns=80) as (terminal, program):
         await eventually(lambda: "4,242" in terminal.text)
@@ -82,6 +84,7 @@ async def test_top_says_when_the_load_balancer_stops_answering(box: Box) -> None
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
 
 
+@pytest.mark.thorough("it starts another Python")
 async def test_services_fill_the_terminal_also_after_it_is_resized() -> None:
     shared = SharedConfig(services=tuple(Service(f"s{number:02}", 100 + number, 80) for number in range(52)))
     async with load_balancer(shared=shared) as box:

@@ -32,6 +32,7 @@ def crowd() -> ClusterState:
     return ClusterState(reference=Reference(SHARED, enforced=False), nodes=nodes)
 
 
+@pytest.mark.thorough("its input is large")
 async def test_a_large_status_is_built_in_slices() -> None:
     consensus = ConsensusStatus(ME, 1, True, 7, frozenset({ME}))
     own = local_status(LocalStatus(ME, "0.1.0", SHARED.hash, 7, consensus, {}, {}))
@@ -40,6 +41,7 @@ async def test_a_large_status_is_built_in_slices() -> None:
     assert taken >= NODES - 1
 
 
+@pytest.mark.thorough("its input is large")
 async def test_the_counters_of_many_nodes_are_converted_in_slices() -> None:
     counted = Counters(nodes={number: Traffic(number) for number in range(1, NODES + 1)})
     message, taken = await turns(counters_message(ME, 1, counted, crowd()))

@@ -41,6 +41,7 @@ finally:
     return set(json.loads(done.stderr.splitlines()[-1]))
 
 
+@pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize("arguments", [("--version",), ("--help",), ("cluster", "--help"), ("completion", "bash")])
 def test_help_and_version_import_no_library_that_is_slow(arguments: tuple[str, ...]) -> None:
     modules = imported(*arguments)
@@ -53,6 +54,7 @@ def test_commands_are_completed_without_a_library_that_is_slow() -> None:
     assert not SLOW & imported(**environment)
 
 
+@pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize(("output", "libraries"), [("json", set()), ("table", {"rich"})])
 async def test_the_status_imports_only_what_it_needs(output: str, libraries: set[str]) -> None:
     """The replicated state and the daemons' types would take as long to import as gRPC does."""

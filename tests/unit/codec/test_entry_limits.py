@@ -85,6 +85,7 @@ def test_a_service_that_is_too_large_for_an_entry_is_refused_in_one_line(tmp_pat
     assert result.stderr.startswith(f"gale-lb: {file}: service 001: comes to 19")
 
 
+@pytest.mark.thorough("its input is large")
 def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Path) -> None:
     config = load_lb(lb_toml(tmp_path, 400, 33))
     origin = ProposalId(config.quorum[0], EPOCH_MAX, SEQUENCE_MAX)

@@ -83,6 +83,7 @@ def wrong_files(root: Any) -> Iterator[dict[str, Any]]:
             yield from ({table: {key: value}} for key in keys_in(type_at(root, table)))
 
 
+@pytest.mark.thorough("it tries many variations")
 @pytest.mark.parametrize("root", [LbFile, NodeFile])
 def test_no_message_has_the_words_of_the_library(root: Any) -> None:
     messages = []

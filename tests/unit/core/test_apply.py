@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from gale.core.apply import screen_report
 from gale.core.commands import (
     Drain,
@@ -181,6 +183,7 @@ def test_screening_keeps_refused_observations_out_of_the_log() -> None:
     assert [refusal.node for refusal in refusals] == ["web"]
 
 
+@pytest.mark.thorough("its input is large")
 def test_when_all_numbers_are_taken_the_node_gone_longest_is_forgotten() -> None:
     def crowd(first: int, phase: Phase) -> dict[str, Node]:
         infos = (NodeInfo(f"n{i}", f"10.{i // 65536}.{i // 256 % 256}.{i % 256}") for i in range(first, MAX_NODES + 1))

@@ -22,6 +22,7 @@ def digest_of(state: ClusterState) -> dict[str, bytes]:
     return at_once(Digester().digest_in_steps(state))
 
 
+@pytest.mark.thorough("it replays long logs")
 def test_a_state_from_a_snapshot_has_the_digest_of_the_state_from_the_log(tmp_path: Path) -> None:
     running = Digester()
     for state in islice(replayed(Path(__file__).parents[1] / "samples/log-3a514f4.tar.xz", tmp_path), 0, 300, 30):

@@ -50,6 +50,7 @@ def test_bytes_of_every_command() -> None:
     assert digest(*(encode(proposed(command, 1)) for command in commands)) == "99940e207b8a6fcf"
 
 
+@pytest.mark.thorough("it replays long logs")
 @pytest.mark.parametrize(("commit", "expected"), [("dfab0e4", "02d286bb8e2977f4"), ("b15b232", "9b335b0b2dccaf87")])
 def test_a_state_directory_gives_the_state_that_version_0_3_makes(commit: str, expected: str, tmp_path: Path) -> None:
     *_, state = replay.replayed(SAMPLES / f"state-{commit}.tar.xz", tmp_path)
@@ -57,6 +58,7 @@ def test_a_state_directory_gives_the_state_that_version_0_3_makes(commit: str, e
     assert digest(*encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))) == expected
 
 
+@pytest.mark.thorough("it replays long logs")
 @pytest.mark.parametrize("sample", FINGERPRINTS)
 def test_the_log_of_a_release_replays_to_the_states_that_the_release_reached(sample: str, tmp_path: Path) -> None:
     """A failure names the fields of the state that an old command now changes differently. Replicas of two versions
@@ -76,7 +78,7 @@ def test_the_other_files_of_version_0_5_open_whole(tmp_path: Path) -> None:
     assert sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in batches) == 3
 
 
-@pytest.mark.thorough("it runs the source of each release")
+@pytest.mark.release
 @pytest.mark.parametrize("sample", FINGERPRINTS)
 def test_the_fingerprints_are_those_of_the_releases(sample: str, tmp_path: Path) -> None:
     unpack(tmp_path, next(version for version, commit in COMMITS.items() if sample.endswith(commit)))

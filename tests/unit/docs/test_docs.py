@@ -153,6 +153,7 @@ def quoted() -> Iterator[str]:
             yield from re.findall(r"`([^`]+)`", row.split(" | ")[0])
 
 
+@pytest.mark.thorough("it searches all of the source code")
 def test_every_quoted_message_is_in_the_source_code() -> None:
     """Ellipses and example interfaces stand for variable parts. Commands and alert names are not messages."""
     texts = [*source_strings(), *(verdict.name for verdict in verdicts())]

@@ -87,7 +87,7 @@ def test_every_alert_has_annotations_and_a_test() -> None:
         assert re.search(rf"\b{rule['alert']}\b", tried), rule["alert"]
 
 
-@pytest.mark.thorough("ten seconds")
+@pytest.mark.release
 @needs_promtool
 def test_promtool_accepts_the_alerts_and_they_fire_when_they_should() -> None:
     assert promtool("check", "rules", ALERTS.name) == ""
@@ -95,7 +95,7 @@ def test_promtool_accepts_the_alerts_and_they_fire_when_they_should() -> None:
 
 
 @needs_promtool
-@pytest.mark.thorough("promtool, once more")
+@pytest.mark.release
 def test_the_alerts_tests_can_fail(tmp_path: Path) -> None:
     shutil.copy(ALERTS_TEST, tmp_path)
     (tmp_path / ALERTS.name).write_text(re.sub(r"for: \w+", "for: 0s", ALERTS.read_text()))

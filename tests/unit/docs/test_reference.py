@@ -55,6 +55,7 @@ def test_the_reference_explains_every_common_option():
     assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]*", text)) == set(COMMON_OPTIONS)
 
 
+@pytest.mark.thorough("it searches all of the source code")
 def test_exactly_the_problems_that_gale_reports_have_a_remedy():
     """The code of a problem is that of a Condition with the default severity, or the name of a feature."""
     folders = ("core", "dataplane", "lb", "net", "raft", "rpc/management")

@@ -105,6 +105,7 @@ def random_rules(rng: Random) -> str:
     return "\n ".join(lines)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(12))
 async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
     def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -134,6 +135,7 @@ async def test_the_same_clients_are_admitted(seed: int, tmp_path: Path) -> None:
     ] == by_haproxy
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(12))
 async def test_balance_first_chooses_the_same_server(seed: int, tmp_path: Path) -> None:
     def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

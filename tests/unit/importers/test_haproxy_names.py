@@ -160,6 +160,7 @@ def test_names_whose_backend_is_lost_are_named() -> None:
     assert "server name www.test: it has no server that gale can use; until a service" in advice(result, Effect.LOST)
 
 
+@pytest.mark.thorough("its input is large")
 def test_thousands_of_rules_and_map_entries_are_imported() -> None:
     rules = "".join(
         f"use_backend {'ab'[number % 2]} if {{ req.ssl_sni -i {number}.test }}\n " for number in range(1_000)

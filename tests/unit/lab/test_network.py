@@ -24,7 +24,7 @@ from gale_lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_
 from tests.packet.needs import NAMESPACES
 from tests.support.timeouts import WAIT_S
 
-pytestmark = NAMESPACES
+pytestmark = [NAMESPACES, pytest.mark.thorough("it builds network namespaces")]
 
 PREFIX = f"gale-t{os.getpid()}"  # Several test runs may share a machine.
 

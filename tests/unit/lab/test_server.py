@@ -17,6 +17,8 @@ from tests.support import flows
 from tests.support.flows import Round
 from tests.support.timeouts import WAIT_S
 
+pytestmark = pytest.mark.thorough("it starts another Python")
+
 
 @contextmanager
 def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:

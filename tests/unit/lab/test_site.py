@@ -21,7 +21,7 @@ from tests.packet.needs import NAMESPACES
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
-pytestmark = NAMESPACES
+pytestmark = [NAMESPACES, pytest.mark.thorough("it builds network namespaces")]
 
 
 @pytest.fixture(scope="module")

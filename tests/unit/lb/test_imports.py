@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 STARTS = """
 import sys
 from gale.cli.lb import main
@@ -16,6 +18,7 @@ except SystemExit:
 """
 
 
+@pytest.mark.thorough("it starts another Python")
 def test_a_load_balancer_without_tls_and_tunnels_loads_none_of_their_libraries() -> None:
     started = subprocess.run([sys.executable, "-c", STARTS], capture_output=True, text=True, check=True)
     loaded = set(started.stdout.split())

@@ -94,6 +94,7 @@ def test_promtool_accepts_the_metrics() -> None:
     assert (checked.returncode, checked.stderr, checked.stdout) == (0, "", "")
 
 
+@pytest.mark.thorough("its input is large")
 async def test_ten_thousand_nodes_do_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     end_slices_at_once(monkeypatch)
     written, taken = await turns(lines(many_nodes(10_000)))

@@ -42,6 +42,7 @@ def cluster(kind: str) -> Log:
     return log
 
 
+@pytest.mark.thorough("it tries many variations")
 @pytest.mark.parametrize(
     "kind", ["file, all nodes", "file, by name", "file, by address", "owner, the file's nodes", "owner, its own nodes"]
 )

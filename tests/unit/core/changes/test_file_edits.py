@@ -117,6 +117,7 @@ UNRELATED = (
 )
 
 
+@pytest.mark.thorough("it tries many variations")
 @pytest.mark.parametrize("version", ["0.5.0", "0.4.0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_unrelated_edits_of_any_files_add_up(version: str, seed: int) -> None:

@@ -115,6 +115,7 @@ def test_a_service_with_direct_return_cannot_share_its_port(log: Log, order: int
     assert "mode l4" in log.set(second)
 
 
+@pytest.mark.thorough("its input is large")
 def test_shared_ports_count_towards_the_limits(log: Log) -> None:
     assert "there are 32769 addresses" in log.set(named("a", "a.test", port=1_000, ports=["1001-17382"]))
     names = [f"{number}.test" for number in range(1_000)]

@@ -201,6 +201,7 @@ def test_a_load_balancer_runs_no_command_that_only_the_log_has(log: Log) -> None
         assert sum(len(plan.machine) + len(plan.members) for plan in checks_to_run(log.state, file).values()) == count
 
 
+@pytest.mark.thorough("its input is large")
 def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log) -> None:
     services = [{"name": f"s{n}", "port": 1_000 + n, "nodes": [f"one:{n}", f"two:{n}"]} for n in range(1, 400)]
     pieces = list(parts(change_of({"service": services}, OPERATOR, True)))

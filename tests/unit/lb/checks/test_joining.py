@@ -33,6 +33,7 @@ def slowly(rig: Rig, cost_ms: int, dead: str = "") -> None:
     rig.answer = answer
 
 
+@pytest.mark.thorough("its input is large")
 def test_new_nodes_wait_for_the_checks_of_those_that_route(rig: Rig) -> None:
     """The first checks of all new nodes take more than twice `checks_timeout`."""
     rig.load(WEB + named(a=A, b=B))
@@ -52,6 +53,7 @@ def test_a_load_balancer_that_cannot_keep_up_removes_only_nodes_that_fail(rig: R
     assert rig.failures() == ["node a"]
 
 
+@pytest.mark.thorough("its input is large")
 def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = Counter[str]()
     monkeypatch.setattr(
@@ -67,7 +69,7 @@ def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch
     assert sum(isinstance(entry.command, Report) for entry in rig.consensus.log[entries:]) < 16
 
 
-@pytest.mark.thorough("many random changes")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(3))
 def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> None:
     rng, own = random.Random(seed), OwnSources("10.0.0.1", "fd00::1")
