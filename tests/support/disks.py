@@ -75,6 +75,9 @@ def restore_power(directory: Path, image: Path) -> None:
             if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_S)
+    # A mount namespace that was created meanwhile keeps the dead file system, and the same file would lead to it again.
+    shutil.copyfile(image, copy := image.with_suffix(".copy"))
+    copy.replace(image)
     run_command(["mount", "-o", "loop", str(image), str(directory)])
 
 
