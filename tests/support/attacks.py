@@ -105,6 +105,8 @@ class Attack:
                     reader, writer = await asyncio.open_connection(self._ip, self._port)
                     self.connected += 1
                     with suppress(OSError):
+                        # With unsent bytes, asyncio would send the EOF later, and log the error after a reset.
+                        writer.transport.set_write_buffer_limits(0)
                         writer.write(self._hello + content)
                         await writer.drain()
                         self.sent += 1
