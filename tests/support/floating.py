@@ -21,11 +21,6 @@ POLL_S = 0.1
 RATE = 50  # This many new connections are opened per second.
 
 
-def ctl(lab: Lab, name: str, *words: str) -> object:
-    """Run gale-ctl on a load balancer, and return its JSON output, or None if it printed nothing."""
-    return Ctl.of(lab, name).json("", *words, code=(0, 1, 3))
-
-
 def _addresses(lab: Lab, name: str) -> list[Any]:
     """Return the floating addresses as a load balancer lists them, or nothing if it does not answer in time."""
     addresses = Ctl.of(lab, name).json("address list --timeout 3", code=(0, 1, 3))
