@@ -117,8 +117,8 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
         assert first.json("address list")[0]["source"] == [f"{network}.51"]
 
         second.type(f"gale-ctl cluster join {first.ip} --token {create_token(first)}")
-        node.type(f"gale-ctl node join {first.ip} --token {create_token(first, '--role node')} --name web-9")
         await_voters(first, first, second)
+        node.type(f"gale-ctl node join {first.ip} --token {create_token(first, '--role node')} --name web-9")
         await_agent(first, node, first, second)
         until(lambda: None if "share a new secret" in second.log.read_text() else "new programs", STARTS_WITHIN_S)
 
