@@ -1,4 +1,4 @@
-# What scripts/test checks first, before a commit is made; the tools are those of the virtual environment.
+# These are the quick linters of `scripts/test check`. The tools come from the virtual environment.
 repos:
   - repo: local
     hooks:

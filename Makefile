@@ -1,5 +1,5 @@
 # These are shortcuts for scripts and tools; `make help` lists them. None is needed to install, run or test gale.
-.PHONY: help install demo test test-all check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference proto lock
+.PHONY: help install demo test test-all release-check check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference proto lock
 
 # Many images set this variable, and every program in a lab would then compile gale's modules at its start.
 unexport PYTHONDONTWRITEBYTECODE
@@ -16,6 +16,9 @@ demo: ## Show a cluster of network namespaces live, under real traffic.
 test: ## Run the quick tests of every layer, which takes minutes.
 	scripts/test
 
+release-check: ## Run the tests that CI leaves out, and continue where the last run stopped.
+	scripts/release-check
+
 test-all: ## Run every test.
 	scripts/test all
 
@@ -23,8 +26,7 @@ check unit rpc raft packet e2e: ## Run all tests of one layer.
 	scripts/test $@
 
 faults: ## Inject faults into real processes under traffic, and compare each figure with its limit.
-	rm -rf build/faults
-	.venv/bin/python -m pytest e2e/dataplane e2e/faults --faults long; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
+	scripts/release-check faults; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
 
 chaos: ## Open connections continuously during random faults, in every setup: make chaos SEED=1 RUNS=3
 	.venv/bin/python -m e2e.chaos --seed $(or $(SEED),1) --runs $(or $(RUNS),3) --setup all
@@ -55,7 +57,7 @@ fuzz: ## Check random frames against the model of the packet path: make fuzz SEE
 	.venv/bin/python -m tests.packet.fuzz --seed $(or $(SEED),1) --inputs $(or $(INPUTS),10000000)
 
 bench-peers: ## Compare gale with HAProxy, keepalived, nftables and plain routing.
-	.venv/bin/python -m bench failover cpu idle traffic change
+	.venv/bin/python -m bench failover cpu idle
 
 bench-control: ## Measure the cluster's decisions, and the checks of ten thousand nodes.
 	.venv/bin/python -m bench control scale

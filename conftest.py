@@ -1,5 +1,6 @@
 """Loads the pytest plugins that tests/ and e2e/ share."""
 
+import gc
 import os
 import sys
 
@@ -8,3 +9,9 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 pytest_plugins = ["tests.support.evidence", "tests.support.suites", "tests.support.watchdog"]
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector from searching all modules and collected tests again and again."""
+    gc.collect()
+    gc.freeze()

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
-from e2e.faults.results import Results
+from e2e.faults.results import LATEST, Results
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from tests.support import machine
@@ -73,7 +73,8 @@ def faults(lab: Lab) -> Iterator[HostFaults]:
 @pytest.fixture(scope="session")
 def results(pytestconfig: pytest.Config, long: bool) -> Results:
     """Return the collector of the fault tests' measurements, which are printed at the end of the session."""
-    return pytestconfig.stash.setdefault(RESULTS, Results(timed=long))
+    folder = LATEST if long else LATEST / "short"  # Only the long form is published.
+    return pytestconfig.stash.setdefault(RESULTS, Results(timed=long, directory=folder))
 
 
 @pytest.fixture(scope="session")

@@ -5,10 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from e2e.dataplane import clients
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.support import helpers
+from tests.support import clients, helpers
 from tests.support.commands import run
 from tests.support.connections import service_addresses
 from tests.support.ctl import Ctl

@@ -22,7 +22,7 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = BARE
-pytestmark = [pytest.mark.thorough("starts four daemons"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release("it sets up a cluster from empty machines"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from e2e.dataplane import clients
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command, run_command
+from tests.support import clients
 from tests.support.ctl import Ctl
 from tests.support.helpers import holder, others
 from tests.support.labs import SITE

@@ -9,11 +9,10 @@ from http.client import HTTPResponse, IncompleteRead
 
 import pytest
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, MATRIX_IDS, endpoint_of
 from gale_lab.cluster import Lab
 from gale_lab.site import switch
-from tests.support import helpers
+from tests.support import clients, helpers
+from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
 from tests.support.connections import open_socket, service_endpoint
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_standbys

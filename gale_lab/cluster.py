@@ -314,11 +314,6 @@ class Lab:
         """Create an instance's WireGuard interface again."""
         wireguard.connect(self.topology, self.store.directory / "wireguard", name)
 
-    def enable_kernel_routing(self, name: str) -> None:
-        """Let a load balancer's kernel route between the client and the nodes. This is the benchmarks' baseline."""
-        topology = self.topology
-        network.enable_kernel_routing(topology, topology.instance(name))
-
     @contextmanager
     def edit_record(self) -> Iterator[LabRecord]:
         """Yield the lab's record under the lock, and save it if the block succeeds."""

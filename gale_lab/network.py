@@ -26,7 +26,6 @@ from gale_lab.topology import (
     Segment,
     Topology,
     address,
-    network,
 )
 
 SIOCETHTOOL = 0x8946
@@ -59,16 +58,6 @@ def build(topology: Topology, make: Callable[[str], None] = netns.create, tunnel
 def remove(namespaces: list[str]) -> None:
     for namespace in namespaces:
         netns.remove(namespace)
-
-
-def enable_kernel_routing(topology: Topology, lb: Instance) -> None:
-    """Let the kernel of `lb` route between the client and the nodes. This is the benchmarks' baseline."""
-    public = network(Segment.PUBLIC.number)
-    private = network(Segment.PRIVATE.number)
-    netns.inside(lb.namespace, lambda: _sysctl("ipv4/ip_forward", "1"))
-    netns.inside(topology.client.namespace, lambda: set_routes([Route(private, str(lb.public))]))
-    for node in topology.node_instances:
-        netns.inside(node.namespace, lambda: set_routes([Route(public, str(lb.private))]))
 
 
 def set_routes(routes: Iterable[Route]) -> None:

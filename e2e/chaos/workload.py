@@ -111,12 +111,6 @@ class Workload:
                 end.outcome, end.ended = NODE_DIED, time.time()
                 task.cancel()
 
-    def abandon(self, opened_before: float) -> None:
-        """Close the sockets of old connections. Their ends stay recorded as open."""
-        for task, end in self._tasks.items():
-            if end and end.opened < opened_before:
-                task.cancel()
-
     async def close(self) -> None:
         """Close all sockets, and raise the first unexpected error of any client or server."""
         tasks = list(self._tasks)

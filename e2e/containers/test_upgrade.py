@@ -17,11 +17,10 @@ import pytest
 import gale
 from e2e.containers.base import make_base
 from e2e.containers.machines import NAMESPACE, Machine, alike_machines, in_network
-from e2e.dataplane.clients import wait_for_round
 from gale_lab.clients import server
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
-from tests.support.clients import FlowFeed
+from tests.support.clients import FlowFeed, wait_for_round
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]

@@ -116,7 +116,7 @@ def main() -> None:
     folder = Path(sys.argv[1]) if sys.argv[1:] else LATEST
     rows = read(folder.glob("*.json"))
     if not rows:
-        sys.exit(f"{folder} has no results: run `scripts/test all` or `make faults` first")
+        sys.exit(f"{folder} has no results: run `make faults` first")
     (RESULTS / "faults.json").write_text(json.dumps(list(map(asdict, rows)), indent=1) + "\n")
     (RESULTS / "faults.md").write_text(markdown(rows))
 

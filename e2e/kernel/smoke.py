@@ -5,11 +5,11 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from e2e.dataplane import clients
-from e2e.dataplane.clients import MATRIX, endpoint_of
 from gale.errors import LabError
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
+from tests.support import clients
+from tests.support.clients import MATRIX, endpoint_of
 
 OPTIONS = LabOptions(
     load_balancers=1, nodes=2, modes=("l4", "l2", "l3"), ipv6=True, udp=True, checks_timeout="10s", virtual=True

@@ -24,7 +24,7 @@ from gale.linux.bpf.compiler import ARCHITECTURES
 from gale.linux.bpf.package_build import compile_into
 from tests.packet.builds import NAMES, NODE, OTHERS_LIMIT, SETTINGS, bound, shipped_builds
 
-WITHIN_S = 3000  # In CI, the guests get only the processor time that the end-to-end tests leave.
+WITHIN_S = 3000
 _QEMU = "-smp", "1", "-cpu", "qemu64", "-nic", "none"
 """The guest has one processor. With several, a kernel that patches its own code occasionally panics.
 

@@ -13,7 +13,7 @@ from e2e.parity import server
 from e2e.parity.server import ENDED, HEADER_PORT, PLAIN_PORT, WORKS, require
 from gale_lab import processes
 from gale_lab.cluster import Lab
-from tests.support.listed_nodes import serving
+from tests.support.connections import serving
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 POSTGRESQL = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)

@@ -105,7 +105,7 @@ def test_the_cookie_of_the_same_connection_is_useless(site: Site, service: str, 
         assert not site.attack(client, ending, form)
 
 
-@pytest.mark.thorough("the kernel changes its cookies once a minute")
+@pytest.mark.release("the kernel changes its cookies once a minute")
 def test_the_cookie_of_the_minute_before_is_useless(site: Site) -> None:
     with closing(site.client(PUBLIC)) as clock:
         cases = [(site.client(service), *rest) for service, *rest in product(SERVICES, ENDINGS, FORMS)]

@@ -197,6 +197,7 @@ def test_a_wrong_checksum_is_left_for_the_node_to_detect(dsr: DsrBalancer, metho
     dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
 
 
+@pytest.mark.thorough("it tries every checksum")
 @every_tunnel
 def test_the_inner_checksum_for_every_sum(dsr: DsrBalancer, method: Method) -> None:
     """Decrementing the TTL may carry into every bit of the checksum."""

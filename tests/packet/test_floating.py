@@ -275,6 +275,7 @@ def test_each_source_address_has_its_own_ports(balancer: Floating, builder: Fram
         balancer.private(frame).must_be("returned", builder.to_client("SA", source=to))
 
 
+@pytest.mark.thorough("it opens many flows")
 def test_every_load_balancer_finds_the_same_port() -> None:
     """The clients share a port, and the listeners have different numbers on the two load balancers."""
     ports_by_client = []

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from gale.linux.bpf import compiler
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import verdicts
 from tests.packet.dsr import on_one_cpu
@@ -17,10 +16,9 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS, SPLICING_MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
-from tests.support.sampling import first_of, sampled
+from tests.support.sampling import first_of
 
-WITHIN_S = 3_600
-"""The timeout is long because these tests run at a low priority, beside others."""
+WITHIN_S = 600
 # An epoch has a thousand frames. Together with the smaller scenarios, that makes about two million.
 PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_FOR_A_MUTANT = 200
@@ -34,14 +32,7 @@ RARE = {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
 RARE |= {"flow_mirrored", "mirror_refused", "derived"}
 """These verdicts need full tables, a change of layout or several load balancers, or no longer occur."""
 
-
-thorough = pytest.mark.thorough("a million frames")
-
-
-@pytest.fixture(autouse=True)
-def patience_with_the_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The compiler inherits the low priority, so the limit for a real start does not apply to it."""
-    monkeypatch.setattr(compiler, "WITHIN_S", WITHIN_S)
+pytestmark = [pytest.mark.thorough("the fuzzer has its own build"), pytest.mark.timeout(WITHIN_S)]
 
 
 @pytest.fixture
@@ -66,14 +57,11 @@ def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
     return fuzzer
 
 
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 def test_a_few_frames_agree_with_the_model() -> None:
     assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= fuzzed("all", 50).verdicts.keys()
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("part", first_of(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
@@ -82,8 +70,6 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     assert {verdict.name for verdict in verdicts()} - reached <= elsewhere, "the frames do not reach these"
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
 def test_smaller_configurations_agree_with_the_model(name: str) -> None:
@@ -91,26 +77,24 @@ def test_smaller_configurations_agree_with_the_model(name: str) -> None:
     fuzzed(name, EPOCHS)
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"to_holder"})])
+@pytest.mark.parametrize(
+    ("name", "never"),
+    [("floating", set()), pytest.param("routed", {"to_holder"}, marks=pytest.mark.release("another build"))],
+)
 def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never
 
 
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("epochs", [8, pytest.param(60, marks=thorough)])
+@pytest.mark.parametrize("epochs", [8, 60])
 def test_spliced_connections_agree_with_the_model(epochs: int) -> None:
     """Only a full store displaces connections, which test_hellos.py covers."""
     random.seed(epochs)
     assert SPLICING - fuzzed("splicing", epochs).verdicts.keys() == {"hello_displaced"}
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
 @pytest.mark.usefixtures("bpf")
 def test_processes_share_the_epochs() -> None:
     command = [sys.executable, "-m", "tests.packet.fuzz", "--inputs", "20000", "--jobs", "2"]
@@ -119,10 +103,9 @@ def test_processes_share_the_epochs() -> None:
     assert list(map(int, re.findall(r"^(\d+) inputs", done.stdout, re.MULTILINE))) == [10_000, 10_000]
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.release("each mutant is compiled")
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sampled(MUTANTS))
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_detected(name: str) -> None:
     """This holds for any seed. The failing sequence can be shrunk, because the same frames give the same result."""
     text = patched_source(source(), MUTANTS[name])
@@ -133,10 +116,9 @@ def test_a_mutant_is_detected(name: str) -> None:
     assert len(first_failure.inputs) < 20, "the sequence that shows it could be shorter"
 
 
-@thorough
-@pytest.mark.timeout(WITHIN_S)
+@pytest.mark.release("each mutant is compiled")
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sampled(SPLICING_MUTANTS))
+@pytest.mark.parametrize("name", SPLICING_MUTANTS)
 def test_a_mutant_of_splicing_is_detected(name: str) -> None:
     scenario = SCENARIOS["splicing"]
     harness = Harness(scenario.settings, patched_source(source(), SPLICING_MUTANTS[name]), explain=False)

@@ -49,8 +49,8 @@ LISTENERS = (
 CHROMIUM = samples()["chromium-156-name-last"]
 SECRET = b"\xee" * 8
 
-thorough = pytest.mark.thorough("thousands of connections")
-SPLIT_MARKS = {"openssl-3.0": [], "chromium-156-name-early": [thorough, pytest.mark.release]}
+pytestmark = pytest.mark.thorough("it needs the fuzzer's build")
+long = pytest.mark.release("it opens thousands of connections")
 
 
 class Site:
@@ -161,7 +161,9 @@ def test_a_hello_in_any_order_needs_no_retransmission(site: Site, sample: str, p
     assert not site.entries_in_use()
 
 
-@pytest.mark.parametrize("sample", [pytest.param(name, marks=SPLIT_MARKS.get(name, [thorough])) for name in samples()])
+@pytest.mark.parametrize(
+    "sample", [pytest.param(name, marks=[] if name == "openssl-3.0" else long) for name in samples()]
+)
 def test_a_hello_may_be_split_at_any_byte(site: Site, sample: str) -> None:
     stream = samples()[sample]
     for cut, step in itertools.product(range(1, len(stream)), (1, -1)):
@@ -171,9 +173,9 @@ def test_a_hello_may_be_split_at_any_byte(site: Site, sample: str) -> None:
         assert not exchange.retransmissions, pieces
 
 
-@pytest.mark.parametrize("node_cookies", [False, pytest.param(True, marks=thorough)])
-@pytest.mark.parametrize("port", [PLAIN, pytest.param(PROXIED, marks=thorough)])
-@pytest.mark.parametrize("sample", ["chromium-156-name-last", pytest.param("chromium-156-name-early", marks=thorough)])
+@pytest.mark.parametrize("node_cookies", [False, True])
+@pytest.mark.parametrize("port", [PLAIN, PROXIED])
+@pytest.mark.parametrize("sample", ["chromium-156-name-last", pytest.param("chromium-156-name-early", marks=long)])
 def test_any_order_survives_the_loss_of_any_one_frame(site: Site, sample: str, port: int, node_cookies: bool) -> None:
     """The frame may be the client's, the node's or gale's. The last ACK of the handshake is reordered too."""
     stream = samples()[sample]
@@ -347,7 +349,6 @@ def test_an_entry_that_another_processor_has_locked_is_neither_written_nor_evict
     assert site.finish(exchange, [(1400, len(CHROMIUM))]) == SHOP
 
 
-@thorough
 def test_connections_never_get_each_others_translation() -> None:
     """The two flows have the same node and port. In a table this small, some pairs also share a cached translation."""
     site = Site(flows=8)
@@ -367,7 +368,7 @@ def test_connections_never_get_each_others_translation() -> None:
                 assert exchange.sent_to_node[-1].ack == exchange.node.open.own
 
 
-@pytest.mark.parametrize("conversations", [150, pytest.param(1500, marks=thorough)])
+@pytest.mark.parametrize("conversations", [150, pytest.param(1500, marks=long)])
 def test_no_spliced_client_can_forge_a_proxy_header(site: Site, conversations: int) -> None:
     """The client sends its own header at any offset, while frames are lost and a node with SYN cookies forgets."""
     rng, right_headers = Random(conversations), 0

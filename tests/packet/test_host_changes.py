@@ -118,7 +118,7 @@ def test_the_qdisc_of_a_previous_private_interface_is_not_forgotten(net: Network
     assert host_configuration() == before
 
 
-@pytest.mark.thorough("compiles the released build")
+@pytest.mark.release("it compiles the released builds")
 @pytest.mark.parametrize("version", released.COMMITS)
 def test_what_a_release_has_changed_is_undone(net: Network, tmp_path: Path, version: str) -> None:
     released.unpack(tmp_path, version)

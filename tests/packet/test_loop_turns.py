@@ -109,6 +109,7 @@ def test_no_turn_of_the_loop_comes_near_the_length_of_a_lease(dataplane: BpfData
     assert asyncio.run(measure(dataplane)) < LONGEST_TURN_S
 
 
+@pytest.mark.release("it fills large tables")
 def test_the_same_work_would_take_longer_without_slices(
     dataplane: BpfDataplane, monkeypatch: pytest.MonkeyPatch
 ) -> None:

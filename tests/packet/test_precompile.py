@@ -13,7 +13,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.load_balancer import compile_for
 from gale.linux.bpf import program_cache
 
-pytestmark = pytest.mark.thorough("compiles")
+pytestmark = pytest.mark.release("it compiles every build of a package")
 
 
 SHIPPED = Path(__file__).parents[2] / "cmd/lb.toml"

@@ -53,6 +53,7 @@ def source_of(frame: bytes) -> str:
     return str(packet[IP].src if IP in packet else packet[IPv6].src)
 
 
+@pytest.mark.release("it compiles with an empty cache")
 @pytest.mark.usefixtures("empty_cache")
 def test_a_cached_program_gets_its_own_secrets_and_addresses() -> None:
     known = Secrets(0x0123456789ABCDEF, 0xFEDCBA9876543210), Secrets(5, 0)

@@ -274,7 +274,7 @@ def test_a_wrong_checksum_stays_wrong_behind_a_text_header(balancer: Balancer, p
 
 
 @pytest.mark.parametrize("version", [1, 2])
-@pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.thorough("130,000 frames"))])
+@pytest.mark.parametrize("count", [300, pytest.param(4_000, marks=pytest.mark.release("it sends 130,000 frames"))])
 def test_no_client_supplies_its_own_header(balancer: Balancer, count: int, version: int) -> None:
     balancer.begin(proxied(version))
     seen = Counter[str]()

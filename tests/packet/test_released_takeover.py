@@ -15,7 +15,7 @@ from tests.packet.restarts import continuous_traffic
 from tests.support import released
 
 pytestmark = [
-    pytest.mark.thorough("compiles the released build"),
+    pytest.mark.release("it compiles the released builds"),
     needs.NAMESPACES,
     needs.ETHTOOL,
     pytest.mark.timeout(400),

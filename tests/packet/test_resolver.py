@@ -57,7 +57,7 @@ def compare(seed: int, folder: Path) -> tuple[set[str], set[str]]:
     "seeds",
     [
         pytest.param(range(250), marks=pytest.mark.thorough("waits for silent name servers")),
-        pytest.param(range(250, 2_000), marks=[pytest.mark.thorough("takes minutes"), pytest.mark.release]),
+        pytest.param(range(250, 2_000), marks=pytest.mark.release("it takes minutes")),
     ],
     ids=["some", "many"],
 )

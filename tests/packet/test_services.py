@@ -25,7 +25,7 @@ from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespac
 from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
 
 SITE, NAMES = Service("web", WEB, WEB_ON_NODES), Service("dns", DNS, DNS_ON_NODES, protocols=("udp",))
 MAIL = Service("mail", 25, 2525)

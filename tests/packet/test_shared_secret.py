@@ -72,6 +72,7 @@ def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None
         third.close()
 
 
+@pytest.mark.thorough("it loads the programs several times")
 def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     agreed = [b""]
 

@@ -130,6 +130,7 @@ def test_the_same_port_is_free_towards_another_node(balancer: Balancer, builder:
     balancer.public(first).must_be("opened", builder.to_node("S", node=NODE_B))
 
 
+@pytest.mark.thorough("it opens thousands of flows")
 def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     """Every client gets its own SNAT port with its first packet, and none is refused."""
     builder = BUILDERS[0]
@@ -141,6 +142,7 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     assert len(ports) == 1000
 
 
+@pytest.mark.thorough("it opens thousands of flows")
 @pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
     """The random choice differs for each port, although the client and the time are the same."""

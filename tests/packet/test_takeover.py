@@ -245,6 +245,7 @@ def older_build(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Iterator[None]
         yield
 
 
+@pytest.mark.release("it compiles another layout")
 def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_every_step(
     net: Network, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

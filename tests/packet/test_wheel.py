@@ -45,7 +45,7 @@ def python(installed: Path, *words: str) -> str:
     return done.stdout
 
 
-@pytest.mark.thorough("builds a wheel")
+@pytest.mark.release("it builds a wheel")
 def test_a_wheel_has_all_that_gale_needs(tmp_path: Path) -> None:
     copy, installed = tmp_path / "copy", tmp_path / "installed"
     copy.mkdir()

@@ -15,7 +15,7 @@ RETRANSMITTED_S = 3.3
 QUIET = replace(FLOATING, weights={"flap": 1}, faults_a_second=1e-9, seconds=BEGIN_S + AWAY_S + 2.0)
 OVERLAP_S = 1.0
 """The manual allows two holders for this long, if a majority forms without the one that took the addresses."""
-PHASES = pytest.mark.thorough("the others return at other moments between the survivor's attempts to reach them")
+PHASES = pytest.mark.release("the others return at other moments between the survivor's attempts to reach them")
 
 
 @pytest.mark.parametrize("away_s", [3.5, *(pytest.param(3.5 + step / 10, marks=PHASES) for step in range(1, 5))])

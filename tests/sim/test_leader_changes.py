@@ -11,7 +11,7 @@ from tests.sim.machine import Machine
 QUIET = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=6.0)
 BEGIN_S = 2.0
 
-pytestmark = pytest.mark.parametrize("seed", [1, 2, 3])
+pytestmark = [pytest.mark.thorough("it simulates several clusters"), pytest.mark.parametrize("seed", [1, 2, 3])]
 
 
 def play(cluster: Cluster, scene: Callable[[Machine, list[Machine]], Awaitable[None]]) -> None:

@@ -1,24 +1,14 @@
 """Checks that the simulation notices each mutant within the stated number of runs, and raises no false alarm."""
 
-from collections.abc import Collection
 from contextlib import ExitStack
 
 import pytest
 
 from tests.sim.mutants import MUTANTS
 from tests.sim.run import command, run_many
-from tests.support.sampling import sampled
-
-pytestmark = pytest.mark.thorough("many runs")
 
 # A seed always gives the same run, so mutants that share a setting need only one control experiment.
 ONE_FOR_EACH_SETTING = list({repr(mutant.setting): name for name, mutant in MUTANTS.items()}.values())
-
-
-def parameters(names: Collection[str]) -> list[object]:
-    """Return a sample of the names. Runs with disasters are long, so all of those are marked `exhaustive`."""
-    long = [pytest.param(name, marks=pytest.mark.release) for name in names if MUTANTS[name].setting.disasters]
-    return sampled(name for name in names if not MUTANTS[name].setting.disasters) + long
 
 
 def test_every_mutant_still_fits_the_code() -> None:
@@ -27,7 +17,8 @@ def test_every_mutant_still_fits_the_code() -> None:
             assert [patched.enter_context(patch) for patch in mutant.patches()], f"{name} changes nothing"
 
 
-@pytest.mark.parametrize("name", parameters(MUTANTS))
+@pytest.mark.release("it needs many runs")
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_caught(name: str) -> None:
     mutant = MUTANTS[name]
     runs = run_many(range(1, mutant.runs + 1), mutant=name, jobs=1)
@@ -38,7 +29,8 @@ def test_a_mutant_is_caught(name: str) -> None:
     assert caught, f"{mutant.what}, and nothing was noticed in {mutant.runs} runs"
 
 
-@pytest.mark.parametrize("name", parameters(ONE_FOR_EACH_SETTING))
+@pytest.mark.release("it needs many runs")
+@pytest.mark.parametrize("name", ONE_FOR_EACH_SETTING)
 def test_the_same_setting_passes_without_the_mutation(name: str) -> None:
     for result in run_many(range(1, 4), mutant=name, unmutated=True, jobs=1):
         assert not result.violation, f"{result.violation}\n{command(result, mutant=name)} --unmutated"

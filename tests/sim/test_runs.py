@@ -13,10 +13,7 @@ from tests.support.sampling import first_of, first_seeds
 RUNS = 25
 FIXED, FRESH = 12, 4
 """These are the numbers of batches of RUNS seeds. Each batch is a test with one process, so others run beside it."""
-FEW = 6
-"""The quick tests run so many seeds."""
 LISTS_RUNS = 3
-FEW_FLOATING = 4
 REGRESSION_SEEDS = (7, 25, 2287, 3104, 3108, 10010, 10356, 200979933, 334714023)
 """Each of these seeds has found a defect in gale. Among them were a half-received snapshot, one sync for each message,
 a reused epoch, a late reply, a leader of a term that its full disk had not stored, and a stream that stalled in one
@@ -25,6 +22,7 @@ direction.
 
 
 thorough = pytest.mark.thorough("many seeds")
+ONE_AND_A_FEW = [1, pytest.param(6, marks=thorough)]
 NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
@@ -33,12 +31,13 @@ def batch_start(part: int | str, runs: int) -> int:
     return random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + runs * int(part)
 
 
-def test_a_few_seeds_break_no_promise() -> None:
-    keeps_promises(1 + FIXED * RUNS, FEW)
+@pytest.mark.parametrize("runs", ONE_AND_A_FEW)
+def test_a_few_seeds_break_no_promise(runs: int) -> None:
+    keeps_promises(1 + FIXED * RUNS, runs)
 
 
-@thorough
-@pytest.mark.parametrize("part", [*first_of(FIXED), *[NEW_SEEDS] * FRESH])
+@pytest.mark.release
+@pytest.mark.parametrize("part", [*range(FIXED), *[NEW_SEEDS] * FRESH])
 def test_no_promise_is_broken(part: int | str) -> None:
     keeps_promises(batch_start(part, RUNS), RUNS)
 
@@ -55,12 +54,13 @@ def keeps_promises(first: int, runs: int) -> None:
     assert sum(result.acknowledged for result in results) > 100 * runs, "the clients got little done"
 
 
-def test_no_two_answer_for_a_floating_address() -> None:
-    float_addresses(1, FEW_FLOATING)
+@pytest.mark.parametrize("runs", ONE_AND_A_FEW)
+def test_no_two_answer_for_a_floating_address(runs: int) -> None:
+    float_addresses(1, runs)
 
 
-@thorough
-@pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
+@pytest.mark.release
+@pytest.mark.parametrize("part", [*range(2), *[NEW_SEEDS] * 2])
 def test_no_two_ever_answer_for_a_floating_address(part: int | str) -> None:
     float_addresses(batch_start(part, RUNS), RUNS)
 
@@ -90,7 +90,7 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", first_seeds(range(1, 16), 8))
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 16), 3))
 def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seeds: range) -> None:
     results = run_many(seeds, "rosters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'rosters')}" for result in results if result.violation]
@@ -98,17 +98,17 @@ def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seed
 
 
 @thorough
-@pytest.mark.parametrize("part", [*first_of(2), NEW_SEEDS])
+@pytest.mark.parametrize("part", [*first_of(8), *[NEW_SEEDS] * 4])
 def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(part: int | str) -> None:
-    first = batch_start(part, 12)
-    results = run_many(range(first, first + 12), "disasters", jobs=1)
+    first = batch_start(part, 3)
+    results = run_many(range(first, first + 3), "disasters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'disasters')}" for result in results if result.violation]
     assert not broken, "\n".join(broken)
 
 
-@thorough
-def test_a_seed_gives_the_same_run_twice() -> None:
-    once, again = (list(run_many(range(10, 16), jobs=jobs)) for jobs in (1, 2))
+@pytest.mark.parametrize("seeds", first_seeds(range(10, 16), 2))
+def test_a_seed_gives_the_same_run_twice(seeds: range) -> None:
+    once, again = (list(run_many(seeds, jobs=jobs)) for jobs in (1, 2))
     assert [result.hash for result in once] == [result.hash for result in again]
     assert len({result.hash for result in once}) == len(once)
 
@@ -119,13 +119,13 @@ def test_seeds_that_once_found_defects_pass() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", [pytest.param(range(1, 3), id="few"), *first_seeds(range(3, 13), 3)])
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 13), 2))
 def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     broken = [f"{r.violation}\n  {command(r, 'services')}" for r in run_many(seeds, "services", jobs=1) if r.violation]
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", [pytest.param(range(1, 4), id="few"), *first_seeds(range(4, 13), 3)])
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 13), 3))
 def test_exactly_the_healthy_members_get_traffic(seeds: range) -> None:
     results = run_many(seeds, "health", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'health')}" for result in results if result.violation]

@@ -106,6 +106,12 @@ class Ctl:
             result = runner.invoke(main, arguments, stdin, catch_exceptions=False, prog_name="gale-ctl")
         finally:
             _ONE_AT_A_TIME.release()
+        cause: BaseException | None = result.exception
+        while cause := cause and cause.__context__:
+            if isinstance(
+                cause, KeyboardInterrupt
+            ):  # click turns Ctrl-C into an exit code, but it was meant for pytest.
+                raise cause
         return Finished(arguments, result.exit_code, result.stdout, result.stderr, result.output)
 
 

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any
 
 from gale_lab.cluster import Lab
-from tests.support.connections import serving as serving
 from tests.support.connections import web_page
 from tests.support.ctl import Ctl
 from tests.support.reconfigure import reconfigure, reload

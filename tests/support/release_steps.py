@@ -1,4 +1,8 @@
-"""Lists the steps of scripts/release-check. Each should take at most 15 minutes on two cores."""
+"""Lists the steps of scripts/release-check. Each should take at most 15 minutes on two cores.
+
+A release test belongs to the step with the longest path that contains it. The part of a name before a hyphen is a
+group, which the command also accepts.
+"""
 
 from dataclasses import dataclass, field
 
@@ -7,31 +11,117 @@ from dataclasses import dataclass, field
 class Step:
     """A Step runs a command, or else the release tests below `paths` with these pytest options.
 
-    Tests that take too long for one step are dealt out to several `parts`.
+    The commands in `installs` run first. Tests that take too long for one step are divided among several `parts`.
     """
 
     paths: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
+    installs: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
     part: int = field(default=0, compare=False)
     parts: int = 1
 
 
-def _tests(name: str, paths: str, options: str = "", parts: int = 1) -> dict[str, Step]:
+def _tests(
+    name: str, paths: str, options: str = "", apt: str = "", script: str = "", parts: int = 1
+) -> dict[str, Step]:
+    installs = tuple(filter(None, (apt and f"scripts/install-packages {apt}", script)))
+    names = [name] if parts == 1 else [f"{name}-{number + 1}" for number in range(parts)]
     return {
-        name if parts == 1 else f"{name}-{part + 1}": Step(
-            tuple(paths.split()), tuple(options.split()), (), part, parts
-        )
-        for part in range(parts)
+        name: Step(tuple(paths.split()), tuple(options.split()), installs, part=part, parts=parts)
+        for part, name in enumerate(names)
     }
 
 
-def _command(name: str, command: str) -> dict[str, Step]:
-    return {name: Step(command=tuple(command.split()))}
+def _files(folder: str, subjects: str) -> str:
+    return " ".join(f"{folder}/test_{subject}.py" for subject in subjects.split())
 
+
+def _faults(name: str, subjects: str, folder: str = "e2e/faults", apt: str = "") -> dict[str, Step]:
+    return _tests(f"faults-{name}", _files(folder, subjects), "--faults=long", apt)
+
+
+def _containers(name: str, paths: str, parts: int = 2) -> dict[str, Step]:
+    return _tests(f"containers-{name}", paths, "--containers", "debootstrap slirp4netns systemd-container", parts=parts)
+
+
+def _kernel(name: str, arguments: str, variables: str = "") -> dict[str, Step]:
+    return {f"kernel-{name}": Step(command=tuple(f"env {variables} scripts/kernel-e2e {arguments}".split()))}
+
+
+_ISOLATED_LEADER = "test_partitions.py::test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit"
+_NGINX = "nginx libnginx-mod-stream"
+_DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
 
 STEPS = {
-    **_tests("rest", "tests e2e", "--faults=long --containers --monitoring"),
+    **_tests("unit", "tests/unit tests/rpc tests/raft", apt="ansible chromium haproxy prometheus"),
+    **_tests("sim-seeds", "tests/sim", "-n2", parts=2),
+    **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),
+    **_tests("packet-long", "tests/packet", "-n2"),
+    **_tests("packet-fuzzer", "tests/packet/test_fuzz.py", "-n2", parts=2),
+    **_tests("packet-comparison", "tests/packet/test_splice_comparison.py"),
+    **_tests(
+        "labs-checks",
+        _files("e2e", "agentless checks failed_checks hostnames patroni protocol_checks retries shares unanswered"),
+        apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
+    ),
+    **_tests(
+        "labs-connections",
+        _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
+        apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
+    ),
+    **_tests("labs-addresses", _files("e2e", "ecmp floating_neighbours hardening silent_link site"), apt="bird2 frr"),
+    **_tests(
+        "labs-operating",
+        _files("e2e", "manual_node_setup member_commands minimal_config operating reloads secrets tls"),
+    ),
+    **_tests("labs-recovery", _files("e2e", "backup joining rebuilding recovery rejoining")),
+    **_tests("labs-dataplane", "e2e/dataplane", apt="fail2ban sip-tester vsftpd"),
+    **_tests("docs", _files("e2e", "demo docs")),
+    **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
+    **_tests("parity", "e2e/parity", apt=f"{_NGINX} haproxy postgresql redis-server"),
+    **_tests("chaos", "e2e/chaos", apt="bird2"),
+    **_tests("upgrade-traffic", "e2e/dataplane/test_upgrade.py"),
+    **_tests("upgrade-procedure", "e2e/dataplane/test_upgrade_procedure.py", apt="bird2 wireguard-go", parts=2),
+    **_tests(
+        "bench", "e2e/test_bench.py tests/packet/test_bench.py", apt=f"{_NGINX} build-essential haproxy keepalived"
+    ),
+    **_tests("servers", "e2e/servers", apt=_DATABASES, script="scripts/install-test-servers"),
+    **_tests("kubernetes", "e2e/kubernetes", script="scripts/install-kubernetes-lab", parts=2),
+    **_tests("installation", "e2e/installation", apt="build-essential debhelper pipx", parts=2),
+    **_faults("floating", "floating"),
+    **_faults("leaders", "leader_kills"),
+    **_tests("faults-isolation", f"e2e/faults/{_ISOLATED_LEADER}", "--faults=long"),
+    **_faults("partitions", "partitions"),
+    **_faults("disks", "clocks disks restarts"),
+    **_faults("takeover", "interfaces takeover"),
+    **_faults("nemesis", "flapping nemesis"),
+    **_faults("resources", "certificates flow_table poison"),
+    **_faults("membership", "configuration majority membership pauses"),
+    **_faults("hostile", "hostile"),
+    **_faults("modes", "changes modes path_mtu_discovery topologies", "e2e/dataplane"),
+    **_faults(
+        "wireguard", "managed_wireguard managed_wireguard_failures tailscale wireguard", "e2e/dataplane", "wireguard-go"
+    ),
+    **_kernel("verifier-plain", "verifier --build plain --build node"),
+    **_kernel("verifier-floating", "verifier --build floating"),
+    **_kernel("verifier-routed", "verifier --build routed"),
+    **_kernel("bcc", "bcc --quick"),
+    **_kernel("packets", ""),
+    **_kernel("mesh", "mesh"),
+    **_kernel("cards-12", "cards", "DEBIAN=12"),
+    **_kernel("cards-13", "cards", "DEBIAN=13"),
+    # Most of these run once for each Debian release, so that two parts are one release each.
+    **_containers("units", "e2e/containers/test_units.py"),
+    **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
+    **_containers("package", "e2e/containers/test_package.py"),
+    **_containers("guide", "e2e/containers/test_getting_started.py"),
+    **_containers("upgrade", "e2e/containers/test_upgrade.py"),
+    **_containers("pipx", "e2e/containers/test_pipx.py", parts=1),
+    **_containers("tests", "e2e/containers/test_clone.py::test_the_tests_of_the_readme_pass"),
+    **_containers("clone", "e2e/containers/test_clone.py"),
+    **_containers("fleet", "e2e/containers/test_fleet.py e2e/hosts", parts=1),
+    **_containers("wireguard", "e2e/containers/test_wireguard_fleet.py", parts=1),
 }
 
 

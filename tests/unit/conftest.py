@@ -1,7 +1,5 @@
 """Keeps the unit tests quick."""
 
-import gc
-
 import pytest
 import structlog
 
@@ -13,9 +11,3 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Leave Hypothesis out of the quick suite, since each of its tests runs up to a hundred times."""
     if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
         item.add_marker(pytest.mark.thorough("it tries many generated examples"))
-
-
-def pytest_collection_finish() -> None:
-    """Spare the garbage collector from searching all modules and collected tests again and again."""
-    gc.collect()
-    gc.freeze()

@@ -80,12 +80,6 @@ def test_client_reaches_load_balancers_and_these_reach_nodes_and_the_client_no_n
     assert not reaches(client.namespace, node.namespace, node.private)
 
 
-def test_kernel_routing_leads_from_the_client_to_the_nodes(topology: Topology) -> None:
-    network.enable_kernel_routing(topology, topology.lbs[0])
-    node = topology.node_instances[0]
-    assert reaches(topology.client.namespace, node.namespace, node.private)
-
-
 def arrives(source: str, target: str, address: str | None) -> bool:
     """Return whether a datagram from one namespace arrives in another. The opposite direction is not tested.
 

@@ -123,7 +123,9 @@ def test_a_traceback_fails_its_test_and_the_logs_outlast_the_lab(tmp_path):
     done = run_pytest(tmp_path, "evidence", DAEMONS)
     assert (named("FAILED", done), named("PASSED", done)) == ({"logged", "crashed"}, {"clean", "expected"})
     assert re.search('lb-1 event="leader changed" .*\n.* lb-1 event="floating address moved"', done.stdout)
-    assert ["ZeroDivisionError" in log.read_text() for log in tmp_path.glob("build/failures/*/*/lb-1.log")] == [True] * 2
+    assert ["ZeroDivisionError" in log.read_text() for log in tmp_path.glob("build/failures/*/*/lb-1.log")] == [
+        True
+    ] * 2
 
 
 def test_a_teardown_that_hangs_after_a_failure_is_interrupted(tmp_path):
