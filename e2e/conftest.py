@@ -21,7 +21,7 @@ LONG_TIMEOUT_S = 1_800
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "discards: the lab is not used again after this test")
-    config.addinivalue_line("markers", "unused_lab: this test needs a lab without the flows and logs of other tests")
+    config.addinivalue_line("markers", "fresh_lab: this test needs a lab without the flows and logs of other tests")
     config.addinivalue_line("markers", "leaves_healthy: this test leaves the lab healthy, so it needs no repair")
     config.addinivalue_line("markers", "lab(options): this test needs these lab options instead of its file's OPTIONS")
     config.addinivalue_line("markers", "long_form: this test runs only with --faults long")
@@ -43,7 +43,7 @@ def labs() -> Iterator[Labs]:
 @pytest.fixture
 def lab(labs: Labs, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """Yield a healthy lab with the test's options. It is not used again if the test fails or is marked `discards`."""
-    if request.config.stash.get(HAS_FAILED, False) or request.node.get_closest_marker("unused_lab"):
+    if request.config.stash.get(HAS_FAILED, False) or request.node.get_closest_marker("fresh_lab"):
         request.config.stash[HAS_FAILED] = False
         labs.discard()
     lab = labs.get_healthy(options_of(request.node))
@@ -100,7 +100,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def place_in_group(item: pytest.Item) -> tuple[bool, bool]:
     """Order tests so that few labs are built. One that needs an unused lab is first, or follows one that discards."""
-    discards, needs_unused = (item.get_closest_marker(name) is not None for name in ("discards", "unused_lab"))
+    discards, needs_unused = (item.get_closest_marker(name) is not None for name in ("discards", "fresh_lab"))
     return discards, needs_unused == discards
 
 

@@ -35,7 +35,7 @@ def responding_nodes(traffic: TrafficFeed) -> set[str]:
     return {node for tally in traffic.totals.values() for node in tally.nodes}
 
 
-@pytest.mark.unused_lab
+@pytest.mark.fresh_lab
 def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(lab: Lab) -> None:
     """The load has both new connections and persistent ones, which last until the server closes them.
 

@@ -115,7 +115,7 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
 
 @pytest.mark.discards
 @pytest.mark.release
-@pytest.mark.unused_lab
+@pytest.mark.fresh_lab
 @pytest.mark.parametrize("version", [RELEASED])
 def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) -> None:
     """The old version reads the state that the current one stored, and becomes the leader of the others.

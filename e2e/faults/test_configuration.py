@@ -79,7 +79,7 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
     )
 
 
-@pytest.mark.unused_lab
+@pytest.mark.fresh_lab
 @pytest.mark.discards
 def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_too(lab: Lab, results: Results) -> None:
     """The first step of a rolling change leaves one load balancer that differs. The last step restarts the leader."""
@@ -116,7 +116,7 @@ def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_t
 
 
 @pytest.mark.long_form
-@pytest.mark.unused_lab
+@pytest.mark.fresh_lab
 @pytest.mark.discards
 def test_without_enforcement_a_load_balancer_that_differs_joins_and_changes_the_cluster(
     lab: Lab, results: Results

@@ -88,7 +88,7 @@ def one_node(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long_form)])
-@pytest.mark.unused_lab
+@pytest.mark.fresh_lab
 @pytest.mark.discards
 def test_a_syn_flood_does_not_evict_established_flows(lab: Lab, results: Results, long: bool, version: int) -> None:
     reconfigure(lab, flows=SMALL_TABLE)

@@ -92,7 +92,7 @@ def recomputed(frame: bytes) -> bytes:
     return bytes(packet)
 
 
-@pytest.mark.thorough("it tries every checksum")
+@pytest.mark.release("it tries every checksum")
 @every_builder
 @many
 @given(before=st.integers(0, 0xFFFE))
@@ -142,7 +142,7 @@ def native(word: bytes) -> int:
     return int.from_bytes(word, sys.byteorder)
 
 
-@pytest.mark.thorough("it tries every checksum")
+@pytest.mark.release("it tries every checksum")
 @every_builder
 @many
 @given(after=st.integers(0, 0xFFFE))

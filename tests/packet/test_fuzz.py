@@ -72,9 +72,10 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
 
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
-def test_smaller_configurations_agree_with_the_model(name: str) -> None:
+@pytest.mark.parametrize("epochs", [10, pytest.param(EPOCHS, marks=pytest.mark.release)])
+def test_smaller_configurations_agree_with_the_model(name: str, epochs: int) -> None:
     """The load-time constants differ, and the tables may be too small for all flows."""
-    fuzzed(name, EPOCHS)
+    fuzzed(name, epochs)
 
 
 @pytest.mark.usefixtures("bpf", "one_cpu")
@@ -88,13 +89,14 @@ def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[st
 
 
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("epochs", [8, 60])
+@pytest.mark.parametrize("epochs", [8, pytest.param(60, marks=pytest.mark.release)])
 def test_spliced_connections_agree_with_the_model(epochs: int) -> None:
     """Only a full store displaces connections, which test_hellos.py covers."""
     random.seed(epochs)
     assert SPLICING - fuzzed("splicing", epochs).verdicts.keys() == {"hello_displaced"}
 
 
+@pytest.mark.release("it tests the fuzzer, not gale")
 @pytest.mark.usefixtures("bpf")
 def test_processes_share_the_epochs() -> None:
     command = [sys.executable, "-m", "tests.packet.fuzz", "--inputs", "20000", "--jobs", "2"]

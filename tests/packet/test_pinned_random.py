@@ -11,7 +11,7 @@ from tests.packet.moving_slots import NODES, Client, MovingSlots
 from tests.packet.oracle import slot
 from tests.packet.packets import CLIENT, VIP
 
-pytestmark = pytest.mark.thorough("long sequences")
+pytestmark = pytest.mark.release("it sends long random sequences")
 
 
 STEPS = 250

@@ -206,6 +206,7 @@ def test_the_address_of_a_service_that_the_node_leaves_stays(net: Net, start: Ca
     assert net.machine() == before
 
 
+@pytest.mark.release("it starts many processes")
 @pytest.mark.parametrize("mode", ["l2", "l3"])
 def test_killed_and_undone(net: Net, start: Callable[..., Agent], mode: str) -> None:
     before = net.machine()

@@ -9,7 +9,7 @@ import pytest
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.network import Host
 
-pytestmark = pytest.mark.thorough("long runs")
+pytestmark = pytest.mark.release("its runs are long")
 
 
 SHARE, FOR_S = 0.3, 30.0
@@ -41,7 +41,6 @@ def test_a_leader_is_not_deposed_because_packets_are_lost() -> None:
     assert all(commits > FOR_S for _, commits in results), results
 
 
-@pytest.mark.release("it tests the simulation, not gale")
 def test_without_udp_heartbeats_leaders_would_be_deposed() -> None:
     """This shows that the simulated network is bad enough for the test above to mean something."""
     assert sum(changes(seed, datagrams=False)[0] for seed in SEEDS) > 3 * len(SEEDS)

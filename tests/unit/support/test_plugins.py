@@ -88,7 +88,7 @@ def run_pytest(folder, plugin, text, *arguments, path="tests/unit/test_it.py"):
     return subprocess.run(
         [sys.executable, "-P", "-m", "pytest", "-rA", "-p", f"tests.support.{plugin}", *arguments],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env={**os.environ, "PYTEST_ADDOPTS": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         timeout=WAIT_S,
