@@ -144,6 +144,7 @@ def _configure(topology: Topology, instance: Instance) -> None:
             _ethtool(link.interface, ETHTOOL_STXCSUM, 0)
         # One connection per request exhausts the ports, so use the whole range and reuse ports early.
         _sysctl("ipv4/ip_local_port_range", "1024 65535")
+        _sysctl("ipv4/ip_local_reserved_ports", "10000-19999")  # Tests bind these ports explicitly.
         _sysctl("ipv4/tcp_tw_reuse", "1")
 
 

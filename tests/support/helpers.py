@@ -85,8 +85,16 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
 def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: float = 10) -> str:
     """Wait until the load balancers in `among`, or else all, agree on a leader, and return its name."""
     queried = servers(lab, among) if among else list(lab.servers)
-    until(lambda: view.missing_for_leader(watch.latest, queried, None), within_s)
-    return name_of(lab, view.leader(watch.latest[server] for server in queried))
+    began_s = time.monotonic()
+    reports = {}
+
+    def missing() -> str | None:
+        # An earlier report may not yet show what the test has just done.
+        reports.update({server: report for server, report in watch.latest.copy().items() if report.at_s >= began_s})
+        return view.missing_for_leader(reports, queried, None)
+
+    until(missing, within_s)
+    return name_of(lab, view.leader(reports[server] for server in queried))
 
 
 def holder(lab: Lab, other_than: str = "") -> str:
