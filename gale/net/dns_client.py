@@ -81,7 +81,9 @@ class DnsClient:
             causes[server] = "it does not offer recursion" if is_referral else Rcode.to_text(last_code)
         summary = "all DNS servers fail" if self._replied & causes.keys() else "no DNS server replies"
         details = ", ".join(f"{server}: {cause}" for server, cause in causes.items())
-        return QueryFailed(f"{summary} ({details})", ends_search=last_code != Rcode.SERVFAIL)
+        # After a FORMERR, the C library asks no other server, so it never sees a later SERVFAIL.
+        ends_search = last_code != Rcode.SERVFAIL or "FORMERR" in causes.values()
+        return QueryFailed(f"{summary} ({details})", ends_search)
 
     async def _exchange(self, query: dns.message.Message, server: str) -> dns.message.Message:
         """Return one server's whole reply. EDNS is the last resort, because some servers reject or drop it."""

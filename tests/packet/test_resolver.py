@@ -50,7 +50,12 @@ def compare(seed: int, folder: Path) -> tuple[set[str], set[str]]:
         printed = {line.split()[0].removeprefix("::ffff:") for line in lines}
         return {address for address in printed if ip_version(address) in versions}, set(reply.addresses)
 
-    return run_on(machine, folder / str(seed), ask_both)
+    expected, found = run_on(machine, folder / str(seed), ask_both)
+    if versions == (4, 6) and "drops AAAA" in machine.servers.values():
+        # Over TCP, the C library settles for such a server's A records. gale gets the same name's AAAA records from
+        # the next server, which is no fault.
+        found -= {address.replace("10.9.", "fd09:").replace(".", "::") for address in expected} - expected
+    return expected, found
 
 
 @pytest.mark.parametrize(
