@@ -1,11 +1,13 @@
 """Tests three load balancers on the lab's site, with every mode, both IP versions, and clients behind routers."""
 
+import os
 import socket
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPResponse, IncompleteRead
+from pathlib import Path
 
 import pytest
 
@@ -72,6 +74,13 @@ def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> Non
         lab.run(sender.name, ["ip", "neighbour", "flush", "all"])
     for client in CLIENTS:
         assert set(clients.curl(lab, endpoint_of(lab, mode, version), 40, client)) == clients.nodes(lab)
+
+
+@pytest.mark.thorough("needs CAP_SYS_NICE")
+@pytest.mark.leaves_healthy
+def test_gale_lb_has_the_priority_of_its_systemd_unit(lab: Lab) -> None:
+    unit = (Path(__file__).parents[1] / "systemd/gale-lb.service").read_text()
+    assert f"Nice={os.getpriority(os.PRIO_PROCESS, lab.running('lb-0')['lb'].pid)}" in unit.splitlines()
 
 
 @pytest.mark.discards
