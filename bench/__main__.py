@@ -17,11 +17,11 @@ from tests.support.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
     "failover": 240,
-    "cpu": 200,
-    "idle": 130,
-    "packet": 200,
-    "control": 330,
-    "scale": 300,
+    "cpu": 300,
+    "idle": 170,
+    "packet": 340,
+    "control": 350,
+    "scale": 270,
     "floods": 100,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.

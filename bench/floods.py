@@ -29,11 +29,11 @@ SECONDS = {True: 1, False: 8}  # The key is `quick`.
 NODE = "node-0"
 
 Flood = Callable[[Attacker, int], None]
-"""A Flood starts attacks that last about this many seconds on two idle cores."""
+"""A Flood starts attacks that last about this many seconds on two cores, which both clusters keep busy."""
 FLOODS: dict[str, Flood] = {
-    "random bytes at every port": lambda attacker, seconds: attacker.send_random_bytes(400 * seconds),
+    "random bytes at every port": lambda attacker, seconds: attacker.send_random_bytes(40 * seconds),
     "garbage at the Raft port, from a follower's address": lambda attacker, seconds: attacker.send_garbage_as(
-        helpers.others(attacker.lab, attacker.target)[0], 750 * seconds
+        helpers.others(attacker.lab, attacker.target)[0], 70 * seconds
     ),
     "oversized frames and slow connections at every port": Attacker.hold_connections,
 }
