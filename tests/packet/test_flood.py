@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import pytest
 
@@ -28,8 +28,18 @@ EVICT_AFTER_S = {True: 0.5, False: 3}
 FOURFOLD = TENFOLD[: 4 << 16]
 """These are four times as many clients as a node has ports."""
 
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
-every_tcp = pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
+
+def each_of(builders: Iterable[FrameBuilder]) -> pytest.MarkDecorator:
+    """Run a test with each builder. CI floods with TCP over IPv4 and UDP over IPv6, the release check with the rest."""
+    cases = [
+        pytest.param(builder, marks=[] if builder_id(builder) in ("tcp4", "udp6") else pytest.mark.release)
+        for builder in builders
+    ]
+    return pytest.mark.parametrize("builder", cases, ids=builder_id)
+
+
+every_builder = each_of(BUILDERS)
+every_tcp = each_of(builder for builder in BUILDERS if builder.tcp)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +112,7 @@ def test_forged_acknowledgements_make_a_flood_no_stronger(
     assert len(established) <= len(ESTABLISHED_CLIENTS)
 
 
-@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
+@each_of(builder for builder in BUILDERS if not builder.tcp)
 def test_unanswered_datagrams_do_not_establish(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
 ) -> None:

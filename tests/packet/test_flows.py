@@ -221,6 +221,7 @@ def test_a_count_stops_when_its_programs_are_replaced(full: FlowAdmin, monkeypat
         asyncio.run(replace_while_counting())
 
 
+@pytest.mark.release("it reads a million flows")
 def test_a_million_flows_do_not_block_the_event_loop(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """Once a time slice has ended, other tasks get a turn after each small part of the table."""
     end_slices_at_once(monkeypatch)

@@ -16,7 +16,6 @@ from tests.packet.fuzz.harness import Harness, patched_source
 from tests.packet.fuzz.mutants import MUTANTS, SPLICING_MUTANTS
 from tests.packet.fuzz.runner import Fuzzer
 from tests.packet.fuzz.scenarios import SCENARIOS
-from tests.support.sampling import first_of
 
 WITHIN_S = 600
 # An epoch has a thousand frames. Together with the smaller scenarios, that makes about two million.
@@ -62,8 +61,9 @@ def test_a_few_frames_agree_with_the_model() -> None:
     assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= fuzzed("all", 50).verdicts.keys()
 
 
+@pytest.mark.release("it takes this many frames to reach every verdict")
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("part", first_of(PARTS))
+@pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
     elsewhere = RARE | PROXY | REFUSED | SPLICING

@@ -174,7 +174,7 @@ def test_a_hello_may_be_split_at_any_byte(site: Site, sample: str) -> None:
 
 
 @pytest.mark.parametrize("node_cookies", [False, True])
-@pytest.mark.parametrize("port", [PLAIN, PROXIED])
+@pytest.mark.parametrize("port", [pytest.param(PLAIN, marks=long), PROXIED])
 @pytest.mark.parametrize("sample", ["chromium-156-name-last", pytest.param("chromium-156-name-early", marks=long)])
 def test_any_order_survives_the_loss_of_any_one_frame(site: Site, sample: str, port: int, node_cookies: bool) -> None:
     """The frame may be the client's, the node's or gale's. The last ACK of the handshake is reordered too."""

@@ -21,7 +21,12 @@ from tests.packet.live import SETTINGS4, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, run
 from tests.support import released
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(400)]
+pytestmark = [
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.timeout(400),
+    pytest.mark.thorough("each test builds a network"),
+]
 
 SYSCTLS = Path("/proc/sys/net/ipv4")
 EVERYTHING = replace(
@@ -67,7 +72,6 @@ def run_release(folder: Path, script: str, *arguments: str) -> None:
     subprocess.run([sys.executable, "-c", script, *arguments], cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
 
 
-@pytest.mark.thorough("ten seconds")
 def test_the_host_is_unchanged_after_detach(net: Network) -> None:
     before = host_configuration()
     started(net, EVERYTHING).close()

@@ -48,7 +48,12 @@ from tests.packet.network import (
 )
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf")]
+pytestmark = [
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.usefixtures("bpf"),
+    pytest.mark.thorough("each test builds a network"),
+]
 DATA = bytes(range(256)) * 400
 
 
@@ -59,7 +64,7 @@ def net() -> Iterator[Network]:
         yield net
 
 
-@pytest.mark.parametrize("interface", ["private", pytest.param("br.0", marks=pytest.mark.thorough("another network"))])
+@pytest.mark.parametrize("interface", ["private", "br.0"])
 def test_nodes_behind_another_interface_are_served(net: Network, interface: str) -> None:
     if interface != "private":
         net.bridge(interface, "private", (PRIVATE, PRIVATE6))
@@ -119,7 +124,7 @@ def test_the_machine_keeps_some_ports(net: Network) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
-@pytest.mark.parametrize("offload", ["off", pytest.param("on", marks=pytest.mark.thorough("another network"))])
+@pytest.mark.parametrize("offload", ["off", "on"])
 def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:
     """This covers flows that the load balancer has lost, and flows whose node is gone."""
     net.offload(net.balancer, "tx", offload, interface="public")
@@ -154,7 +159,6 @@ def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, se
             assert own.recv(9) == b"time"
 
 
-@pytest.mark.thorough("another network")
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
     run("sysctl", "net.ipv4.ip_forward=1")
@@ -166,7 +170,6 @@ def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
         assert node.recv(9) == b"still"
 
 
-@pytest.mark.thorough("waits for a flow to be over")
 def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network) -> None:
     with closing(started(net)), net.listen(WEB_ON_NODES) as server:
         with net.connect(WEB) as client:
@@ -178,7 +181,6 @@ def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network)
             pass
 
 
-@pytest.mark.thorough("another network")
 def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
     listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 25_000, "udp", 25_000))
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
@@ -207,7 +209,7 @@ def hand_out(ports: range) -> None:
     run("sysctl", f"net.ipv4.ip_local_port_range={ports[0]} {ports[-1]}")
 
 
-@pytest.mark.parametrize("settings", [SETTINGS, pytest.param(COOKIES, marks=pytest.mark.thorough("other programs"))])
+@pytest.mark.parametrize("settings", [SETTINGS, COOKIES])
 def test_the_machine_reaches_a_node_while_clients_use_all_its_port_numbers(
     net: Network, settings: DataplaneSettings
 ) -> None:
@@ -236,7 +238,6 @@ def test_the_machine_reaches_a_node_while_clients_use_all_its_port_numbers(
                         assert asker.recv(9) == b"!"
 
 
-@pytest.mark.thorough("another network")
 def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
     with closing(started(net)):
         for (service, (address, own)), client_address in zip(SIDES.items(), (CLIENT, CLIENT6), strict=True):
@@ -256,7 +257,6 @@ def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
                 assert node.recvfrom(9)[1][1] != 123
 
 
-@pytest.mark.thorough("waits for flows to be idle")
 def test_a_program_that_takes_the_port_of_an_idle_flow(net: Network) -> None:
     """That also happens to borrowed ports, and to flows of an older release. Only a TCP flow keeps its port."""
     with (
@@ -291,7 +291,6 @@ def test_flows_get_half_of_the_ports_if_the_kernel_has_all(net: Network) -> None
     assert RESERVED.read_text() == "\n"
 
 
-@pytest.mark.thorough("another network")
 def test_on_one_interface_a_flow_works_from_the_port_number_of_a_spliced_service() -> None:
     spliced = Listener("web", PRIVATE, 8_443, "tcp", WEB_ON_NODES, cookies=Splicing.COOKIES_ALWAYS)
     listeners = (*COOKIES.listeners, spliced)

@@ -31,7 +31,7 @@ NAME = "10.0.0.2:7070"
 NATIVE, GENERIC = 1, 2  # These are the numbers that `ip link` gives the XDP modes.
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
-pytestmark = needs.NAMESPACES
+pytestmark = [needs.NAMESPACES, pytest.mark.thorough("each test builds a network")]
 
 
 @pytest.fixture
@@ -335,7 +335,6 @@ class Killed(BaseException):
     """Killed stands for `kill -9`, after which nothing is cleaned up."""
 
 
-@pytest.mark.thorough("it starts many processes")
 @pytest.mark.parametrize("done", [False, True])
 @pytest.mark.parametrize("at", range(6))
 def test_killed_at_any_change_it_can_be_undone(

@@ -22,6 +22,8 @@ from tests.rpc.ctl import run_ctl
 from tests.support.ctl import PROGRAM, Ctl, Finished
 from tests.support.timeouts import WAIT_S, eventually
 
+pytestmark = pytest.mark.thorough("it waits for seconds")
+
 OTHER = "127.0.0.1:9091"
 
 
@@ -51,7 +53,6 @@ async def test_a_rejected_or_uncommitted_command_says_why(box: Box) -> None:
     assert box.phase() is Phase.ROUTING
 
 
-@pytest.mark.thorough("it waits for seconds")
 async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
     web = box.consensus.state.nodes["web"].number
     flow = Flow("198.51.100.7", 40_000, "tcp", "default", "192.0.2.1", 8080, web, 40_000, "established", 0.1)
@@ -70,7 +71,6 @@ async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
     assert (await waiting).stdout.endswith("node web: drained, all flows have ended\n")
 
 
-@pytest.mark.thorough("it waits for seconds")
 async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
     leaving, hurry = asyncio.Event(), asyncio.Event()
     async with load_balancer() as box, node(box.nodes, leaving=leaving) as session:

@@ -35,6 +35,8 @@ from tests.support.timeouts import WAIT_S, eventually
 
 QUORUM = (ADDRESS, OTHER)
 
+pytestmark = pytest.mark.thorough("it waits for seconds")
+
 
 @asynccontextmanager
 async def api(holder: Box, address: str, credentials: Credentials | None = None) -> AsyncIterator[None]:

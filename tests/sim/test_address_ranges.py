@@ -8,7 +8,7 @@ from tests.sim.cluster import FLOATING, Cluster
 
 
 @pytest.mark.thorough("simulated clusters")
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_a_range_never_has_two_holders_while_its_addresses_change(seed: int) -> None:
     cluster = Cluster(seed, replace(FLOATING, services=True))
     cluster.run()

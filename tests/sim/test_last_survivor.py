@@ -19,7 +19,7 @@ PHASES = pytest.mark.release("the others return at other moments between the sur
 
 
 @pytest.mark.parametrize("away_s", [3.5, *(pytest.param(3.5 + step / 10, marks=PHASES) for step in range(1, 5))])
-@pytest.mark.parametrize("last", [0, 2])
+@pytest.mark.parametrize("last", [0, pytest.param(2, marks=pytest.mark.thorough("another simulated cluster"))])
 def test_the_last_load_balancer_answers_for_all_addresses(last: int, away_s: float) -> None:
     back_s = BEGIN_S + away_s
     cluster = Cluster(1, replace(QUIET, seconds=back_s + 2.0))

@@ -10,8 +10,9 @@ from tests.sim.machine import Machine
 
 QUIET = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=6.0)
 BEGIN_S = 2.0
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in (2, 3))]
 
-pytestmark = [pytest.mark.thorough("it simulates several clusters"), pytest.mark.parametrize("seed", [1, 2, 3])]
+pytestmark = [pytest.mark.thorough("it simulates several clusters"), pytest.mark.parametrize("seed", SEEDS)]
 
 
 def play(cluster: Cluster, scene: Callable[[Machine, list[Machine]], Awaitable[None]]) -> None:

@@ -22,7 +22,6 @@ direction.
 
 
 thorough = pytest.mark.thorough("many seeds")
-ONE_AND_A_FEW = [1, pytest.param(6, marks=thorough)]
 NEW_SEEDS = pytest.param("fresh", marks=pytest.mark.fresh)
 
 
@@ -31,9 +30,9 @@ def batch_start(part: int | str, runs: int) -> int:
     return random.SystemRandom().randrange(1_000_000, 1_000_000_000) if part == "fresh" else 1 + runs * int(part)
 
 
-@pytest.mark.parametrize("runs", ONE_AND_A_FEW)
-def test_a_few_seeds_break_no_promise(runs: int) -> None:
-    keeps_promises(1 + FIXED * RUNS, runs)
+@pytest.mark.parametrize("seeds", [pytest.param(range(1, 2), id="one"), *first_seeds(range(2, 7), 2)])
+def test_a_few_seeds_break_no_promise(seeds: range) -> None:
+    keeps_promises(seeds.start + FIXED * RUNS, len(seeds))
 
 
 @pytest.mark.release
@@ -54,9 +53,10 @@ def keeps_promises(first: int, runs: int) -> None:
     assert sum(result.acknowledged for result in results) > 100 * runs, "the clients got little done"
 
 
-@pytest.mark.parametrize("runs", ONE_AND_A_FEW)
-def test_no_two_answer_for_a_floating_address(runs: int) -> None:
-    float_addresses(1, runs)
+@thorough
+def test_no_two_answer_for_a_floating_address() -> None:
+    """The release check runs these seeds and the following ones in the next test."""
+    float_addresses(1, 3)
 
 
 @pytest.mark.release
