@@ -7,10 +7,11 @@ import pytest
 
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine
+from tests.support.sampling import first_of
 
 QUIET = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=6.0)
 BEGIN_S = 2.0
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in (2, 3))]
+SEEDS = first_of(3, start=1)
 
 pytestmark = [pytest.mark.thorough("it simulates several clusters"), pytest.mark.parametrize("seed", SEEDS)]
 

@@ -3,9 +3,9 @@
 import pytest
 
 
-def first_of(batches: int) -> list[object]:
-    """Return the numbers of this many batches as test parameters, and mark all but the first `release`."""
-    return [pytest.param(number, marks=[pytest.mark.release] if number else []) for number in range(batches)]
+def first_of(batches: int, start: int = 0) -> list[object]:
+    """Return the numbers of this many batches or seeds as test parameters, and mark all but the first `release`."""
+    return [pytest.param(start + index, marks=[pytest.mark.release] if index else []) for index in range(batches)]
 
 
 def first_seeds(seeds: range, count: int) -> list[object]:
