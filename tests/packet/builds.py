@@ -59,7 +59,7 @@ def builds(name: str) -> list[Build]:
         return compiled, file
 
     with patch.object(program_cache, "compiled", noted):
-        load_constants = _load_all(name)
+        load_constants = load_all(name)
     return [
         Build(
             replace(compiled, maps={number: sized(layout, load_constants) for number, layout in compiled.maps.items()}),
@@ -84,7 +84,7 @@ def shipped_builds(name: str, folder: Path, machine: str) -> list[Build]:
         return builds(name)
 
 
-def _load_all(name: str) -> Mapping[str, int]:
+def load_all(name: str) -> Mapping[str, int]:
     """Load all programs of a build, and return its load-time constants."""
     if name == NODE:
         return load_source(source("node/decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
