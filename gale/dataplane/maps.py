@@ -204,9 +204,9 @@ class Maps:
         _fill(entry, "address6", ipv6)
         entry.birth = node.generation
         entry.port = socket.htons(port)
-        for offset, (stored, hop) in enumerate(((entry.hop4, hop4), (entry.hop6, hop6))):
-            mark = self._hand_over(2 * number + offset, hop)
-            stored.macs[:] = mark if hop.link == VIA_TC else hop.macs
+        hops = {2 * number: hop4, 2 * number + 1: hop6}
+        for stored, (index, hop) in zip((entry.hop4, entry.hop6), hops.items(), strict=True):
+            stored.macs[:] = self._hand_over(index, hop) if hop.link == VIA_TC else hop.macs
             stored.link = hop.link
             stored.vlan = socket.htons(hop.vlan)
             stored.mtu = hop.mtu
@@ -216,6 +216,10 @@ class Maps:
         self._arrays["nodes"].write(number, entry)
         self._nodes[number] = node
         self.offers.set_node(number, hop4.mtu, hop6.mtu)
+        # Until the node was written, its previous hops may have marked frames that need the previous entries.
+        for index, hop in hops.items():
+            if hop.link != VIA_TC:
+                self._hand_over(index, hop)
 
     def _hand_over(self, index: int, hop: Hop) -> bytes:
         """Write the entry by which handover.c sends a frame, and return the mark that refers to it from the frame.

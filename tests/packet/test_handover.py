@@ -9,6 +9,7 @@ from scapy.packet import Packet
 
 from gale.dataplane.explain import explain, explainers
 from gale.dataplane.links import VIA_TC
+from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery
 from tests.packet.balancer import LO, SETTINGS, Balancer
@@ -51,6 +52,24 @@ def test_a_marked_frame_is_sent_although_its_node_is_removed_meanwhile(balancer:
     frame = marked(balancer).packet
     balancer.maps.clear_node(1)
     assert handover(balancer, frame).returned == TC_ACT_REDIRECT
+
+
+def test_frames_are_sent_after_each_write_while_a_hop_moves_between_xdp_and_tc(
+    balancer: Balancer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    balancer.public(packet("S"))
+    expected, sent, update = balancer.public(packet("A")).packet, [], BpfMap.update
+
+    def update_and_send(*arguments) -> None:
+        update(*arguments)
+        result = run_program(balancer.program.public_fd, bytes(packet("A")))
+        sent.append((handover(balancer, result.packet) if result.returned == XDP_PASS else result).packet)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BpfMap, "update", update_and_send)
+        balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO)
+        balancer.set_node(1, NODE_A)
+    assert set(sent) == {expected}
 
 
 @pytest.mark.parametrize("index", [7, 1 << 15, 0xFFFFFFFF])
