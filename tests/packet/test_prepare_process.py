@@ -244,12 +244,15 @@ def test_killed_and_started_again(net: Net, start: Callable[..., Agent]) -> None
     assert net.machine() == before
 
 
-def test_the_units_capabilities_are_enough_also_for_a_successor(net: Net, start: Callable[..., Agent]) -> None:
+def test_the_units_capabilities_are_enough_also_for_a_successor(
+    net: Net, start: Callable[..., Agent], request: pytest.FixtureRequest
+) -> None:
     """They do not include CAP_SYS_ADMIN, which the kernel requires for looking up attached programs by ID."""
     before = net.machine()
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin", "--inh-caps=-all", "--")
-    Pins("lo").mount()
-    OWN.mkdir(exist_ok=True)
+    pins = Pins("lo")
+    pins.create()  # While this folder exists, no other test removes the one above it, which gale-node needs.
+    request.addfinalizer(pins.remove)
     with load_balancer(net, "l3") as gate:
         first = start(*rights)
         eventually(lambda: gate.serving, START_S)

@@ -18,7 +18,7 @@ import structlog
 
 from gale.dataplane.programs.pins import Pins
 from gale.errors import DataplaneError, HostError
-from gale.linux.bpf.by_id import PROGRAMS
+from gale.linux.bpf.by_id import PROGRAMS, find_pins
 from gale.linux.bpf.syscall import load_program, pin
 from gale.linux.netlink import attach
 from gale.linux.netlink.attach import PASS_PROGRAM
@@ -116,7 +116,7 @@ class EgressTargets:
         if self._pins is None or key in self._refused:
             return False
         try:
-            self._pins.mount()
+            self._pins.create()
             _attach_pass_program(self._pins, link.name)
         except (DataplaneError, HostError, OSError) as error:
             self._refused[key] = str(error)
@@ -160,7 +160,7 @@ def detach_pass_program(pins: Pins, interface: str) -> None:
     """Detach the passing program from an interface, unless another gale-lb on this machine needs it."""
     pinned = _folder(pins) / _escaped(interface)
     namespace = pins.folder.name.rpartition("-")[2]
-    others = pins.folder.parent.glob(f"*-{namespace}/{_TARGETS}/{PROGRAMS}/{pinned.name}")
+    others = find_pins(pins.folder.parent, f"*-{namespace}/{_TARGETS}/{PROGRAMS}/{pinned.name}")
     if all(other == pinned for other in others):
         with suppress(HostError):  # The interface is gone.
             attach.detach_xdp(interface, PASS_PROGRAM)

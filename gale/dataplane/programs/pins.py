@@ -63,6 +63,7 @@ REUSED_MAPS = (
 )
 """New programs reuse these maps of the previous ones. Their names must not change between releases."""
 
+_MNT_DETACH = 2
 _KERNEL_FILES = {"maps.debug", "progs.debug"}
 """The kernel puts these files into every BPF file system."""
 
@@ -145,7 +146,7 @@ class Pins:
 
     def stage(self, maps: Mapping[str, BpfMap], program: Program) -> None:
         """Pin the new maps and their program beside the old ones."""
-        self.mount()
+        self.create()
         _remove(self._next)
         (self._next / PROGRAMS).mkdir(parents=True)
         pin(program.public_fd, str(self._next / PROGRAMS / PUBLIC_PROGRAM))
@@ -168,8 +169,7 @@ class Pins:
 
     def write_record(self, name: str, text: str) -> None:
         """Store a short text in the folder, as the target of a symbolic link."""
-        self.mount()
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.create()
         if self.read_record(name) != text:
             self.delete_record(name)
             (self.folder / name).symlink_to(text)
@@ -200,30 +200,34 @@ class Pins:
         """Remove the folder. If gale has mounted the BPF file system and nothing else uses it, unmount it too."""
         _remove(self.folder)
         above = self.folder.parent
-        mounted = (above / "mounted").is_symlink()
-        if above.exists() and {entry.name for entry in above.iterdir()} <= {"mounted"}:
-            _remove(above)
-            if mounted and {entry.name for entry in self._root.iterdir()} <= _KERNEL_FILES:
-                _LIBC.umount(str(self._root).encode())
+        with _locked(self._root):
+            mounted = (above / "mounted").is_symlink()
+            if above.exists() and {entry.name for entry in above.iterdir()} <= {"mounted"}:
+                _remove(above)
+                if mounted and {entry.name for entry in self._root.iterdir()} <= _KERNEL_FILES:
+                    _LIBC.umount2(str(self._root).encode(), _MNT_DETACH)  # The lock itself keeps it busy.
 
-    def mount(self) -> None:
-        """Mount a BPF file system if there is none. One that is mounted only on gale's own folder is enough."""
+    def create(self) -> None:
+        """Create the folder, and mount a BPF file system if there is none. One on gale's own folder is enough."""
         with suppress(OSError):
             self._root.mkdir(parents=True, exist_ok=True)  # The sysfs of some containers lacks this folder.
-        with _locked(self._root):  # In a lab, several load balancers start at the same time.
-            self._mount_if_missing()
+        own, has_mounted = self.folder.parent, False
+        while True:  # A mount replaces the folder that is locked, so it needs a second turn.
+            with _locked(self._root):  # Another gale process on this machine may be starting, or removing its pins.
+                if _is_bpf_fs(own if own.is_dir() else self._root):
+                    self.folder.mkdir(parents=True, exist_ok=True)
+                    if has_mounted:
+                        (own / "mounted").symlink_to("gale")
+                    return
+                self._mount()
+                has_mounted = True
 
-    def _mount_if_missing(self) -> None:
-        own = self._root / "gale"
-        if _is_bpf_fs(own if own.is_dir() else self._root):
-            return
+    def _mount(self) -> None:
         if _LIBC.mount(b"bpf", str(self._root).encode(), b"bpf", 0, None) < 0:
             why = os.strerror(ctypes.get_errno())
             raise HostError(
                 f"{self._root}: no BPF file system, and none can be mounted ({why}): mount -t bpf bpf there"
             )
-        (self._root / "gale").mkdir(exist_ok=True)
-        (self._root / "gale" / "mounted").symlink_to("gale")
         log.info("mounted a BPF file system", at=str(self._root))
 
     def _maps_of_program(self, number: int, stack: ExitStack) -> dict[str, int]:
@@ -292,9 +296,13 @@ def _locked(folder: Path) -> Iterator[None]:
         return
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
+        if os.path.samestat(os.fstat(descriptor), folder.stat()):
+            yield
+            return
     finally:
         os.close(descriptor)
+    with _locked(folder):  # The previous holder has mounted or unmounted a file system there.
+        yield
 
 
 def _is_bpf_fs(path: Path) -> bool:

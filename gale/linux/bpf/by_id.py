@@ -4,9 +4,10 @@ The kernel only allows that with CAP_SYS_ADMIN. Without it, gale searches for th
 pinned.
 """
 
+import glob
 import os
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,16 +25,19 @@ def folder_name(interface: str) -> str:
     return f"{name}-{os.stat('/proc/thread-self/ns/net').st_ino}"
 
 
+def find_pins(folder: Path, pattern: str) -> Iterator[Path]:
+    """Yield the paths that match. Unlike `Path.glob`, this skips folders that another process removes meanwhile."""
+    return (folder / name for name in glob.iglob(pattern, root_dir=folder))
+
+
 def program_by_id(number: int) -> int:
     """Open a loaded program. Raises OSError, which is a PermissionError if it may not be opened."""
-    return _by_id(
-        PROG_GET_FD_BY_ID, number, OWN.glob(f"*/*/{PROGRAMS}/*"), lambda descriptor: program_info(descriptor).id
-    )
+    return _by_id(PROG_GET_FD_BY_ID, number, f"*/*/{PROGRAMS}/*", lambda descriptor: program_info(descriptor).id)
 
 
 def map_by_id(number: int) -> int:
     """Open a map. Raises OSError, which is a PermissionError if it may not be opened."""
-    return _by_id(MAP_GET_FD_BY_ID, number, OWN.glob("*/*/[!.]*"), lambda descriptor: map_info(descriptor).id)
+    return _by_id(MAP_GET_FD_BY_ID, number, "*/*/*", lambda descriptor: map_info(descriptor).id)
 
 
 def program_name(number: int) -> str:
@@ -48,10 +52,10 @@ def program_name(number: int) -> str:
         os.close(descriptor)
 
 
-def _by_id(command: int, number: int, pins: Iterable[Path], identify: Callable[[int], int]) -> int:
+def _by_id(command: int, number: int, pattern: str, identify: Callable[[int], int]) -> int:
     with suppress(PermissionError):
         return bpf(command, struct.pack("=I", number))[0]
-    for path in pins:
+    for path in find_pins(OWN, pattern):
         if path.is_dir():
             continue
         descriptor = -1
