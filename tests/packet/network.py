@@ -34,7 +34,11 @@ def eventually(condition: Callable[[], bool], within_s: float = 5) -> None:
 
 
 def run(*command: str, text: str | None = None) -> str:
-    return subprocess.run(command, check=True, capture_output=True, text=True, input=text).stdout
+    try:
+        return subprocess.run(command, check=True, capture_output=True, text=True, input=text).stdout
+    except subprocess.CalledProcessError as error:
+        error.add_note(error.stderr)
+        raise
 
 
 @contextmanager

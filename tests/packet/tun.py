@@ -45,6 +45,8 @@ class Tunnel:
         """Delete the load balancer's end."""
         with self._lock:
             device, self._ends[0] = self._ends[0], 0
+        # Closing alone would leave the device in place until the thread's poll() has released it.
+        self._net.ip(self._net.balancer, "link", "delete", NAME)
         os.close(device)
 
     def send(self, end: int, packet: bytes) -> None:

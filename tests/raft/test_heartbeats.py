@@ -13,7 +13,8 @@ from gale.errors import HostError
 from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, decode_datagram, encode_datagram
 from gale.raft.transport import Peer, PeerTransport, _is_stalled
 from gale.raft.udp import Datagrams
-from tests.raft.trio import Trio, announce, free_addresses, passed, trio
+from tests.raft.trio import Trio, announce, passed, trio
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 KEY_A, KEY_B = b"h" * KEY_BYTES, b"i" * KEY_BYTES

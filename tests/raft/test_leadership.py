@@ -12,7 +12,8 @@ from gale.core.handshake import Hello, compare_hellos
 from gale.core.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
-from tests.raft.trio import SHARED, Trio, announce, free_addresses, passed, trio
+from tests.raft.trio import SHARED, Trio, announce, passed, trio
+from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 

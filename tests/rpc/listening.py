@@ -17,7 +17,7 @@ from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.types import NodeStatus
-from tests.raft.trio import free_addresses
+from tests.support.ports import free_addresses
 
 
 class HeartbeatReceiver:

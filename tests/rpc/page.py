@@ -23,9 +23,9 @@ from gale.types import Counters, Flow, Traffic
 from gale.web.http import Request, Response
 from gale.web.server import create_listeners, start_listeners
 from gale.web.site import Site
-from tests.raft.trio import free_addresses
 from tests.rpc.box import Box, load_balancer
 from tests.support.browser import Page, chromium
+from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 ME, SECOND, THIRD = (f"192.168.1.{last}:9090" for last in (2, 3, 4))

@@ -13,9 +13,9 @@ from gale.cli.subcommands.support_bundle import COMMANDS, without_keys
 from gale.core.state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server
-from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, load_balancer, node
 from tests.rpc.ctl import ctl
+from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 ASKED = {"status.json", "counters.json", "configuration.json", "services.json", "events.json"}

@@ -23,10 +23,10 @@ from gale.cli.node import main as gale_node
 from gale.core.state import Phase
 from gale.errors import NoAnswerError
 from gale.rpc.client import Server
-from tests.raft.trio import free_addresses
 from tests.rpc.box import Box, load_balancer, node
 from tests.rpc.ctl import ctl, run_ctl
 from tests.support.ctl import PROGRAM, Ctl
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 HOME = b"\x1b[H"

@@ -25,12 +25,12 @@ from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
-from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.certificates import Folder, echo, serving
 from tests.rpc.ctl import run_ctl
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
 from tests.support.fakes import MemorySharing
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 QUORUM = (ADDRESS, OTHER)

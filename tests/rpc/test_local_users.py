@@ -25,8 +25,8 @@ from gale.rpc.management.service import ManagementApi
 from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
-from tests.raft.trio import free_addresses
 from tests.rpc.box import ADDRESS, load_balancer
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket as another user")

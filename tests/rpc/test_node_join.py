@@ -23,11 +23,11 @@ from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.node.status_line import has_joined, status_line
 from gale.rpc.client import Server
-from tests.raft.trio import free_addresses
 from tests.rpc.certificates import Folder, serving
 from tests.rpc.ctl import run_ctl
 from tests.rpc.joining import WEB, Cluster, ago, joinable_cluster
 from tests.support.ctl import Ctl, Finished
+from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 OWN_SETTINGS = '\n# The shop needs this.\n[health]\nhttp = "http://127.0.0.1:81/up"\n'

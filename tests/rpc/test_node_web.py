@@ -18,9 +18,9 @@ from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.web.node_metrics import NodeSite
 from gale.web.server import create_listeners, start_listeners
-from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
 from tests.rpc.web import Shown
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 AWAY = "127.0.0.1:1"

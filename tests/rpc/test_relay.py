@@ -9,7 +9,7 @@ from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE
 from gale.net.rate_limit import API_LIMITS
 from gale.rpc.relay import Relay
-from tests.raft.trio import free_addresses
+from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 

@@ -46,10 +46,10 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.systemd import ServiceManager
-from tests.raft.trio import free_addresses
 from tests.rpc.box import SHARED
 from tests.rpc.certificates import Folder
 from tests.support.fakes import MemoryDataplane
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 pytestmark = pytest.mark.thorough("several load balancers")

@@ -20,10 +20,10 @@ from gale.types import Counters, Traffic
 from gale.web import http
 from gale.web.http import BODY_MAX, BOUNDS, HEAD_MAX, Request, Response
 from gale.web.server import create_listeners, own_names, resolve_web_addresses, start_listeners
-from tests.raft.trio import free_addresses
 from tests.rpc.box import load_balancer
 from tests.rpc.certificates import Folder
 from tests.rpc.web import OTHER, Shown, shown
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 

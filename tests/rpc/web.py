@@ -9,8 +9,8 @@ from gale.log import Refusals
 from gale.net.tls import Credentials
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 from gale.web.site import Site
-from tests.raft.trio import free_addresses
 from tests.rpc.box import Box
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S
 
 OTHER = "127.0.0.2"

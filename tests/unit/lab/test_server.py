@@ -15,6 +15,7 @@ from gale_lab.clients.request_stats import Sample
 from gale_lab.clients.traffic import parse
 from tests.support import flows
 from tests.support.flows import Round
+from tests.support.ports import free_port
 from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("it starts another Python")
@@ -23,9 +24,7 @@ pytestmark = pytest.mark.thorough("it starts another Python")
 @contextmanager
 def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
     """Run a server in a process of its own, and yield its port and the process."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     command = [
         sys.executable,
         "-m",
