@@ -75,7 +75,8 @@ def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
     """Provide the address's holder. Both flow tables are empty, so that every flow gets its client's port."""
     for balancer in both:
         for name in ("flows", "returns"):
-            balancer._program.maps[name].clear()
+            with balancer._program.maps[name].mmap() as table:
+                table[:] = bytes(len(table))
     mirror_between(*both, is_on=False)
     both[1].serve_address(0, 0)
     both[0].serve_address(0, FOR_EVER_MS)
@@ -256,10 +257,10 @@ async def test_the_new_holder_finds_out_which_silent_connections_are_open(
         first.serve_address(0, 0)
         second.serve_address(0, FOR_EVER_MS)
         expected = dict(zip(ports, ["established", "established", "ended", "ended", "established"], strict=True))
-        await timeouts.eventually(lambda: states(second) == expected)
+        await timeouts.eventually(lambda: states(second) == expected, pause_s=0.3)
         assert_alive(*idle)
         half[1].close()
-        await timeouts.eventually(lambda: states(second)[ports[-1]] == "ended")
+        await timeouts.eventually(lambda: states(second)[ports[-1]] == "ended", pause_s=0.3)
 
 
 async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(

@@ -16,12 +16,12 @@ WAIT_S = 60.0
 """A test waits this long for a reply, a connection, or the end of a program."""
 
 
-async def eventually(holds: Callable[[], object], what: str = "the condition") -> None:
+async def eventually(holds: Callable[[], object], what: str = "the condition", pause_s: float = 0.01) -> None:
     """Let other tasks run until `holds` returns a true value. It may be a coroutine function."""
     end_s = time.monotonic() + WAIT_S
     while not (await held if inspect.isawaitable(held := holds()) else held):
         assert time.monotonic() < end_s, f"not within {WAIT_S:g} s: {what}"
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(pause_s)
 
 
 def is_readable(file, within_s: float = 0.0) -> bool:

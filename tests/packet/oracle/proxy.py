@@ -6,6 +6,7 @@ overlap, the later bytes win.
 
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from itertools import count, takewhile
 from random import Random
 from typing import NamedTuple
 
@@ -46,10 +47,12 @@ class Connection:
     ahead: dict[int, int] = field(default_factory=dict)
 
     def take(self, seq: int, data: bytes, urgent: bool = False) -> None:
-        self.ahead |= {(seq + at - self.start) % NUMBERS: byte for at, byte in enumerate(data)}
-        while (at := len(self.stream)) in self.ahead:
-            self.stream += bytes((self.ahead[at],))
-            self.read += b"" if urgent and at == (seq - self.start) % NUMBERS else self.stream[-1:]
+        """Add a segment's data to the stream. With `urgent`, its first byte is the urgent one."""
+        offset, known = (seq - self.start + NUMBERS // 2) % NUMBERS - NUMBERS // 2, len(self.stream)
+        self.ahead.update(enumerate(data, offset))
+        new = bytes(map(self.ahead.get, takewhile(self.ahead.__contains__, count(known))))
+        self.stream += new
+        self.read += new[1:] if urgent and offset == known else new
 
     @property
     def awaited(self) -> int:
