@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic, sleep
 
+from gale.linux.bpf.by_id import OWN, find_pins
 from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 
 CLIENT, PUBLIC = "198.51.100.7", "198.51.100.1"
@@ -175,6 +176,6 @@ def namespaces(*roles: str) -> Iterator[list[str]]:
         yield names
     finally:
         for name in names:
-            for pins in Path("/sys/fs/bpf/gale").glob(f"*-{Path('/run/netns', name).stat().st_ino}"):
+            for pins in find_pins(OWN, f"*-{Path('/run/netns', name).stat().st_ino}"):
                 shutil.rmtree(pins)
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
