@@ -16,6 +16,7 @@ from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Co
 Entry = Mapping[str, Any]
 """An Entry is a flow or a record of the connection log, as the API lists it."""
 NO_RECORD = "it has no record"
+TOO_FEW_BYTES = "its record has too few bytes"
 LOG_WRITTEN_WITHIN_S = 5.0
 LOG_SYNCED_WITHIN_S = 30.0
 STREAMED_WITHIN_S = 2.0  # gale-lb itself replicates a change within this time, even on a busy machine.
@@ -122,9 +123,11 @@ def _log_problem(records: Sequence[Entry], client: End, has_two_paths: bool) -> 
     if records == first and first[0]["ended_by"].endswith("closed"):
         # A record lacks the client's last bytes if they and its FIN went through another load balancer.
         may_lack = has_two_paths and first[0]["ended_by"] == "server_closed"
-        missing_in = client.sent - first[0]["bytes_in"]
-        if missing_in < 0 or (missing_in and not may_lack) or first[0]["bytes_out"] != client.received:
-            return "the sizes are wrong"
+        missing_in, missing_out = client.sent - first[0]["bytes_in"], client.received - first[0]["bytes_out"]
+        if missing_in < 0 or missing_out < 0:
+            return "its record has too many bytes"
+        if missing_out or (missing_in and not may_lack):
+            return TOO_FEW_BYTES
     return None
 
 
@@ -149,11 +152,22 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
             return "a power loss loses the latest records"
         if timeline.between(ended, ended + LOG_WRITTEN_WITHIN_S, KILL):
             return "a killed gale-lb loses the records that it was writing"
+    if harm.detail.startswith(TOO_FEW_BYTES) and _second_record_may_be_lost(opened, ended, timeline):
+        return "its other bytes passed a new holder, whose record was lost with its power"
     if harm.kind in (Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN) and _release_took_part(opened, opened, timeline):
         return "it opened while the address moved from or to the previous release"
     if harm.kind in (Kind.LEAKED_FLOW, Kind.WRONG_LOG) and _release_took_part(opened, ended, timeline):
         return "the previous release does not replicate closes in time"
     return None
+
+
+def _second_record_may_be_lost(opened: float, ended: float, timeline: Timeline) -> bool:
+    """Return whether a connection moved to a load balancer that lost power before its log was on the disk."""
+    return any(
+        power_off.subject == move.subject
+        for move in timeline.between(opened, ended, MOVED)
+        for power_off in timeline.between(move.at, ended + LOG_SYNCED_WITHIN_S, POWER_OFF)
+    )
 
 
 def _cookie_may_be_lost(connection: Connection, timeline: Timeline) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import struct
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 from e2e.chaos import harms
 from e2e.chaos.cluster import Cluster, Setup
-from e2e.chaos.faults import NODE_BACK, NODE_OFF, Injector
+from e2e.chaos.faults import NODE_BACK, NODE_OFF, POWER_OFF, Injector
 from e2e.chaos.harms import Harm, Kind
 from e2e.chaos.observers import find_foreign_packets
 from e2e.chaos.records import MOVED, NODE_DIED, OK, OPEN, Connection, End, Event, Step, Timeline
@@ -197,3 +198,20 @@ def test_a_move_excuses_only_lost_cookies_and_pins(kind: Kind, service: str, ope
     timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1"), Event(100, MOVED, "lb-2")]
     client = End(SERVICE[service], "client", opened, established=opened)
     assert bool(harms.excuse(Harm(kind, Connection(1, "greeting", (REQUEST,), client)), timeline)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("bytes_out", "moved_at", "powered_off", "is_excused"),
+    [(1, 11, "lb-1", True), (3, 11, "lb-1", False), (1, 9, "lb-1", False), (1, 11, "lb-2", False)],
+)
+def test_a_power_loss_excuses_only_the_bytes_that_the_new_holder_counted(bytes_out, moved_at, powered_off, is_excused):
+    timeline = Timeline()
+    timeline.events = [Event(moved_at, MOVED, "lb-1"), Event(13, POWER_OFF, powered_off)]
+    client = End(SERVICE["logged"], "client", 10, OK, ended=12, received=2)
+    connection = Connection(1, "half-close", (REQUEST, ANSWER), client)
+    record = defaultdict(int, bytes_out=bytes_out, ended_by="client_closed")
+    record["client"], record["client_port"], record["destination_port"] = connection.key
+
+    (harm,) = harms.wrong_log_records([record], [connection], timeline, has_bgp=False)
+
+    assert bool(harms.excuse(harm, timeline)) == is_excused
