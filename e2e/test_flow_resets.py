@@ -36,7 +36,7 @@ pytestmark = pytest.mark.thorough("each cause takes several commands")
     "nodes",
     [
         pytest.param(("lb-0", "lb-1", "lb-2"), id="colocated", marks=pytest.mark.lab(COLOCATED)),
-        pytest.param(("node-0", "node-1"), id="routed", marks=pytest.mark.lab(ROUTED)),
+        pytest.param(("node-0", "node-1"), id="routed", marks=[pytest.mark.lab(ROUTED), pytest.mark.release]),
     ],
 )
 def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) -> None:

@@ -50,7 +50,7 @@ def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults
     assert_no_misrouting(cells)
 
 
-@pytest.mark.thorough("keeps flows open in every mode")
+@pytest.mark.release
 def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
     """One node is added, and one is drained and undrained. Existing flows stay, and new ones follow the changes."""
     with reconfigured(lab, drain_timeout="0s"), lab.watch(0.05) as watch:

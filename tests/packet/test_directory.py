@@ -21,6 +21,8 @@ from tests.packet.dsr import L2, NODE, SETTINGS, SLOTS, DsrBalancer, from_client
 from tests.packet.moving_slots import NODES, Client, MovingSlots
 from tests.packet.packets import CLIENT
 
+pytestmark = pytest.mark.thorough("many cases")
+
 
 @pytest.fixture
 def moving(bpf: None) -> MovingSlots:

@@ -49,6 +49,8 @@ from tests.packet.dsr import (
 from tests.packet.oracle import slot
 from tests.packet.packets import CLIENT, NOT_A_VIP, PUBLIC_MAC, ROUTER_MAC, SPORT, VIP
 
+pytestmark = pytest.mark.thorough("many cases")
+
 Transport = Callable[..., Packet]
 
 ROUTER, ROUTER6 = "203.0.113.1", "2001:db8:9::1"

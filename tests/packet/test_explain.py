@@ -38,6 +38,8 @@ from tests.packet.moving_slots import MovingSlots
 from tests.packet.oracle import slot
 from tests.packet.packets import CLIENT, SPORT, VIP, difference
 
+pytestmark = pytest.mark.thorough("it compares many frames with the packet path")
+
 FOUND_LISTENER, FOUND_SLOT, FOUND_NODE, FOUND_FLOW = 1, 2, 4, 8
 WRITTEN = ("verdicts", "service_traffic", "node_traffic", "answer_rate", "fragments", "flows", "returns", "strays")
 """These are the maps that the packet path writes."""

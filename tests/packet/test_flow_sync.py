@@ -33,6 +33,8 @@ from tests.packet.network import Network, namespace
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
 from tests.support.loop_turns import run_job
 
+pytestmark = pytest.mark.thorough("it needs several load balancers")
+
 UDP4 = FrameBuilder(4, "udp")
 
 every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
@@ -351,7 +353,6 @@ async def end_idle(balancer: SyncingBalancer) -> int:
         return admin.ender.counts["idle_timeout"]
 
 
-@pytest.mark.thorough("its resets need a network of their own")
 @needs.NAMESPACES
 @needs.ETHTOOL
 @pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])

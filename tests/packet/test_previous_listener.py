@@ -30,6 +30,8 @@ from tests.packet.packets import (
     packet_of,
 )
 
+pytestmark = pytest.mark.thorough("many cases")
+
 OTHER_PORT = 9090
 
 every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)

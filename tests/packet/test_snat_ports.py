@@ -20,6 +20,8 @@ from tests.packet.packets import (
     builder_id,
 )
 
+pytestmark = pytest.mark.thorough("it opens thousands of flows")
+
 # These packet sequences end a connection, in both orders and from either side.
 ENDINGS: dict[str, list[tuple[str, str]]] = {
     "client's FIN, then the node's": [("client", "FA"), ("node", "FA")],
@@ -130,7 +132,6 @@ def test_the_same_port_is_free_towards_another_node(balancer: Balancer, builder:
     balancer.public(first).must_be("opened", builder.to_node("S", node=NODE_B))
 
 
-@pytest.mark.thorough("it opens thousands of flows")
 def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     """Every client gets its own SNAT port with its first packet, and none is refused."""
     builder = BUILDERS[0]
@@ -142,7 +143,6 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     assert len(ports) == 1000
 
 
-@pytest.mark.thorough("it opens thousands of flows")
 @pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
     """The random choice differs for each port, although the client and the time are the same."""
@@ -450,7 +450,6 @@ def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
     assert 4 * FLOWS == 1 << 16
 
 
-@pytest.mark.thorough("reads a full table")
 @pytest.mark.parametrize("builder", [TCP_ONLY[0], UDP_ONLY[-1]], ids=builder_id)
 def test_flows_borrow_the_machines_ports_only_when_no_other_is_free(balancer: Balancer, builder: FrameBuilder) -> None:
     machine, maps = range(32_768, 61_000), balancer.program.maps

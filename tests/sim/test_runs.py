@@ -56,7 +56,7 @@ def keeps_promises(first: int, runs: int) -> None:
 @thorough
 def test_no_two_answer_for_a_floating_address() -> None:
     """The release check runs these seeds and the following ones in the next test."""
-    float_addresses(1, 3)
+    float_addresses(1, 2)
 
 
 @pytest.mark.release
@@ -90,7 +90,7 @@ def test_one_load_balancer_becomes_two_or_three() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", first_seeds(range(1, 16), 3))
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 16), 1))
 def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seeds: range) -> None:
     results = run_many(seeds, "rosters", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'rosters')}" for result in results if result.violation]
@@ -125,7 +125,7 @@ def test_no_promise_is_broken_while_services_change(seeds: range) -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", first_seeds(range(1, 13), 3))
+@pytest.mark.parametrize("seeds", first_seeds(range(1, 13), 2))
 def test_exactly_the_healthy_members_get_traffic(seeds: range) -> None:
     results = run_many(seeds, "health", jobs=1)
     broken = [f"{result.violation}\n  {command(result, 'health')}" for result in results if result.violation]

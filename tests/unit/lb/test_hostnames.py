@@ -19,6 +19,8 @@ from gale.web.page_data import NodeFilter, PageData, Snapshot
 from tests.unit.check_rig import FAIL_OPEN, FAILING, PASSING, WEB, A, B, Rig, named, rig_fixture  # noqa: F401
 from tests.unit.hostnames import HOST, NODE, cluster, resolve
 
+pytestmark = pytest.mark.thorough("many rounds of lookups")
+
 C = "10.1.0.3"
 BY_NODE = f'{WEB}[[node]]\nname = "pool"\nhostname = "{HOST}"\n'
 BY_MEMBER = f'service = [{{ name = "web", port = 80, nodes = ["dns+{HOST}"] }}]\n'
