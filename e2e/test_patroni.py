@@ -22,6 +22,8 @@ from tests.support.listed_nodes import edit, mismatch
 from tests.support.waiting import until
 
 OPTIONS = BARE
+THIRD_SERVER = "lb-4"
+"""The lab lists only two nodes, so the test uses this empty machine too."""
 pytestmark = [
     pytest.mark.release,
     pytest.mark.skipif(
@@ -65,11 +67,12 @@ def primary_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
         f"default-server inter 3s fall 3 rise 2 on-marked-down shutdown-sessions\n{servers}"
     )
     keys = imported_service(lab, file)
-    return to_toml({"service": [{**keys, "name": "imported"}]})
+    third = {"name": THIRD_SERVER, "address": nodes[THIRD_SERVER]}
+    return to_toml({"service": [{**keys, "name": "imported"}], "node": [third]})
 
 
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
-    machines = *lab.topology.node_instances, lab.topology.instance("lb-4")  # An empty machine is the third server.
+    machines = *lab.topology.node_instances, lab.topology.instance(THIRD_SERVER)
     nodes = {machine.name: str(machine.private) for machine in machines}
     (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
     for example, address in zip(("10.0.0.5", "10.0.0.6", "10.0.0.7"), nodes.values(), strict=True):
@@ -102,7 +105,7 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         edit(lab, lambda text: text + services)
         until(lambda: mismatch(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
         primary = ask(5432, "select host(inet_server_addr())")
-        old, new, _ = sorted(nodes, key=lambda name: nodes[name] != primary)
+        old, new, _ = sorted(nodes, key=lambda name: (nodes[name] != primary, name != THIRD_SERVER))
         until(lambda: misrouted(primary), within_s=90)
         until(lambda: switch(old, new), within_s=60)
         until(lambda: misrouted(nodes[new]), within_s=90)
