@@ -1,42 +1,18 @@
 """Tests two other topologies: one interface for both sides, and nodes behind a router."""
 
-from collections.abc import Iterator
-from dataclasses import replace
-from functools import partial
-
 import pytest
 
-from e2e.dataplane.topologies import ONE_ARM, SUBNETS
+from e2e.dataplane.topologies import ONE_ARM, SMALL_LINKS
 from e2e.faults.results import Results
-from gale_lab import netns, network
 from gale_lab.cluster import Lab
-from gale_lab.processes import run_command
 from tests.support import clients
 from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
 from tests.support.labs import BARE
-from tests.support.reconfigure import reconfigured
-from tests.support.waiting import until
 
-NODES_MTU = 1300
+NODES_MTU = SMALL_LINKS.nodes_mtu
 TRANSFER = 100_000
 
 pytestmark = [pytest.mark.release, pytest.mark.leaves_healthy]
-
-
-@pytest.fixture
-def small_links(lab: Lab) -> Iterator[None]:
-    """Lower the MTU between the router and the nodes, which still announce the usual segment size."""
-
-    def set_mtu(mtu: int) -> None:
-        topology = replace(lab.options, nodes_mtu=mtu).topology(lab.prefix)
-        run_command(lab.command("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)]))
-        for node in topology.node_instances:
-            run_command(lab.command(node.name, ["ip", "link", "set", "private", "mtu", str(mtu)]))
-            netns.inside(node.namespace, partial(network.set_routes, list(topology.routes(node))))
-
-    set_mtu(NODES_MTU)
-    yield
-    set_mtu(lab.options.nodes_mtu)
 
 
 def assert_forwards(lab: Lab, mode: str, version: int) -> None:
@@ -57,17 +33,13 @@ def test_one_arm(lab: Lab, mode: str, version: int) -> None:
     assert_forwards(lab, mode, version)
 
 
-@pytest.mark.lab(SUBNETS)
-@pytest.mark.usefixtures("small_links")
+@pytest.mark.lab(SMALL_LINKS)
 @pytest.mark.parametrize("version", [4, 6])
 def test_l3_reaches_nodes_behind_a_router_with_either_version_inside_ipv6(lab: Lab, version: int) -> None:
-    with reconfigured(lab, tunnel="ipv6"):
-        until(lambda: clients.missing_answer(lab, endpoint_of(lab, "l3", version), 30), within_s=10)
-        assert_forwards(lab, "l3", version)
+    assert_forwards(lab, "l3", version)
 
 
-@pytest.mark.lab(SUBNETS)
-@pytest.mark.usefixtures("small_links")
+@pytest.mark.lab(SMALL_LINKS)
 @pytest.mark.parametrize("version", [4, 6])
 def test_l4_relays_icmp_errors_from_a_router_to_the_client(lab: Lab, results: Results, version: int) -> None:
     """The nodes announce a segment size that their own link cannot carry, so only ICMP makes uploads fit."""
