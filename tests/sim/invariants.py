@@ -212,7 +212,7 @@ class InvariantChecker:
         """Return for how long, in its own running time, a machine has had no contact with a majority.
 
         Contact with a peer is the last message from it. If the link to the peer is blocked, contact ends at the latest
-        when the peer could have replied to the last message that reached it.
+        when the peer could have replied to the last message that reached it, or when its last retransmission arrived.
         """
         replica = machine.replica
         members = replica.state.roster.voters if replica and replica.state.roster.version else machine.members
@@ -224,7 +224,8 @@ class InvariantChecker:
                 at_s = process.host.received_ran_s.get(peer.ip, 0.0)
                 if self._network.is_blocked(machine.ip, peer.ip):
                     answers_s = self._network.slowest_s + peer.drive.longest_s + 0.05
-                    at_s = min(at_s, process.host.reached_ran_s.get(peer.ip, 0.0) + answers_s)
+                    replied_s = process.host.reached_ran_s.get(peer.ip, 0.0) + answers_s
+                    at_s = min(at_s, max(replied_s, process.host.retransmitted_ran_s.get(peer.ip, 0.0)))
                 touched_s.append(at_s)
         enough = max(1, len(members) // 2)
         return process.loop.ran_s - sorted(touched_s, reverse=True)[enough - 1]
