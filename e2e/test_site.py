@@ -89,6 +89,7 @@ def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, r
     """The load balancers' default route has either one next hop or several."""
     if routers == 1:
         lab.kill("router-1")
+    helpers.wait_until_slots_have_learned(lab)
     with under_downloads(lab) as resume_reading:
         holder = helpers.holder(lab)
         faults.isolate(holder)

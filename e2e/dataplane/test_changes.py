@@ -21,7 +21,6 @@ from tests.support.startup import start
 from tests.support.waiting import until
 
 OPTIONS = VIRTUAL
-LEARNING_S = 3.2  # This is slightly longer than LabOptions.learning_time.
 REMOVED_WITHIN_S = 10.0
 STARTED_WITHIN_S = 45.0  # The programs are compiled while the test's load is running.
 
@@ -84,12 +83,8 @@ def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
 
 @pytest.mark.release
 def test_a_dead_load_balancer_breaks_no_flow_through_others_nor_any_stateless_one(lab: Lab, faults: HostFaults) -> None:
-    """The dead load balancer's address moves to another one, as it would with a router or VRRP.
-
-    The test first waits until slots that moved in the previous test have finished learning, because the other load
-    balancers would not know what such a slot learns.
-    """
-    time.sleep(LEARNING_S)
+    """The dead load balancer's address moves to another one, as it would with a router or VRRP."""
+    helpers.wait_until_slots_have_learned(lab)
     with open_flow_matrix(lab) as through_it, open_flow_matrix(lab, "lb-1") as through_another:
         faults.isolate("lb-0")
         faults.move_address("lb-0", "lb-2")

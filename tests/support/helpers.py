@@ -296,3 +296,12 @@ def children(lab: Lab, name: str) -> list[str]:
     files = (Path("/proc") / str(pid) / "task").glob("*/children")
     pids = [child for file in files for child in file.read_text().split()]
     return [(Path("/proc") / child / "cmdline").read_text().replace("\0", " ") for child in pids]
+
+
+def wait_until_slots_have_learned(lab: Lab) -> None:
+    """Wait until the slots that moved at the lab's start, or in the previous test, have stopped pinning connections.
+
+    Until then, a failover can reset the newest connections in modes l2 and l3, as docs/reference/flows.md explains.
+    e2e/dataplane/test_moved_slots.py tests failovers during that time.
+    """
+    time.sleep(float(lab.options.learning_time.removesuffix("s")) + 0.2)
