@@ -204,7 +204,7 @@ def test_a_move_excuses_only_lost_cookies_and_pins(kind: Kind, service: str, ope
     ("bytes_out", "moved_at", "powered_off", "is_excused"),
     [(1, 11, "lb-1", True), (3, 11, "lb-1", False), (1, 9, "lb-1", False), (1, 11, "lb-2", False)],
 )
-def test_a_power_loss_excuses_only_the_bytes_that_the_new_holder_counted(bytes_out, moved_at, powered_off, is_excused):
+def test_too_few_bytes_are_excused_only_if_the_new_holder_lost_power(bytes_out, moved_at, powered_off, is_excused):
     timeline = Timeline()
     timeline.events = [Event(moved_at, MOVED, "lb-1"), Event(13, POWER_OFF, powered_off)]
     client = End(SERVICE["logged"], "client", 10, OK, ended=12, received=2)
