@@ -123,6 +123,7 @@ def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
     until(partial(missing, True), within_s=30, pause_s=POLL_S)
     faults.block_mirror(victim)
     with under_flows(lab, count) as load:
+        time.sleep(SETTLES_S)  # An earlier report may describe the stream as it was before the flows opened.
         until(partial(missing, False), within_s=30, pause_s=POLL_S)
         faults.isolate(victim)
         until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
