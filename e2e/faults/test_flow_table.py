@@ -19,7 +19,7 @@ from tests.support import clients, helpers
 from tests.support.clients import FlowFeed, endpoint_of, keep_flows
 from tests.support.ctl import Ctl
 from tests.support.flows import Broken
-from tests.support.labs import SINGLE
+from tests.support.labs import lenient_lab
 from tests.support.reconfigure import reconfigure
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
@@ -28,7 +28,8 @@ pytestmark = pytest.mark.release
 
 
 FLOOD = Path(__file__).with_name("flood.py")
-OPTIONS = SINGLE
+OPTIONS = lenient_lab(load_balancers=1, nodes=1, ipv6=True)
+"""No named lab fits: firewalls would track the floods' connections, and further servers cannot share a UDP port."""
 SMALL_TABLE = 2048
 ENTRIES_PER_FLOW = 4
 ESTABLISHED = 1_000
@@ -76,15 +77,6 @@ def sources(lab: Lab) -> Iterator[list[str]]:
     yield [own, *more]
     for address in more:
         run_command(lab.command("client", ["ip", "address", "delete", f"{address}/24", "dev", "public"]))
-
-
-@pytest.fixture(autouse=True)
-def one_node(lab: Lab) -> None:
-    """Send all new connections to node-0. The next test gets a lab whose nodes are undrained again."""
-    for node in clients.nodes(lab) - {"node-0"}:
-        Ctl.of(lab)("node drain", node)
-    target = endpoint_of(lab, "l4", 4)
-    until(lambda: None if set(answers := clients.curl(lab, target, 30)) == {"node-0"} else str(answers), within_s=5)
 
 
 @pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long_form)])
