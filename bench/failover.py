@@ -48,6 +48,7 @@ def watch(lab: Lab, count: int, event: Callable[[], None]) -> Figures:
     """
     (at,) = lab.topology.endpoints
     with (
+        lab.measuring_pauses(),
         keep_flows(lab, at, count, interval_s=0.2, answer_within_s=10) as flows,
         lab.traffic(rate=RATE, concurrency=4 * RATE, interval_s=0.05) as traffic,
     ):

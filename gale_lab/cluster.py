@@ -59,6 +59,7 @@ class Lab:
         check_prefix(prefix)
         self.prefix = prefix
         self.store = Store(prefix)
+        self._defers_priority = False
 
     # Inspecting the lab
 
@@ -143,6 +144,22 @@ class Lab:
             except BaseException:
                 self._remove()
                 raise
+
+    @contextmanager
+    def measuring_pauses(self) -> Iterator[None]:
+        """Let a gale-lb that starts during the block get its high priority only afterwards.
+
+        Its start takes much CPU time. On real machines that cannot delay clients and servers, but here they share the
+        processors with it, and their delay would look like a pause in forwarding.
+        """
+        self._defers_priority = True
+        try:
+            yield
+        finally:
+            self._defers_priority = False
+        for instance in self.topology.lbs:
+            if process := self.running(instance.name).get("lb"):
+                processes.raise_priority(process.pid)
 
     def wait_routing(self, within_s: float, check: Callable[[], None] = lambda: None) -> None:
         """Wait until every started load balancer sends traffic to every node, and any floating address has a holder.
@@ -387,7 +404,7 @@ class Lab:
                     log,
                     record.environments.get(instance.name),
                 )
-                if kind == "lb":
+                if kind == "lb" and not self._defers_priority:
                     processes.raise_priority(started[kind].pid)
                 self.store.write(record)
 

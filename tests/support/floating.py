@@ -62,6 +62,7 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
     (at,) = lab.topology.endpoints
     client = lab.topology.client
     with (
+        lab.measuring_pauses(),
         keep_flows(lab, at, count, interval_s=0.2, answer_within_s=answer_within_s) as flows,
         lab.traffic(rate=RATE) as traffic,
         sending_arp_requests(client, "public", at.partition(":")[0]) as answers,
