@@ -105,7 +105,7 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         edit(lab, lambda text: text + services)
         until(lambda: mismatch(ask(5432, "create table if not exists t (n int)"), "CREATE TABLE"), within_s=90)
         primary = ask(5432, "select host(inet_server_addr())")
-        # The third server is listed differently from the others, so it is the old or the new primary in every run.
+        # Make the third server the old or the new primary in every run, because it is listed differently.
         old, new, _ = sorted(nodes, key=lambda name: (nodes[name] != primary, name != THIRD_SERVER))
         until(lambda: misrouted(primary), within_s=90)
         until(lambda: switch(old, new), within_s=60)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.codec import raft_messages
+from gale.core.services.keys import duration
 from gale_lab import netns, view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab
@@ -304,4 +305,4 @@ def wait_until_slots_have_learned(lab: Lab) -> None:
     Until then, a failover can reset the newest connections in modes l2 and l3, as docs/reference/flows.md explains.
     e2e/dataplane/test_moved_slots.py tests failovers during that time.
     """
-    time.sleep(float(lab.options.learning_time.removesuffix("s")) + 0.2)
+    time.sleep(duration(lab.options.learning_time) / 1_000 + 0.2)
