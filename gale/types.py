@@ -115,6 +115,12 @@ class LocalStatus:
     doubted: tuple[str, ...] = ()  # These nodes run gale-node, but this load balancer also probes them.
     # These count the records of the connection log: "written", "dropped" and "not_in_journal".
     connection_records: Mapping[str, int] = field(default_factory=dict)
+    # For each floating address, this is the reason for this load balancer's place in the ranking of holders.
+    candidacy: Mapping[str, str] = field(default_factory=dict)
+    # For each address held here that is not routed, this says what shows that it works, or is empty if nothing does.
+    evidence: Mapping[str, str] = field(default_factory=dict)
+    # For each floating address that would not work on this load balancer right now, this says why.
+    unfit: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def problems(self) -> dict[str, str]:

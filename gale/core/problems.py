@@ -120,6 +120,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "gale-lb cannot open the socket with which it checks its public link.",
         "Give gale-lb the capability CAP_NET_RAW, or raise its limit of open files.",
     ),
+    "local checks": ProblemKind(
+        "This load balancer's checks cannot run because of an error on its own machine, so its votes do not count.",
+        "Repair what the message names on that load balancer.",
+        "docs/reference/failover.md#choosing-a-holder",
+        is_harmless=True,
+    ),
     "machine": ProblemKind(
         "The nodes are behind another interface and none answers, or the kernel refuses to create the hairpin.",
         "Start the nodes, or set net_interface_private. For the hairpin, run modprobe veth.",
@@ -134,8 +140,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Give it the old address again.",
         "docs/reference/repairs.md#a-load-balancer-has-a-new-address",
     ),
+    "public address": ProblemKind(
+        "A router or neighbour answers the holder's own address, but not the floating address.",
+        "Let that machine's switch port or cloud interface use the floating address.",
+        "docs/reference/failover.md#silent-links",
+    ),
     "public link": ProblemKind(
-        "The public link is up, but does not carry frames to or from the other load balancers.",
+        "The public link is up, but reaches no router or neighbour, or has lost the other load balancers.",
         "Check the load balancer's switch port and VLAN.",
         "docs/reference/failover.md#silent-links",
     ),
@@ -159,6 +170,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Check which routes the router has.",
         "docs/HIGH-AVAILABILITY.md#bgp",
     ),
+    "server reach": ProblemKind(
+        "This load balancer reaches no server, or fewer servers than another one does.",
+        "Check that load balancer's private link and its routes to the servers.",
+        "docs/reference/failover.md#choosing-a-holder",
+    ),
     "service addresses": ProblemKind(
         "No load balancer has the address of a service.",
         "Make it a floating address, put it on an interface, or route it to the load balancers.",
@@ -167,6 +183,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "services": ProblemKind(
         "This machine cannot carry out a change of a service, and keeps that service as it was.",
         "Give the machine what the message asks for, or undo the change with gale-ctl config undo.",
+    ),
+    "source address": ProblemKind(
+        "Servers answer the holder's own address, but none answers the floating source address.",
+        "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",
+        "docs/reference/failover.md#choosing-a-holder",
     ),
     "two primaries": ProblemKind(
         "Several members of a service pass a check for a primary. gale keeps using the first, or all that were in use.",

@@ -13,12 +13,10 @@ from gale.core.status.events import describe_event
 from gale.core.status.nodes import NodeRow
 from gale.core.status.services import ServiceRows
 from gale.core.status.terms import IGNORED, node_state, shown_role, urgency
-from gale.errors import RemoteError
 from gale.linux.bpf.headers import Verdict, verdicts
-from gale.rpc.management.addresses import address_statuses
-from gale.rpc.management.status import Answers, local_status, status_without_nodes
-from gale.rpc.to_dict import to_dict
-from gale.rpc.verdict import load_balancer_names, verdict_of
+from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
+from gale.rpc.management.status import Answers
+from gale.rpc.verdict import load_balancer_names
 from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_services import OUT_MAX, PageServices
@@ -85,9 +83,9 @@ class PageData:
             services = [page.summary(entry, words) async for entry in in_slices(state.shared.services)]
             details = await page.details(service)
         phases, matching, shown = await self._nodes(snapshot, wanted, rows)
-        cluster, addresses = _as_the_api_sees_it(snapshot)
+        cluster = describe_cluster(state, local, snapshot.peers)
         names = load_balancer_names(cluster["load_balancers"])
-        verdict = verdict_of(cluster, [health for health, _ in services], addresses)
+        verdict = cluster_verdict(state, local, snapshot.peers, snapshot.unheld, [health for health, _ in services])
         return {
             **verdict._replace(problems=verdict.problems[:PROBLEMS_MAX]).as_dict(),
             "problem_count": len(verdict.problems),
@@ -144,17 +142,6 @@ class PageData:
                     if len(group := groups.setdefault(urgency(words), [])) < NODES_MAX:
                         group.append(node)
         return phases, matching, [node for rank in sorted(groups) for node in groups[rank]][:NODES_MAX]
-
-
-def _as_the_api_sees_it(snapshot: Snapshot) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return the ClusterStatus without its nodes, and each AddressStatus."""
-    state, own = snapshot.state, local_status(snapshot.local)
-    unasked = {*state.load_balancers, *state.members} - {own.address}
-    others = {**dict.fromkeys(unasked, RemoteError("it is not in this load balancer's lb.toml")), **snapshot.peers}
-    answers = [own, *(answer for answer in others.values() if not isinstance(answer, RemoteError))]
-    leases = {address: left_ms for answer in answers for address, left_ms in answer.leases.items()}
-    cluster = {**to_dict(status_without_nodes(state, own, others)), "unheld": snapshot.unheld}
-    return cluster, [to_dict(address) for address in address_statuses(state, leases, {})]
 
 
 def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict[str, Any]:

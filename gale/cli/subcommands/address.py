@@ -46,7 +46,12 @@ async def address_list(session: Session) -> CommandResult:
     return CommandResult(
         addresses,
         lambda: (
-            [address_table(addresses), *conflict_lines(addresses), *flow_sync_lines(addresses)]
+            [
+                address_table(addresses),
+                *candidate_lines(addresses),
+                *conflict_lines(addresses),
+                *flow_sync_lines(addresses),
+            ]
             if addresses
             else ["no [[floating_address]] is configured"]
         ),
@@ -124,6 +129,17 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
             yield f"it still holds {kept}: no other load balancer can take it"
 
     return CommandResult(answer, lines, failed=bool(answer["addresses"]))
+
+
+def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+    """Yield what shows that each address works, and each load balancer's reason in the ranking of its holders."""
+    for status in addresses:
+        if status["evidence"]:
+            yield f"{status['address']} works: {status['evidence']}"
+        elif status["evidence"] is not None:
+            yield f"{status['address']} is unconfirmed: no client has reached it yet"
+        for load_balancer, reason in status["candidacy"].items():
+            yield f"{status['address']} on {load_balancer}: {reason}"
 
 
 def conflict_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:

@@ -980,6 +980,66 @@ class LocalStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class CandidacyEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class EvidenceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class UnfitEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -1011,6 +1071,9 @@ class LocalStatus(_message.Message):
     CONNECTED_FIELD_NUMBER: _builtins.int
     HOST_NAMES_FIELD_NUMBER: _builtins.int
     NOT_READY_REASONS_FIELD_NUMBER: _builtins.int
+    CANDIDACY_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -1094,6 +1157,22 @@ class LocalStatus(_message.Message):
     def not_ready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These say why its /readyz fails."""
 
+    @_builtins.property
+    def candidacy(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each floating address, this is the reason for its place in the ranking of holders. This field and the next two
+        are empty before version 0.7.
+        """
+
+    @_builtins.property
+    def evidence(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each address that it holds and that is not routed, this says what shows that the address works. The text is
+        empty if nothing does yet.
+        """
+
+    @_builtins.property
+    def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each floating address that would not work on this load balancer right now, this says why."""
+
     def __init__(
         self,
         *,
@@ -1128,10 +1207,13 @@ class LocalStatus(_message.Message):
         connected: _abc.Iterable[_builtins.str] | None = ...,
         host_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         not_ready_reasons: _abc.Iterable[_builtins.str] | None = ...,
+        candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        evidence: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "term", b"term", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "term", b"term", "unfit", b"unfit", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

@@ -359,6 +359,46 @@ class AddressStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class CandidacyEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class UnfitEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
@@ -373,6 +413,10 @@ class AddressStatus(_message.Message):
     RANGES_FIELD_NUMBER: _builtins.int
     IN_USE_FIELD_NUMBER: _builtins.int
     REPLICATION_FIELD_NUMBER: _builtins.int
+    ANSWERING_FIELD_NUMBER: _builtins.int
+    CANDIDACY_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Commands and events use this name. It is the first public address, or else the lowest address of the ranges."""
     holder: _builtins.str
@@ -386,6 +430,10 @@ class AddressStatus(_message.Message):
     cause: _builtins.str
     prefer: _builtins.str
     """The address returns to the load balancer with this IP address. It is empty if none is preferred."""
+    evidence: _builtins.str
+    """This says what shows that the address works, and is empty if nothing does yet. It is absent if the address is
+    routed, if nobody answers for it, or if that load balancer's version does not say.
+    """
     @_builtins.property
     def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -412,6 +460,20 @@ class AddressStatus(_message.Message):
     def replication(self) -> _containers.MessageMap[_builtins.str, Global___Replication]:
         """This says how current each other load balancer's copies of the holder's flows are, as that one reports it."""
 
+    @_builtins.property
+    def answering(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These load balancers report that they answer for it. Without a quorum, that may be another one than `holder`. This
+        field and those below are empty before version 0.7.
+        """
+
+    @_builtins.property
+    def candidacy(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each load balancer, this is the reason for its place in the ranking of holders."""
+
+    @_builtins.property
+    def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each load balancer on which the address would not work right now, this says why."""
+
     def __init__(
         self,
         *,
@@ -429,13 +491,22 @@ class AddressStatus(_message.Message):
         ranges: _abc.Iterable[_builtins.str] | None = ...,
         in_use: _abc.Iterable[_builtins.str] | None = ...,
         replication: _abc.Mapping[_builtins.str, Global___Replication] | None = ...,
+        answering: _abc.Iterable[_builtins.str] | None = ...,
+        candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        evidence: _builtins.str | None = ...,
+        unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "lease_ms", b"lease_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "evidence", b"evidence", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms", "address", b"address", "behind", b"behind", "cause", b"cause", "conflicts", b"conflicts", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "address", b"address", "answering", b"answering", "behind", b"behind", "candidacy", b"candidacy", "cause", b"cause", "conflicts", b"conflicts", "evidence", b"evidence", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "since", b"since", "source", b"source", "to", b"to", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__evidence: _TypeAlias = _typing.Literal["evidence"]  # noqa: Y015
+    _WhichOneofArgType__evidence: _TypeAlias = _typing.Literal["_evidence", b"_evidence"]  # noqa: Y015
     _WhichOneofReturnType__lease_ms: _TypeAlias = _typing.Literal["lease_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_ms: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__evidence) -> _WhichOneofReturnType__evidence | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_ms) -> _WhichOneofReturnType__lease_ms | None: ...
 
 Global___AddressStatus: _TypeAlias = AddressStatus  # noqa: Y015
