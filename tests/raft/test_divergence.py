@@ -165,7 +165,7 @@ async def test_comparing_writes_nothing_and_raises_no_alarm_after_snapshots(
         assert logged == [running._replica.logged_index for running in cluster.running.values()]
         # Another version may have other fields, and an older one closes the connection at an unknown frame.
         await cluster.stop(second)
-        monkeypatch.setattr("gale.__version__", "0.7.0")
+        monkeypatch.setattr("gale.__version__", "99.0.0")
         other = await cluster.start(second)
         await add(cluster, "c", 5)
         await asyncio.sleep(0.5)

@@ -1,14 +1,14 @@
-"""Tests that everything which the last release offered to scripts and other programs is still there, with its type."""
+"""Tests that everything which releases have offered to scripts and other programs is still there, with its type."""
 
 import lzma
 from pathlib import Path
 
 from tests.rpc.surface import surface
 
-RELEASED = Path(__file__).parents[1] / "unit/samples/surface-10c1a33e.txt.xz"
-"""This is what surface.py prints with the source of that release. Never edit it; add a file for the next release."""
+RELEASED = [Path(__file__).parents[1] / f"unit/samples/surface-{commit}.txt.xz" for commit in ("10c1a33e", "9263665f")]
+"""This is what surface.py prints with the source of each release. Never edit one; add a file for the next release."""
 
 
 async def test_nothing_that_was_released_is_removed_or_has_changed_its_type(tmp_path: Path) -> None:
-    released = set(lzma.decompress(RELEASED.read_bytes()).decode().splitlines())
+    released = {line for file in RELEASED for line in lzma.decompress(file.read_bytes()).decode().splitlines()}
     assert sorted(released - await surface(tmp_path)) == []
