@@ -13,7 +13,7 @@ _COMMENTED = re.compile(r"/\*((?:(?!\*/).)*)\*/[\s\\]*VERDICT\((\w+),", re.DOTAL
 
 def _problem_row(name: str, kind: ProblemKind) -> tuple[str, ...]:
     more = f" See {manual_link(kind.manual)}." if kind.manual else ""
-    return name, escaped(kind.meaning), escaped(kind.remedy) + more
+    return name, escaped(kind.meaning), escaped(kind.advice()) + more
 
 
 def problems() -> Iterator[str]:

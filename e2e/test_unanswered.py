@@ -37,7 +37,7 @@ def test_unanswered_services_are_reported_with_their_cause(lab: Lab) -> None:
             await_causes(lab, l4="unheard", l2="unheard", l3="unheard")
         with filtered(lab, "node-0", f"{of_clients} tcp flags syn drop"):
             await_causes(lab, l4="silent")
-            line = "(TCP over IPv4) get no answer: nodes send nothing back: likely a node's firewall"
+            line = "(TCP over IPv4) get no answer: nodes send nothing back: they are down, or packets from or to"
             status = Ctl.of(lab)("cluster status")
             assert line in " ".join(status.split())
             assert line in lab.log("lb-0")

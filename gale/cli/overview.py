@@ -15,7 +15,7 @@ from gale.core.status.verdict import Impact, Problem
 from gale.errors import RemoteError, UnknownCallError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
-from gale.rpc.verdict import load_balancer_names, verdict_of
+from gale.rpc.verdict import held_addresses, load_balancer_names, verdict_of
 
 Plain = Mapping[str, Any]
 
@@ -53,7 +53,10 @@ def overview(
     return {
         **verdict.as_dict(),
         **cluster,
-        "load_balancers": [{**lb, "name": names[lb["address"]]} for lb in cluster["load_balancers"]],
+        "load_balancers": [
+            {**lb, "name": names[lb["address"]], "holds": held_addresses(cluster, lb)}
+            for lb in cluster["load_balancers"]
+        ],
         "services": [
             {**row._asdict(), **{key: service[key] for key in ("port", "ports", "protocols")}}
             for row, service in zip(rows, services, strict=True)
@@ -70,7 +73,7 @@ def service_row(service: Plain, nodes: Sequence[Plain] = ()) -> ServiceRow:
         count = service["failed"] or len(failed)
         states = {HEALTHY: service["routing"], FAILED: count, "not in use": max(0, unused - count)}
         failures = {node["id"]: node["reason"] or "it misses its checks" for node in failed[:FAILURES_MAX]}
-    return ServiceRow(name, service["addresses"], states, failures)
+    return ServiceRow(name, service["addresses"], states, failures, service["mode"])
 
 
 def _has_failed_in(node: Plain, service: str) -> bool:

@@ -36,8 +36,11 @@ def status_screen(status: Plain, details: bool = False) -> Iterator[RenderableTy
         table = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 1))
         for problem in problems[: None if details else PROBLEMS_MAX]:
             mark = Text("*", IMPACT_STYLES[problem["impact"]])
-            table.add_row(mark, Text.assemble(problem["text"], (f"\nNext: {problem['next_step']}", "dim")))
+            follows = [f"\nConsequence: {text}" for text in problem["consequences"] if details]
+            table.add_row(mark, Text.assemble(problem["text"], *follows, (f"\nNext: {problem['next_step']}", "dim")))
         yield from _section(table, len(problems), "problems")
+    if status["outside_cluster"] and not details:  # What it knows about the cluster is out of date.
+        return
     if services := status["services"]:
         table = _service_table(services, None if details else SERVICES_MAX)
         yield from _section(table, len(services), "services")
@@ -73,11 +76,11 @@ def _service_table(services: list[Plain], most: int | None) -> Table:
 
 def load_balancer_table(status: Plain) -> Table:
     """Lay out the load balancers by host name, with the floating addresses that they hold."""
-    floating = any(lb["addresses"] or lb["drained"] for lb in status["load_balancers"])
+    floating = any(lb["holds"] or lb["drained"] for lb in status["load_balancers"])
     table = Table("load balancer", "address", "role", *(["holds"] if floating else []), box=None)
     for lb in status["load_balancers"]:
         role = shown_role(lb["role"], lb["in_contact"])
-        holds = [join_some(lb["addresses"], ADDRESSES_MAX) if lb["addresses"] else "drained" if lb["drained"] else ""]
+        holds = [join_some(lb["holds"], ADDRESSES_MAX) if lb["holds"] else "drained" if lb["drained"] else ""]
         cells = (lb["name"], host_of(lb["address"]), Text(role, ROLE_STYLES.get(role, "yellow")))
         table.add_row(*cells, *(holds if floating else []))
     return table
@@ -129,7 +132,7 @@ def summary(status: Plain) -> str:
     """Return the line that sums up the leader, the quorum and the nodes."""
     routing = sum(node["phase"] == "routing" for node in status["nodes"])
     leader = f"leader {status['leader']}" if status["leader"] else "no leader"
-    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change, but forwarding continues"
+    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change"
     line = (
         f"{leader}, term {status['term']}, {quorum}; generation {status['generation']},"
         f" {routing} of {len(status['nodes'])} nodes route"

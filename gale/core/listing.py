@@ -17,3 +17,8 @@ def join_some(names: Sequence[str], most: int = 10, separator: str = ", ") -> st
     """Join names into a phrase such as "a, b, c and 4 more". The phrase for no names is "none"."""
     shown = abridged(names, most)
     return " ".join([separator.join(shown[:most]), *shown[most:]]) or "none"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return words such as "no problems", "1 problem" or "1,200 problems"."""
+    return f"1 {noun}" if count == 1 else f"{f'{count:,}' if count else 'no'} {noun}s"

@@ -75,6 +75,20 @@ def why_not_recoverable(
     return ""
 
 
+def where_to_recover(asked: str, logs: Mapping[str, LogStatus], voters: Collection[str]) -> tuple[str, str]:
+    """Return the load balancer with the newest of these logs, and why even that one must not continue alone, if so."""
+    best = asked
+    for address, log in sorted(logs.items()):
+        if log.quorum:
+            return address, f"{address} has a quorum"
+        if log.is_newer_than(logs[best]):
+            best = address
+    others = {address: log for address, log in logs.items() if address != best}
+    if why_not_recoverable(logs[best], others, lambda voting: 2 * len({best, *voting} & {*voters}) > len(voters)):
+        return best, "the load balancers that answer are a majority"
+    return best, ""
+
+
 def recovered_roster(roster: Roster, survivor: str, kept: Collection[str]) -> Roster:
     """Return the roster in which only the survivor votes. The `kept` load balancers join again, and the rest go."""
     entries = (

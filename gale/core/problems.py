@@ -15,10 +15,20 @@ class ProblemKind(NamedTuple):
     remedy: str
     manual: str = ""  # This section of the manual has more.
     is_harmless: bool = False  # New connections still reach a healthy member, so the verdict stays "Serving".
+    is_local: bool = False  # It harms only the clients of this machine, so it is harmless on a standby.
+    with_quorum: str = ""  # This further remedy needs a quorum.
+    with_partner: str = ""  # This further remedy needs a quorum and another load balancer.
+
+    def advice(self, quorum: bool = True, has_partner: bool = True) -> str:
+        """Return the remedies that the cluster would accept."""
+        further = (self.with_quorum, self.with_partner if has_partner else "") if quorum else ()
+        return " ".join(filter(None, (self.remedy, *further)))
 
 
 LOADING = "it is loading new programs for a change"
 """gale-ctl recognises by these words that waiting will help (gale/net/released_texts.py), so they must not change."""
+KNOWN_BY = "the address by which nodes and the other load balancers know this one"
+"""Every version reports the loss of its own address as "interfaces" with these words, so they must not change."""
 _KERNEL_REMEDY = "Check the machine's memory and the limit of open files, and then run gale-ctl dataplane verify."
 _FAULT_REMEDY = "Restart gale-lb, which keeps forwarding meanwhile, and report the traceback in its log as a bug."
 
@@ -28,6 +38,13 @@ FAILED_JOB = ProblemKind(
 )
 """This describes every code that is not in PROBLEM_KINDS. Such a code is the name of a feature of gale-lb."""
 
+LOST_OWN_ADDRESS = ProblemKind(
+    "This load balancer runs with another address than the one with which it joined.",
+    "Give it the old address again.",
+    "docs/reference/repairs.md#a-load-balancer-has-a-new-address",
+    is_local=True,
+)
+
 PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "address conflict": ProblemKind(
         "Another machine claims a floating address.",
@@ -36,8 +53,9 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "answers": ProblemKind(
         "A service's new flows get no answer from its members.",
-        "Check the members' firewalls and routes for the cause in the message.",
+        "Follow a client's packets to a member and back, beginning with the cause in the message.",
         "docs/reference/symptoms.md#new-flows-get-no-answer",
+        is_local=True,
     ),
     "backup": ProblemKind(
         "A new cluster cannot restore its start.backup, and forwards nothing meanwhile.",
@@ -61,7 +79,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/SERVICES.md#editing-lbtoml-in-a-cluster",
         is_harmless=True,
     ),
-    "connection_log": ProblemKind("The connection log cannot be read from the kernel.", _KERNEL_REMEDY),
+    "connection_log": ProblemKind("The connection log cannot be read from the kernel.", _KERNEL_REMEDY, is_local=True),
     "connection_log_disk": ProblemKind(
         "The connection log cannot be written.",
         "Free some disk space, or lower connection_log.max_size.",
@@ -72,11 +90,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Start the other load balancers, or repair the private network.",
         "docs/TROUBLESHOOTING.md#no-quorum",
     ),
-    "dataplane": ProblemKind("The kernel has refused a write of the forwarding state.", _KERNEL_REMEDY),
+    "dataplane": ProblemKind("The kernel has refused a write of the forwarding state.", _KERNEL_REMEDY, is_local=True),
     "disk": ProblemKind(
         "The Raft log or a snapshot cannot be written.",
         "Free some space in the state directory, or repair the disk.",
         "docs/TROUBLESHOOTING.md#the-disk-is-full",
+        is_local=True,
     ),
     "diverged": ProblemKind(
         "This load balancer's state differs from that of the others.",
@@ -85,8 +104,9 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "dns": ProblemKind(
         "The leader cannot resolve a host name, and keeps its last addresses if it had any.",
-        "Correct the name, or repair DNS on the leader. gale-ctl cluster transfer lets another one do the lookups.",
+        "Correct the name, or repair DNS on the leader.",
         "docs/SERVICES.md#servers-by-host-name",
+        with_partner="gale-ctl cluster transfer lets another one do the lookups.",
         is_harmless=True,
     ),
     "fail_open": ProblemKind(
@@ -95,16 +115,22 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/SERVICES.md#when-all-nodes-fail",
     ),
     "floating addresses": ProblemKind(
-        "gale-lb cannot renew or announce a floating address.", "Move its addresses away with gale-ctl cluster drain."
+        "gale-lb cannot renew or announce a floating address.",
+        "See journalctl -u gale-lb there.",
+        with_partner="Move its addresses away with gale-ctl cluster drain.",
+        is_local=True,
     ),
     "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
     "interfaces": ProblemKind(
         "An interface is down, has lost its address, or has another XDP program.",
         "Bring the interface or its address back, or remove the other XDP program.",
         "docs/reference/files.md#automatic-repairs",
+        is_local=True,
     ),
     "internal error": ProblemKind(
-        "Some background work of gale-lb keeps failing with an error that gale does not expect.", _FAULT_REMEDY
+        "Some background work of gale-lb keeps failing with an error that gale does not expect.",
+        _FAULT_REMEDY,
+        is_local=True,
     ),
     "ip version": ProblemKind(
         "Some or all clients of a service get no answer, because no healthy member has the IP version that they need.",
@@ -119,6 +145,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "link check": ProblemKind(
         "gale-lb cannot open the socket with which it checks its public link.",
         "Give gale-lb the capability CAP_NET_RAW, or raise its limit of open files.",
+        is_local=True,
     ),
     "local checks": ProblemKind(
         "This load balancer's checks cannot run because of an error on its own machine, so its votes do not count.",
@@ -130,34 +157,36 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "The nodes are behind another interface and none answers, or the kernel refuses to create the hairpin.",
         "Start the nodes, or set net_interface_private. For the hairpin, run modprobe veth.",
         "docs/NETWORKS.md#servers-and-clients-anywhere",
+        is_local=True,
     ),
     "no log": ProblemKind(
         "This load balancer has lost its state directory, and its lb.toml names no other load balancer.",
         "Add the others to load_balancer_quorum.addresses and restart it, or remove it and let it join again.",
+        is_local=True,
     ),
-    "not listed": ProblemKind(
-        "This load balancer runs with another address than the one with which it joined.",
-        "Give it the old address again.",
-        "docs/reference/repairs.md#a-load-balancer-has-a-new-address",
-    ),
+    "not listed": LOST_OWN_ADDRESS,
     "public address": ProblemKind(
         "A router or neighbour answers the holder's own address, but not the floating address.",
         "Let that machine's switch port or cloud interface use the floating address.",
         "docs/reference/failover.md#silent-links",
+        is_local=True,
     ),
     "public link": ProblemKind(
         "The public link is up, but reaches no router or neighbour, or has lost the other load balancers.",
         "Check the load balancer's switch port and VLAN.",
         "docs/reference/failover.md#silent-links",
+        is_local=True,
     ),
     "raft": ProblemKind(
         "Raft keeps failing with an error that gale does not expect, so this load balancer may follow no changes.",
         _FAULT_REMEDY,
+        is_local=True,
     ),
     "removed": ProblemKind(
         "This load balancer was removed from the cluster.",
-        "Stop it, or let it join again.",
+        "Stop its gale-lb, and run gale-ctl cluster reset there.",
         "docs/HIGH-AVAILABILITY.md#removing-a-load-balancer",
+        is_local=True,
     ),
     "replaced_state": ProblemKind(
         "This load balancer had diverged, and has copied the majority's state.",
@@ -172,8 +201,9 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "server reach": ProblemKind(
         "This load balancer reaches no server, or fewer servers than another one does.",
-        "Check that load balancer's private link and its routes to the servers.",
+        "Check that load balancer's private link and routes, and the servers if no other one reaches them.",
         "docs/reference/failover.md#choosing-a-holder",
+        is_local=True,
     ),
     "service addresses": ProblemKind(
         "No load balancer has the address of a service.",
@@ -182,12 +212,15 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "services": ProblemKind(
         "This machine cannot carry out a change of a service, and keeps that service as it was.",
-        "Give the machine what the message asks for, or undo the change with gale-ctl config undo.",
+        "Give the machine what the message asks for.",
+        with_quorum="gale-ctl config undo takes the change back.",
+        is_local=True,
     ),
     "source address": ProblemKind(
         "Servers answer the holder's own address, but none answers the floating source address.",
         "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",
         "docs/reference/failover.md#choosing-a-holder",
+        is_local=True,
     ),
     "two primaries": ProblemKind(
         "Several members of a service pass a check for a primary. gale keeps using the first, or all that were in use.",
@@ -200,11 +233,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/reference/repairs.md#two-leaders",
     ),
     "verification": ProblemKind(
-        "The kernel has refused a read or a write while gale verified its state.", _KERNEL_REMEDY
+        "The kernel has refused a read or a write while gale verified its state.", _KERNEL_REMEDY, is_local=True
     ),
     "ways to nodes": ProblemKind(
         "A node passes its checks, but the path of client traffic to it is blocked.",
-        "Open the node's firewall for the address in the message.",
+        "Let packets with the address in the message pass between the load balancer and the node.",
         "docs/SERVICES.md#checks-of-the-data-path",
+        is_local=True,
     ),
 }

@@ -38,12 +38,13 @@ COUNTED_CAUSES = {
 }
 """The packet path counts these causes directly, so they are certain."""
 
-_SILENT = "a node's firewall drops packets from this load balancer's source address, or it has no route back to that"
+# These counters cannot tell where a packet is lost. Only the probes of data paths can point at one node's firewall.
+_SILENT = "they are down, or packets from or to this load balancer's source address are lost on the way"
 _REPLIES_LOST = (
     "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
 )
 _DSR_REPLIES_LOST = (
-    "the nodes receive them, but likely lack the service's address or drop them (firewall, rp_filter), or their"
+    "they go to the nodes, which likely lack the service's address or drop them (as rp_filter does), or their"
     " replies are filtered as forged"
 )
 
@@ -114,7 +115,7 @@ def describe_cause(cause: str, service: Service) -> str:
     unheard = _REPLIES_LOST if service.mode == "l4" else _DSR_REPLIES_LOST
     return {
         **COUNTED_CAUSES,
-        "silent": f"nodes send nothing back: likely {_SILENT}",
+        "silent": f"nodes send nothing back: {_SILENT}",
         "silent_udp": f"nodes send nothing back: their program ignores these datagrams, {_SILENT}",
         "unheard": f"clients repeat their SYNs: {unheard}",
         "unconfirmed": f"no client continues after its SYN: unless the SYNs are forged, {unheard}",

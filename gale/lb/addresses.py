@@ -9,6 +9,7 @@ import structlog
 
 from gale.config import LbConfig
 from gale.core.host_port import host_of
+from gale.core.problems import KNOWN_BY
 from gale.core.readiness import KEEPS_ADDRESS
 from gale.core.services.ports import ranges
 from gale.core.shared_config import SLOTS
@@ -95,8 +96,7 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
         log.warning("a kernel setting had been reset: gale-lb has set it again", setting=setting)
     if running.source_address not in interface_addresses(config.private_interface):
         raise HostError(
-            f"{config.private_interface} has lost {running.source_address}, the address by which nodes and the other"
-            " load balancers know this one",
+            f"{config.private_interface} has lost {running.source_address}, {KNOWN_BY}",
             remedy="add the address again",
         )
     private6 = interface_addresses(config.private_interface, 6)

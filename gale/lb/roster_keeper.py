@@ -85,6 +85,8 @@ class RosterKeeper(Feature):
         if status.leader not in (None, self._me.address):
             return
         yield TWO_VOTERS.because(failure_tolerance_warning(roster))
+        if not status.quorum:  # No change of the list can finish then, and the commands below would be refused.
+            return
         for address in roster.joining:
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",

@@ -76,14 +76,15 @@ class PageData:
         """
         state, local = snapshot.state, snapshot.local
         rows = ServiceRows(state, local.reasons)
+        cluster = describe_cluster(state, local, snapshot.peers)
+        holds = {lb["address"]: frozenset(lb["holds"]) for lb in cluster["load_balancers"]}
         async with self._lock:
             await run_steps(rows.find_failures())
-            page = PageServices(state, local, snapshot.counters, snapshot.opened, rows)
+            page = PageServices(state, local, snapshot.counters, snapshot.opened, rows, holds)
             words = search[:FIND_MAX].lower().split()[:WORDS_MAX]
             services = [page.summary(entry, words) async for entry in in_slices(state.shared.services)]
             details = await page.details(service)
         phases, matching, shown = await self._nodes(snapshot, wanted, rows)
-        cluster = describe_cluster(state, local, snapshot.peers)
         names = load_balancer_names(cluster["load_balancers"])
         verdict = cluster_verdict(state, local, snapshot.peers, snapshot.unheld, [health for health, _ in services])
         return {
@@ -156,7 +157,7 @@ def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict
         "heard": address == local.address or lb["in_contact"],
         "ignored": lb["reason"] if lb["role"] == IGNORED else "",
         "differs": local.consensus.differs.get(address, "") or snapshot.state.differs(address),
-        "holds": lb["addresses"],
+        "holds": lb["holds"],
     }
 
 

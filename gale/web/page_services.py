@@ -1,7 +1,7 @@
 """Describes services for the status page: a summary of each one, and the members and settings of a chosen one."""
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict
 from itertools import chain
 from typing import Any
@@ -29,13 +29,20 @@ class PageServices:
     """PageServices adds traffic and settings to the core's description of the services of one snapshot."""
 
     def __init__(
-        self, state: ClusterState, local: LocalStatus, counters: Counters, opened: OpenConnections, rows: ServiceRows
+        self,
+        state: ClusterState,
+        local: LocalStatus,
+        counters: Counters,
+        opened: OpenConnections,
+        rows: ServiceRows,
+        holds: Mapping[str, Set[str]],
     ) -> None:
         self._state = state
         self._local = local
         self._counters = counters
         self._opened = opened
         self._rows = rows
+        self._holds = holds  # This has the floating addresses of each load balancer.
 
     def summary(self, service: Service, words: Sequence[str] = ()) -> tuple[ServiceRow, dict[str, Any]]:
         """Return the health of one service, and its row on the page. The visitor searches for `words`."""
@@ -99,8 +106,8 @@ class PageServices:
     def _other_holders(self, service: Service) -> list[str]:
         """Return the other load balancers that hold the service's floating addresses, and so get its traffic."""
         floating = self._state.shared.floating_by_address
-        held = (self._state.floating.get(floating[ip].name) for ip in service.addresses if ip in floating)
-        return sorted({address.holder for address in held if address} - {"", self._local.address})
+        names = {floating[ip].name for ip in service.addresses if ip in floating}
+        return [lb for lb, held in self._holds.items() if lb != self._local.address and not held.isdisjoint(names)]
 
 
 def _server_name_for(service: Service, word: str) -> str:

@@ -36,8 +36,12 @@ async def address_list(session: Session) -> CommandResult:
     """List the floating addresses and their holders.
 
     The holder is the load balancer that answers for an address. The table shows since when it has done so, and how much
-    longer its lease allows it to. The lines below the table show the delay with which the holder's flows reach each
-    other load balancer. New TCP connections should arrive at once. If they do not, see the warnings in gale-ctl status.
+    longer its lease allows it to. Without a quorum, that may be another machine than the one to which the address is
+    assigned. In -o json, "answering" has the former and "holder" the latter.
+
+    The lines below the table say what shows that each address works, and what speaks against each load balancer as its
+    holder. They also show the delay with which the holder's flows reach each other load balancer. New TCP connections
+    should arrive at once. If they do not, see the warnings in gale-ctl status.
 
     Exit code 1 means that no load balancer answers for one of the addresses.
     """
@@ -68,7 +72,7 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
     """Move a floating address to another load balancer.
 
     Open connections continue. The address stays on LOAD_BALANCER until that one fails or is drained, whatever `prefer`
-    says in the configuration.
+    says in the configuration. The command is refused if the address would not work there.
 
     \b
     Example:
@@ -145,13 +149,15 @@ def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
 def conflict_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     """Yield a line for each other machine that claims one of the addresses."""
     for status in addresses:
+        if len(status["answering"]) > 1:
+            yield f"conflict: {' and '.join(status['answering'])} answer for {status['address']} at once"
         for claimed, mac in sorted(status["conflicts"].items()):
             yield f"conflict: the machine with the MAC address {mac} claims {claimed} too"
 
 
 def flow_sync_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     """Yield a line for each holder and each other load balancer, with the delay of replication between them."""
-    by_holder = {status["holder"]: status for status in addresses}
+    by_holder = {", ".join(status["answering"]) or status["holder"]: status for status in addresses}
     for holder, status in by_holder.items():
         origin = f" from {holder}" if len(by_holder) > 1 else ""
         for peer in sorted({*status["behind"], *status["replication"]}):
@@ -167,14 +173,24 @@ def _copies(replication: Mapping[str, Any] | None) -> str:
     return f"new TCP at once, the rest {delay}" if replication["mirrored"] else f"all {delay}"
 
 
+def _holder(status: Mapping[str, Any]) -> str:
+    """Name whoever really answers for an address. Versions before 0.7 send no candidacy, and only the log's holder."""
+    if status["answered_elsewhere"]:
+        return "an unreachable machine"
+    return "\n".join(status["answering"] if status["candidacy"] else [status["holder"]]) or "[bold red]nobody[/]"
+
+
 def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:
     table = Table("address", "holder", "since", "lease", "source", "", box=None)
     for status in addresses:
-        holder = status["holder"] or "[bold red]nobody[/]"
+        holder = _holder(status)
+        since = status["since"] if holder == status["holder"] else ""
         lease = f"{status['lease_ms']} ms" if status["lease_ms"] else "[bold red]none[/]"
         moves = f"moves to {status['to']}: {status['cause']}" if status["to"] else ""
+        if status["holder"] not in ("", holder) and not moves:
+            moves = f"assigned to {status['holder']}"
         public = [*status["public"], *status["ranges"]]
         if status["ranges"]:
             public.append(f"({len(status['in_use'])} in use)")
-        table.add_row("\n".join(public), holder, status["since"], lease, "\n".join(status["source"]), escape(moves))
+        table.add_row("\n".join(public), holder, since, lease, "\n".join(status["source"]), escape(moves))
     return table

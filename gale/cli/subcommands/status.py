@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 @click.command("status")
 @click.option("--strong", is_flag=True, help="Read the latest committed state (a linearizable read). Needs a quorum.")
 @click.option(
-    "--details", is_flag=True, help="Also show the nodes, Raft's indexes, versions and how packets are forwarded."
+    "--details",
+    is_flag=True,
+    help="Also show the consequences of problems, the nodes, Raft's indexes, versions and how packets are forwarded.",
 )
 @query()
 async def status(session: Session, strong: bool, details: bool) -> CommandResult:

@@ -64,6 +64,8 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
         member_reason, votes = reasons.checks.get((name, key), ""), node.results.get(key)
         if votes and votes.result == DOWN:
             reason = member_reason or votes.reason or ELSEWHERE
+        elif member_reason and f"{name}/{key}" in reasons.removed:
+            reason = member_reason
         elif has_failed:
             reason = (
                 node_reason or member_reason or reasons.nodes.get(name) or (ELSEWHERE if info.agentless else SILENT)

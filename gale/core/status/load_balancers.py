@@ -4,9 +4,9 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple, Protocol
 
 from gale.core.roster import VOTER
-from gale.core.state import ClusterState
+from gale.core.state import ClusterState, Phase
 from gale.core.status.events import lost_at_ms
-from gale.core.status.terms import IGNORED
+from gale.core.status.terms import CHECKS, HEARTBEATS, IGNORED
 
 
 class RaftView(Protocol):
@@ -68,6 +68,17 @@ def load_balancer_row(
         drained=address in state.drained,
         addresses=held_by(state, address),
     )
+
+
+def servers_lost(state: ClusterState, failing: Collection[str]) -> str:
+    """Say what a load balancer that hears no node misses of those that the log calls healthy.
+
+    It is empty if there are none, or if one is merely checked rarely. `failing` has the nodes whose checks fail.
+    """
+    passing = [node for node in state.nodes.values() if node.phase is Phase.ROUTING and node.info.id not in failing]
+    if passing:
+        return "" if any(node.info.agentless for node in passing) else HEARTBEATS
+    return CHECKS if any(node.phase is Phase.ROUTING for node in state.nodes.values()) else ""
 
 
 def held_by(state: ClusterState, load_balancer: str) -> list[str]:

@@ -61,7 +61,7 @@ class ServiceRows:
         healthy = state.slot_owners(service.name) - {row.member.number for row in unused}
         states = {HEALTHY: len(healthy), **Counter(row.state for row in unused)}
         failures = {row.member.name: row.reason for row in unused[:FAILURES_MAX] if row.state in (FAILED, EJECTED)}
-        return ServiceRow(service.name, service.addresses, states, failures), unused
+        return ServiceRow(service.name, service.addresses, states, failures, service.mode), unused
 
     def members(self, service: Service, members: Iterable[MemberState] | None = None) -> Iterator[MemberRow]:
         """Describe these members of a service, or all of them, and those that have failed without ever passing."""

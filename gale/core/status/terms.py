@@ -14,6 +14,7 @@ from gale.core.phase import Phase
 FAILURES_MAX = 5
 HEALTHY, STANDBY, FAILED, EJECTED = "healthy", "standby", "failed", "ejected"
 UNREACHABLE, SLOW, IGNORED = "unreachable", "slow", "ignored"
+CHECKS, HEARTBEATS = "checks", "heartbeats"  # These are the values of `servers_lost` in a load balancer's status.
 _ORDER = ("failed", "banned", "ejected", "joining", "draining", "left", "routing", "healthy", "standby")
 
 
@@ -24,6 +25,7 @@ class ServiceRow(NamedTuple):
     addresses: Sequence[str]
     states: Mapping[str, int]  # This counts the members in each state. The healthy ones get the new flows.
     failures: Mapping[str, str]  # This has the reasons of the first few members that have failed or were ejected.
+    mode: str
 
 
 def members_text(states: Mapping[str, int]) -> str:

@@ -3,7 +3,7 @@
 from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState, Floating
 from gale.errors import RemoteError
-from gale.rpc.management.status import Answers, rfc3339
+from gale.rpc.management.status import Answers, answering_for, rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
 
@@ -21,7 +21,7 @@ def _address_status(state: ClusterState, address: FloatingAddress, answers: Answ
     name = address.name
     floating = state.floating.get(name, Floating())
     reports = {lb: answer for lb, answer in sorted(answers.items()) if isinstance(answer, pb.LocalStatus)}
-    answering = {lb: report for lb, report in reports.items() if name in report.leases}
+    answering = answering_for(name, answers)
     sender = floating.holder if floating.holder in answering else next(iter(answering), floating.holder)
     status = pb.AddressStatus(
         address=name,
@@ -38,6 +38,8 @@ def _address_status(state: ClusterState, address: FloatingAddress, answers: Answ
         behind=reports[sender].behind if sender in reports else None,
         replication={lb: report.replication[sender] for lb, report in reports.items() if sender in report.replication},
         answering=answering,
+        answered_elsewhere=not answering and any(name in report.answered_elsewhere for report in reports.values()),
+        routed=address.routed,
         candidacy={lb: _candidacy(name, answer) for lb, answer in answers.items()},
         evidence=answering[sender].evidence.get(name) if answering else None,
         unfit={lb: report.unfit[name] for lb, report in reports.items() if name in report.unfit},

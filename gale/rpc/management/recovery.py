@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from gale.contracts import Operator
-from gale.core.lost_majority import LogStatus
 from gale.core.readiness import REMOVED
 from gale.errors import ErrorKind, HostError, RemoteError
 from gale.rpc.calls import Call, PreconditionError, wait_until
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_DATAPLANE_S, Fanout
+from gale.rpc.management.status import log_status
 from gale.rpc.v1 import api_pb2 as pb
 
 REJOIN_S = 45.0  # A call waits this long for the load balancers that it has kept to vote again.
@@ -28,7 +28,7 @@ class RecoveryMethods:
         local = operator.local_status()
         silent = {address: answer for address, answer in answers.items() if isinstance(answer, RemoteError)}
         others = {
-            address: _log_status(answer, local.consensus.log)
+            address: log_status(answer, local.consensus.log)
             for address, answer in answers.items()
             if not isinstance(answer, RemoteError)
         }
@@ -71,9 +71,3 @@ class RecoveryMethods:
             "changes that this load balancer has not received are lost, such as services, bans and drains: it has"
             f" revision {state.revision} of the configuration, and gale-ctl events shows the last changes that it knows"
         )
-
-
-def _log_status(status: pb.LocalStatus, mine: LogStatus) -> LogStatus:
-    if not status.last_index:  # A version before 0.6 reports only what it has applied.
-        return LogStatus(mine.birth, mine.last_term, status.applied_index, status.quorum, status.learner)
-    return LogStatus(status.birth, status.last_term, status.last_index, status.quorum, status.learner)

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from gale.core.checks.failed_members import Reasons
 from gale.core.listed_nodes import nodes_to_show
+from gale.core.lost_majority import LogStatus, where_to_recover
 from gale.core.state import ClusterState, Node
 from gale.core.status.load_balancers import load_balancer_row
 from gale.core.status.nodes import NodeRows
@@ -61,7 +62,11 @@ async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Ans
 def status_without_nodes(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> pb.ClusterStatus:
     answers = {asked.address: asked, **others}
     names = {lb: name for answer in _answered(asked, others) for lb, name in answer.host_names.items() if name}
+    recover_on, obstacle = ("", "") if asked.quorum else _recovery(state, asked, others)
     return pb.ClusterStatus(
+        asked=asked.address,
+        recover_on="" if obstacle else recover_on,
+        not_recoverable=obstacle,
         leader=asked.leader if asked.HasField("leader") else None,
         term=asked.term,
         quorum=asked.quorum,
@@ -71,6 +76,36 @@ def status_without_nodes(state: ClusterState, asked: pb.LocalStatus, others: Ans
         degraded=asked.degraded,
         voters=state.roster.voters,
     )
+
+
+def _recovery(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> tuple[str, str]:
+    """Return the best load balancer for `gale-ctl cluster recover`, and why it would refuse, if it would."""
+    mine = LogStatus(asked.birth, asked.last_term, asked.last_index, asked.quorum, asked.learner)
+    logs = {answer.address: log_status(answer, mine) for answer in _answered(asked, others)}
+    best, obstacle = where_to_recover(asked.address, logs, state.roster.voters or (asked.address, *others))
+    if not obstacle and best == asked.address and not state.reference:
+        obstacle = "this load balancer has no log"
+    if not obstacle and (silent := sorted(set(asked.connected) - logs.keys())):
+        obstacle = f"{silent[0]} is still connected"
+    return best, obstacle
+
+
+def log_status(status: pb.LocalStatus, mine: LogStatus) -> LogStatus:
+    if not status.last_index:  # A version before 0.6 reports only what it has applied.
+        return LogStatus(mine.birth, mine.last_term, status.applied_index, status.quorum, status.learner)
+    return LogStatus(status.birth, status.last_term, status.last_index, status.quorum, status.learner)
+
+
+def answering_for(name: str, answers: Answers) -> dict[str, pb.LocalStatus]:
+    """Return the reports of the load balancers that answer for a floating address."""
+    found = {
+        lb: answer for lb, answer in answers.items() if isinstance(answer, pb.LocalStatus) and name in answer.leases
+    }
+    # One leader's leases never overlap, so the address has moved between these reports.
+    if all(report.quorum for report in found.values()) and len({report.leader for report in found.values()}) == 1:
+        newest = max(found, key=lambda lb: found[lb].applied_index)
+        return {newest: found[newest]}
+    return dict(sorted(found.items()))
 
 
 def _answered(asked: pb.LocalStatus, others: Answers) -> list[pb.LocalStatus]:
@@ -93,7 +128,12 @@ def _load_balancer(
         answer = pb.LocalStatus(config_hash=known.shared.hash, version=known.version) if known else pb.LocalStatus()
     elif answer is asked and (reason := _why_ignored(asked, answers)):
         row = row._replace(role=IGNORED, reason=reason)
-    return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), host_name=host_name)
+    holds = [
+        name
+        for name, floating in sorted(state.floating.items())
+        if address in (answering_for(name, answers) or ([floating.holder] if asked.quorum else []))
+    ]
+    return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), host_name=host_name, holds=holds)
 
 
 def _why_ignored(asked: pb.LocalStatus, answers: Answers) -> str:

@@ -187,6 +187,9 @@ class ClusterStatus(_message.Message):
     DEGRADED_FIELD_NUMBER: _builtins.int
     UNHELD_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
+    ASKED_FIELD_NUMBER: _builtins.int
+    RECOVER_ON_FIELD_NUMBER: _builtins.int
+    NOT_RECOVERABLE_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     leader: _builtins.str
     """This is the leader's quorum address. It is absent while there is no leader."""
@@ -196,6 +199,13 @@ class ClusterStatus(_message.Message):
     generation: _builtins.int
     applied_index: _builtins.int
     """This is the index of the last log entry that this response reflects."""
+    asked: _builtins.str
+    """This is the load balancer that was asked. This field and the next two are empty before version 0.7."""
+    recover_on: _builtins.str
+    """Without a quorum, either the load balancer `recover_on` would accept RecoverCluster, or `not_recoverable` says why
+    none that answers would.
+    """
+    not_recoverable: _builtins.str
     next_page_token: _builtins.str
     """This is empty on the last page."""
     @_builtins.property
@@ -227,11 +237,14 @@ class ClusterStatus(_message.Message):
         degraded: _abc.Iterable[_builtins.str] | None = ...,
         unheld: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         voters: _abc.Iterable[_builtins.str] | None = ...,
+        asked: _builtins.str = ...,
+        recover_on: _builtins.str = ...,
+        not_recoverable: _builtins.str = ...,
         next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "next_page_token", b"next_page_token", "nodes", b"nodes", "quorum", b"quorum", "term", b"term", "unheld", b"unheld", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "applied_index", b"applied_index", "asked", b"asked", "degraded", b"degraded", "generation", b"generation", "leader", b"leader", "load_balancers", b"load_balancers", "next_page_token", b"next_page_token", "nodes", b"nodes", "not_recoverable", b"not_recoverable", "quorum", b"quorum", "recover_on", b"recover_on", "term", b"term", "unheld", b"unheld", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
@@ -522,6 +535,26 @@ class LoadBalancerStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnansweredEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
@@ -543,6 +576,9 @@ class LoadBalancerStatus(_message.Message):
     LOST_S_FIELD_NUMBER: _builtins.int
     HOST_NAME_FIELD_NUMBER: _builtins.int
     NOT_READY_REASONS_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    SERVERS_LOST_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """This is leader, follower, learner, joining, leaving, unreachable or ignored."""
@@ -567,6 +603,10 @@ class LoadBalancerStatus(_message.Message):
     """The leader lost contact with it this many seconds ago. It is 0 if that is not so, or not known."""
     host_name: _builtins.str
     """This is empty if no load balancer that answers has learned its host name."""
+    servers_lost: _builtins.str
+    """Without a quorum, a load balancer that hears no node keeps them all in use. This is "checks" if they all fail its
+    checks, and "heartbeats" if it only knows of some that their gale-node is silent. Otherwise it is empty.
+    """
     @_builtins.property
     def degraded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It has removed these nodes locally, because it has no quorum and cannot reach them."""
@@ -599,6 +639,16 @@ class LoadBalancerStatus(_message.Message):
     def not_ready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These say why its /readyz fails. There are none while clients may use it."""
 
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """It answers for these floating addresses. With a quorum, this includes those of `addresses` that nobody reports a
+        lease for. This field and those below are empty before version 0.7.
+        """
+
+    @_builtins.property
+    def unanswered(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """This has the likely cause for each service whose new flows get no reply, as in the metric gale_service_unanswered."""
+
     def __init__(
         self,
         *,
@@ -623,10 +673,13 @@ class LoadBalancerStatus(_message.Message):
         lost_s: _builtins.int = ...,
         host_name: _builtins.str = ...,
         not_ready_reasons: _abc.Iterable[_builtins.str] | None = ...,
+        holds: _abc.Iterable[_builtins.str] | None = ...,
+        unanswered: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        servers_lost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "holds", b"holds", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "servers_lost", b"servers_lost", "unanswered", b"unanswered", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1040,6 +1093,26 @@ class LocalStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnansweredEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -1074,6 +1147,9 @@ class LocalStatus(_message.Message):
     CANDIDACY_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    ANSWERED_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    SERVERS_LOST_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -1091,6 +1167,7 @@ class LocalStatus(_message.Message):
     """These are the name of its log, and the term and the index of the last entry. They are empty before version 0.6."""
     last_term: _builtins.int
     last_index: _builtins.int
+    servers_lost: _builtins.str
     @_builtins.property
     def verdicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts packets by verdict, since the maps were created."""
@@ -1159,7 +1236,7 @@ class LocalStatus(_message.Message):
 
     @_builtins.property
     def candidacy(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """For each floating address, this is the reason for its place in the ranking of holders. This field and the next two
+        """For each floating address, this is the reason for its place in the ranking of holders. This field and those below
         are empty before version 0.7.
         """
 
@@ -1172,6 +1249,14 @@ class LocalStatus(_message.Message):
     @_builtins.property
     def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For each floating address that would not work on this load balancer right now, this says why."""
+
+    @_builtins.property
+    def answered_elsewhere(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """It has no quorum, and hears another machine answer for these floating addresses."""
+
+    @_builtins.property
+    def unanswered(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """LoadBalancerStatus explains these two."""
 
     def __init__(
         self,
@@ -1210,10 +1295,13 @@ class LocalStatus(_message.Message):
         candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         evidence: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        answered_elsewhere: _abc.Iterable[_builtins.str] | None = ...,
+        unanswered: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        servers_lost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "term", b"term", "unfit", b"unfit", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "servers_lost", b"servers_lost", "term", b"term", "unanswered", b"unanswered", "unfit", b"unfit", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

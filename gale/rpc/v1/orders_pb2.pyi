@@ -417,6 +417,8 @@ class AddressStatus(_message.Message):
     CANDIDACY_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    ANSWERED_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    ROUTED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Commands and events use this name. It is the first public address, or else the lowest address of the ranges."""
     holder: _builtins.str
@@ -434,6 +436,10 @@ class AddressStatus(_message.Message):
     """This says what shows that the address works, and is empty if nothing does yet. It is absent if the address is
     routed, if nobody answers for it, or if that load balancer's version does not say.
     """
+    answered_elsewhere: _builtins.bool
+    """A load balancer without a quorum hears a machine answer for it, and that is none of those that could be asked."""
+    routed: _builtins.bool
+    """Routers send its clients to every load balancer, and only its source address has a holder."""
     @_builtins.property
     def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -495,10 +501,12 @@ class AddressStatus(_message.Message):
         candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         evidence: _builtins.str | None = ...,
         unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        answered_elsewhere: _builtins.bool = ...,
+        routed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "evidence", b"evidence", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "address", b"address", "answering", b"answering", "behind", b"behind", "candidacy", b"candidacy", "cause", b"cause", "conflicts", b"conflicts", "evidence", b"evidence", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "since", b"since", "source", b"source", "to", b"to", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "answering", b"answering", "behind", b"behind", "candidacy", b"candidacy", "cause", b"cause", "conflicts", b"conflicts", "evidence", b"evidence", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "routed", b"routed", "since", b"since", "source", b"source", "to", b"to", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__evidence: _TypeAlias = _typing.Literal["evidence"]  # noqa: Y015
     _WhichOneofArgType__evidence: _TypeAlias = _typing.Literal["_evidence", b"_evidence"]  # noqa: Y015
