@@ -150,7 +150,8 @@
     VERDICT(FLOW_MIRRORED, KEEP, "another load balancer's kernel has sent a new connection to this one")               \
     /* Nothing, just after a reboot, when datagrams for the previous boot arrive. Otherwise, find out who sends        \
      * them. */                                                                                                        \
-    VERDICT(MIRROR_REFUSED, DROP, "a message about a new connection is forged, repeated or from an unknown sender")
+    VERDICT(MIRROR_REFUSED, DROP, "a message about a new connection is forged, repeated or from an unknown sender")    \
+    VERDICT(PROBE_ANSWERED, KEEP, "a neighbour has replied to gale-lb's probe of the public network")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

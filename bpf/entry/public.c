@@ -168,8 +168,10 @@ int gale_explain_public(struct xdp_md *ctx) {
 }
 #else
 #if WITH_FLOATING
-/* This is handle_neighbour_xdp() as a global function. */
+/* Handle a frame that may be ARP, neighbour discovery or the reply to a probe. */
 enum verdict public_neighbour(struct call call) {
+    if (CALL_CTX(observe_neighbour_xdp, call.ctx))
+        return PROBE_ANSWERED;
     return call.values ? handle_neighbour_xdp(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif

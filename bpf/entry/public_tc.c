@@ -41,8 +41,10 @@ static __always_inline enum verdict classify_tc(struct __sk_buff *skb, struct pa
 }
 
 #if WITH_FLOATING
-/* This is handle_neighbour_tc() as a global function for the public side. */
+/* This is public_neighbour() for TC. */
 enum verdict public_neighbour_tc(struct call call) {
+    if (CALL_CTX(observe_neighbour_tc, call.ctx))
+        return PROBE_ANSWERED;
     return call.values ? handle_neighbour_tc(call.ctx, PUBLIC_SIDE, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif

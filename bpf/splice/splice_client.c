@@ -215,6 +215,17 @@ enum step check_cookie(struct packet_meta *meta) {
     return ADVANCE_OPENING;
 }
 
+/* Call note_served_client() for a segment that has proved its cookie. */
+long note_spliced_client(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    const struct packet_meta *meta = call.values;
+    const struct ethhdr *eth = FRAME(ctx);
+
+    if (meta && (void *)(eth + 1) <= FRAME_END(ctx))
+        note_served_client(listener_at(meta->listener), meta->version, eth->h_source);
+    return 0;
+}
+
 /* Acknowledge the bytes of an incomplete ClientHello. A SACK block lets the client fill a gap without a timeout. */
 static __always_inline enum verdict acknowledge_hello(struct splice_work *work, struct hello *hello) {
     struct byte_run run = hello_run(hello, 0);
@@ -469,6 +480,8 @@ enum verdict splice_from_client(struct call call) {
         if (refusal != UNDECIDED)
             return refusal;
         step = step == ANSWER_SYN ? decided(answer_syn(ctx, meta)) : CALL(check_cookie, meta);
+        if (WITH_FLOATING && step == ADVANCE_OPENING)
+            CALL_ON(note_spliced_client, ctx, meta);
     }
     if (step == ADVANCE_OPENING) {
         CALL_ON(read_client_options, ctx, meta);

@@ -19,6 +19,7 @@ from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.stalled_openings import StalledOpenings
 from gale.dataplane.local_addresses import LocalMacs
 from gale.dataplane.next_hops.client_routes import ClientRoutes
+from gale.dataplane.next_hops.public_links import PublicLinks
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.own_ports import MachinePorts
 from gale.errors import DataplaneError
@@ -57,9 +58,9 @@ class Maintenance:
         self._machine_ports = MachinePorts(program.maps)
         self._machine_ports.renew()
         self._public_socket = AnnouncementSocket(settings.public_interface)
-        self._client_routes: ClientRoutes | None = None
-        if "l4" in maps.directory.modes:
-            self._client_routes = ClientRoutes(program.maps, public, lambda: maps.directory)
+        self._copies_routes = "l4" in maps.directory.modes
+        self._client_routes = ClientRoutes(program.maps, public, lambda: maps.directory)
+        self.public_links = PublicLinks(public, self._client_routes.gateways)
         self._headers = PendingHeaders(program.maps)
         self._openings = StalledOpenings(tables)
         self._sweeper = PinnedConnectionSweeper(pinned, maps)
@@ -99,8 +100,7 @@ class Maintenance:
         self._openings.close()
         self._public_socket.close()
         self._local_macs.close()
-        if self._client_routes:
-            self._client_routes.close()
+        self._client_routes.close()
 
     def poll(self) -> None:
         """Catch up with the kernel, and run one slice of each job that is due. Call this once a second.
@@ -148,9 +148,10 @@ class Maintenance:
         links_changed = any(isinstance(event, LinkChanged | EverythingChanged) for event in events)
         changed_indexes = {event.index for event in events if isinstance(event, LinkChanged)}
         routes_changed = False
-        if self._client_routes:
-            for event in events:
-                routes_changed |= self._client_routes.on_event(event)
+        for event in events:
+            routes_changed |= self._client_routes.on_event(event)
+        if links_changed:
+            self.public_links.forget()
         with suppress(OSError):
             if is_periodic or links_changed:
                 self._local_macs.renew()
@@ -160,5 +161,5 @@ class Maintenance:
             may_be_silent = self._announcer or self._maps.directory.modes != {"l4"}
             if is_periodic and self._loop and may_be_silent:
                 self._public_socket.keep_alive()
-            if self._client_routes and (is_periodic or routes_changed):
+            if self._copies_routes and (is_periodic or routes_changed):
                 self._client_routes.renew(soon=not is_periodic)

@@ -22,11 +22,13 @@ PROTOCOL_IPIP, PROTOCOL_TCP, PROTOCOL_UDP, PROTOCOL_IPV6 = 4, 6, 17, 41
 SYN, ACK = 0x02, 0x10
 DONT_FRAGMENT, MORE_FRAGMENTS = 0x4000, 0x2000
 TTL = 64
-_CHECKSUM_AT = {PROTOCOL_TCP: 16, PROTOCOL_UDP: 6}
+_CHECKSUM_AT = {PROTOCOL_TCP: 16, PROTOCOL_UDP: 6, socket.IPPROTO_ICMPV6: 2}
 _IPV4_BYTES = 4
 _ARP_REQUEST, _ARP_REPLY = 1, 2
 _SOLICITATION, _ADVERTISEMENT, _OVERRIDE = 135, 136, 0x20000000  # RFC 4861
-_TARGET_MAC = b"\x02\x01"
+_ECHO_REQUEST, _ECHO_REQUEST6 = 8, 128
+_ECHO_DATA = b"gale link check."  # The packet path expects 16 bytes.
+_SOURCE_MAC, _TARGET_MAC = b"\x01\x01", b"\x02\x01"
 _NONCE = b"\x0e\x01"  # RFC 7527
 _SIGNATURE = b"\x02gale\x01"
 """Load balancers recognise each other's probes and announcements by this (bpf/failover/floating.h). It is set in fields
@@ -55,10 +57,14 @@ def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int
 
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
-    """Build a frame around a TCP or UDP packet, with its checksums. `head` has the MAC addresses and VLAN tags."""
+    """Build a frame around TCP, UDP or ICMPv6, with its checksums. `head` has the MAC addresses and VLAN tags."""
     offset = _CHECKSUM_AT[protocol]
     transport_checksum = checksum(source + destination + struct.pack("!HH", protocol, len(payload)) + payload)
     payload = payload[:offset] + struct.pack("!H", transport_checksum) + payload[offset + 2 :]
+    return _ip_frame(head, source, destination, protocol, payload)
+
+
+def _ip_frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
     if len(source) > _IPV4_BYTES:
         header = IPV6.pack(6 << 28, len(payload), protocol, TTL, source, destination)
         return head + struct.pack("!H", TYPE_IPV6) + header + payload
@@ -84,6 +90,36 @@ def probe(mac: bytes, address: str) -> tuple[bytes, ...]:
     if len(wanted) == _IPV4_BYTES:
         return (_arp(mac, _ARP_REQUEST, bytes(_IPV4_BYTES), wanted),)
     return (_discovery(mac, _SOLICITATION, 0, wanted, (bytes(16), solicited_node(address)), _NONCE + _SIGNATURE),)
+
+
+def solicitation(mac: bytes, neighbour_mac: bytes, source: str, neighbour: str) -> bytes:
+    """Build an ARP request or a neighbour solicitation. It is unicast unless `neighbour_mac` is empty."""
+    wanted = plain(neighbour)
+    if len(wanted) == _IPV4_BYTES:
+        request = _arp(mac, _ARP_REQUEST, plain(source), wanted)
+    else:
+        ends = plain(source), wanted if neighbour_mac else solicited_node(neighbour)
+        request = _discovery(mac, _SOLICITATION, 0, wanted, ends, _SOURCE_MAC + mac)
+    return neighbour_mac + request[len(neighbour_mac) :]
+
+
+def stand_in_source(mac: bytes, version: int) -> str:
+    """Return the source for the solicitations of an interface that has no address.
+
+    For IPv6 this is the link-local address that belongs to the MAC address (RFC 4291). The unspecified address would
+    make a neighbour that is just starting give up its own as a duplicate.
+    """
+    link_local = b"\xfe\x80" + bytes(6) + bytes([mac[0] ^ 2]) + mac[1:3] + b"\xff\xfe" + mac[3:]
+    return str(ipaddress.ip_address(link_local if version == 6 else bytes(_IPV4_BYTES)))
+
+
+def ping(mac: bytes, neighbour_mac: bytes, source: str, neighbour: str, echo: bytes) -> bytes:
+    """Build an ICMP echo request. `echo` has the four bytes of its identifier and its sequence number."""
+    head, ends, body = neighbour_mac + mac, (plain(source), plain(neighbour)), echo + _ECHO_DATA
+    if ":" in neighbour:
+        return frame(head, *ends, socket.IPPROTO_ICMPV6, ICMP.pack(_ECHO_REQUEST6, 0) + bytes(2) + body)
+    kind = ICMP.pack(_ECHO_REQUEST, 0)
+    return _ip_frame(head, *ends, socket.IPPROTO_ICMP, kind + checksum(kind + body).to_bytes(2) + body)
 
 
 def keepalive(mac: bytes) -> bytes:

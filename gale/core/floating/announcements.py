@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from functools import partial
-from math import inf
+from math import ceil, inf
 
 from gale.core.floating.frames import AddressOnInterface as AddressOnInterface
 from gale.core.floating.frames import FrameKind as FrameKind
@@ -18,7 +18,7 @@ from gale.core.floating.range_announcements import RangeAnnouncements, Urgency
 ARP_PER_SECOND = 10
 """This is the default budget. It leaves capacity for replies, and for the kernel's own requests."""
 ROUTINE_SHARE = 0.6
-"""Routine frames may use this share of the budget. The rest is reserved for first announcements."""
+"""Routine frames may use this share of the budget. The rest is for first announcements and probes of neighbours."""
 PAUSES_MS = (20, 80, 200, 700, 2_000)
 """These are the pauses between the first few announcements of an address."""
 EVERY_MS = 10_000
@@ -91,6 +91,7 @@ class AnnouncementScheduler:
         # These have the times of each port's ARP frames in the last second: for single addresses, and for ranges.
         self._sent_ms = defaultdict[str, deque[int]](deque)
         self._ranged_ms = defaultdict[str, deque[int]](deque)
+        self._neighbour_probes_ms = defaultdict[str, deque[int]](deque)  # This has those that probed a neighbour.
         self._probed_ms: dict[tuple[str, bool], int] = {}  # The key is the port, and whether the probe was for IPv6.
         self._searched_ms = -inf
         self._claimed: set[int] = set()  # Other load balancers have claimed these since the last call of `search`.
@@ -259,6 +260,17 @@ class AnnouncementScheduler:
             frames += rounds.due(now_ms, partial(self._spend_budget, now_ms=now_ms, in_round=True))
         return frames
 
+    def spend_on_neighbour_probe(self, port: str, now_ms: int) -> bool:
+        """Take one frame from a port's ARP budget for the probe of a neighbour, and return whether it may be sent.
+
+        These probes get the share that routine frames must leave, so neither kind can starve the other.
+        """
+        total, probes_ms = self._frames_in_last_second(port, now_ms), self._neighbour_probes_ms[port]
+        if total >= self._rate or len(probes_ms) >= self._rate - ceil(self._rate * ROUTINE_SHARE):
+            return False
+        probes_ms.append(now_ms)
+        return True
+
     def has_work(self, now_ms: int, within_ms: int) -> bool:
         """Return whether a frame may become due within this time. Routine probes can wait, and do not count."""
         is_due = any(timers.announce_ms <= now_ms + within_ms for timers in self._timers.values())
@@ -304,16 +316,21 @@ class AnnouncementScheduler:
         if ":" in target.address:
             return True
         sent_ms, ranged_ms = self._sent_ms[target.port], self._ranged_ms[target.port]
-        for times in (sent_ms, ranged_ms):
-            while times and now_ms - times[0] > _SECOND_MS:
-                times.popleft()
-        total = len(sent_ms) + len(ranged_ms)
+        total = self._frames_in_last_second(target.port, now_ms)
         if total >= self._rate and (self._limits_first or urgency is not Urgency.FIRST):
             return False
-        if urgency is Urgency.ROUTINE and (total if in_round else len(sent_ms)) >= self._rate * ROUTINE_SHARE:
+        if urgency is Urgency.ROUTINE and len(sent_ms) + in_round * len(ranged_ms) >= self._rate * ROUTINE_SHARE:
             return False
         (ranged_ms if in_round else sent_ms).append(now_ms)
         return True
+
+    def _frames_in_last_second(self, port: str, now_ms: int) -> int:
+        """Forget a port's older ARP frames, and return how many are left."""
+        kinds = self._sent_ms[port], self._ranged_ms[port], self._neighbour_probes_ms[port]
+        for times in kinds:
+            while times and now_ms - times[0] > _SECOND_MS:
+                times.popleft()
+        return sum(map(len, kinds))
 
     def _probe(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._timers[target]

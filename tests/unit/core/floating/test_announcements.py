@@ -125,3 +125,19 @@ def test_a_load_balancer_that_does_not_yield_is_a_conflict() -> None:
         port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
         port.run(1_000)
     assert port.announcing.conflicts == {ADDRESS: OTHER}
+
+
+@pytest.mark.parametrize("quorum", [True, False], ids=["after a move", "during a search"])
+def test_probes_of_neighbours_and_other_frames_share_the_budget_without_starving(quorum: bool) -> None:
+    port = Port(3)
+    for number in range(3 if quorum else 0):
+        port.announcing.hold(number, 0)
+    probed_ms = []
+    for _ in range(80):
+        port.run(100, quorum=quorum)
+        if port.announcing.spend_on_neighbour_probe(port.targets[0].port, port.now_ms):
+            probed_ms.append(port.now_ms)
+    assert all(len(port.announced(target.address)) > 1 for target in port.targets)
+    assert {ms // 1_000 for ms in probed_ms} >= set(range(8))
+    all_ms = probed_ms + [ms for ms, *_ in port.sent]
+    assert max(sum(0 <= ms - first < 1_000 for ms in all_ms) for first in all_ms) == ARP_PER_SECOND
