@@ -125,9 +125,10 @@ class Reconciler:
 
     def verify(self) -> Sequence[str]:
         """Compare all maps and programs with what they should be, repair them, and return the differences."""
-        return self._record_repairs(self._dataplane.verify())
+        return self.record_repairs(self._dataplane.verify())
 
-    def _record_repairs(self, differences: Sequence[str]) -> Sequence[str]:
+    def record_repairs(self, differences: Sequence[str]) -> Sequence[str]:
+        """Count and log differences that were repaired, and return them."""
         self.repairs += len(differences)
         for difference in differences:
             log.warning("data plane repaired: the kernel differed from what was written", difference=difference)
@@ -205,7 +206,7 @@ class Reconciler:
         if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
             self._interfaces_checked_ms = now_ms
             with self._conditions.catching(INTERFACE_FAULT):
-                self._record_repairs(self._dataplane.check_attachment())
+                self.record_repairs(self._dataplane.check_attachment())
             if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
                 self._verified_ms = now_ms
                 with self._conditions.catching(VERIFICATION_FAILED):

@@ -71,7 +71,7 @@ BEHIND = Family(
 )
 REPAIRED = Family(
     "gale_dataplane_mended_total",
-    "Repairs of maps and programs that something other than gale-lb had changed.",
+    "Repairs of maps, programs, addresses and routes that something other than gale-lb had changed.",
 )
 REFUSED = Family("gale_refused_total", "Refused connections and calls, by port: raft, checks, api or web.", ("port",))
 KILLED = Family("gale_flows_killed_total", "Flows that operators have ended here, with gale-ctl flows kill.")

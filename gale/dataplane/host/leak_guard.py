@@ -7,7 +7,7 @@ gale-lb that has added the route, so no other record is needed.
 
 import socket
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,17 +22,21 @@ _MAIN_TABLE = 254
 
 
 @contextmanager
-def leak_guard(public: str, private: str) -> Iterator[None]:
-    """Guard the routes of the private interface during the `with` block, if that interface is a tunnel."""
+def leak_guard(public: str, private: str) -> Iterator[Callable[[], list[str]]]:
+    """Guard the routes of the private interface during the `with` block, if that interface is a tunnel.
+
+    The block gets a function that restores missing guards, and returns a line for each.
+    """
     if has_ethernet(private):
-        yield
+        yield list
         return
     networks = _networks_behind(private)
     undo_log = MemoryUndoLog(_own_guards(public))
     try:
         apply_missing([UnreachableRoute(network, _metric(public)) for network in networks], HostState(undo_log))
         _remove([UnreachableRoute(network, _SHARED_METRIC) for network in networks])
-        yield
+        guards = [route for route in undo_log.read() if isinstance(route, UnreachableRoute)]
+        yield lambda: [f"the unreachable route for {route.network} was missing" for route in guards if route.restore()]
     finally:
         reconcile((), HostState(undo_log))
 

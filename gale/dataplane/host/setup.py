@@ -72,6 +72,12 @@ class HostSetup:
         """Add what is missing and revert what is no longer needed. Return a line for each repair."""
         return self._reconcile(keep=self._is_managed_elsewhere)
 
+    def repair_routing(self) -> list[str]:
+        """Work like `reconcile` if an address or a route is missing. This is cheaper while none is."""
+        host = HostState(self._undo_log)
+        required: list[Requirement] = [*_floating_addresses(self.settings), *_local_route_mtus(self.settings, host)]
+        return self.reconcile() if any(requirement.missing(host) for requirement in required) else []
+
     def update_listeners(self) -> None:
         """Reconcile only what depends on the listeners, after `settings` has been replaced."""
         host = HostState(self._undo_log)
@@ -90,7 +96,11 @@ class HostSetup:
         repairs = []
         for change in applied:
             if isinstance(change, LoopbackAddress):
-                repairs.append(f"{LOOPBACK}: floating address {change.address} was not there")
+                is_listed = any(entry.address == change.address for entry in host.addresses)
+                fault = "had no local route" if is_listed else "was not there"
+                repairs.append(f"{LOOPBACK}: floating address {change.address} {fault}")
+            elif isinstance(change, LocalRouteMtu) and host.recorded.get(change.key) == change:
+                repairs.append(f"the local route for {change.address} had lost its MTU")
             elif isinstance(change, ReservedPorts) and change.lost:
                 repairs.append(change.describe_loss())
         return repairs
@@ -202,7 +212,9 @@ def _floating_addresses(settings: DataplaneSettings) -> list[LoopbackAddress]:
             addresses.update(floating.public)
         if settings.has_l4:
             addresses.update(floating.source)
-    return [LoopbackAddress(address) for address in sorted(set(map(canonical, addresses)))]
+    # IPv4 comes first, so that it is restored even if someone has turned IPv6 off.
+    ordered = sorted(set(map(canonical, addresses)), key=lambda address: (":" in address, address))
+    return [LoopbackAddress(address) for address in ordered]
 
 
 def _local_route_mtus(settings: DataplaneSettings, host: HostState) -> Iterator[Requirement]:

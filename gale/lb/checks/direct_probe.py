@@ -5,7 +5,6 @@ its reply is read from a packet socket.
 """
 
 import asyncio
-import ctypes
 import secrets
 import socket
 import struct
@@ -13,12 +12,13 @@ from ipaddress import ip_address
 
 from gale.core.checks.tally import CheckTarget
 from gale.dataplane import packets
+from gale.linux.netlink.socket_filter import JUMP_IF_EQUAL, LOAD_HALF, RETURN, attach_filter
 from gale.net.probe import Result
 from gale.net.source_ports import LOWEST
 from gale.types import NextHopStatus
 
 PORT = LOWEST - 1
-_RST, _SO_ATTACH_FILTER = 0x04, 26
+_RST = 0x04
 
 
 class DirectProbe:
@@ -73,12 +73,8 @@ class DirectProbe:
         packet_socket = socket.socket(
             socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, socket.htons(ether_type)
         )
-        # Classic BPF: load the destination port, and take the packet if that is PORT.
-        steps = ((0x28, 0, 0, tcp_offset + 2), (0x15, 0, 1, PORT), (0x06, 0, 0, 128), (0x06, 0, 0, 0))
-        code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
-        packet_socket.setsockopt(
-            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(code))
-        )
+        is_for_port = (LOAD_HALF, 0, 0, tcp_offset + 2), (JUMP_IF_EQUAL, 0, 1, PORT)
+        attach_filter(packet_socket, (*is_for_port, (RETURN, 0, 0, 128), (RETURN, 0, 0, 0)))
         asyncio.get_running_loop().add_reader(packet_socket, self._read, packet_socket, tcp_offset)
         self._sockets[version] = packet_socket
         return packet_socket

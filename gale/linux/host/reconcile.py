@@ -17,6 +17,7 @@ import structlog
 from gale.errors import GaleError, HostError
 from gale.linux.host.plan import Change, HostChange, Key, Plan, Reverted, UndoLog, plan_changes
 from gale.linux.netlink import dumps
+from gale.linux.netlink.local_routes import without_local_route
 
 log = structlog.get_logger()
 
@@ -38,6 +39,11 @@ class HostState:
     @cached_property
     def addresses(self) -> list[dumps.Address]:
         return dumps.addresses()
+
+    @cached_property
+    def unrouted(self) -> frozenset[str]:
+        """Return the addresses on the loopback interface that have lost their local route."""
+        return without_local_route(self.interfaces["lo"], self.addresses)
 
     @cached_property
     def qdiscs(self) -> set[tuple[int, str]]:

@@ -3,12 +3,14 @@
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import open_socket
 from gale.linux.netlink.messages import IFINFOMSG, MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, messages
+from gale.linux.netlink.socket_filter import Instruction, attach_filter
 
 # linux/rtnetlink.h
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
@@ -80,13 +82,15 @@ class Monitor:
 
 
 class ChangeAlarm:
-    """A ChangeAlarm notices that some interface, qdisc, filter or address has changed, without finding out which."""
+    """A ChangeAlarm notices that something has changed, without finding out what.
 
-    def __init__(self) -> None:
-        self._kernel = open_socket(groups=_ALARM_GROUPS)
+    By default it watches interfaces, qdiscs, filters and addresses. `only` is a socket filter for the events.
+    """
 
-    def fileno(self) -> int:
-        return self._kernel.fileno()
+    def __init__(self, groups: Iterable[int] = _ALARM_GROUPS, only: Sequence[Instruction] = ()) -> None:
+        self._kernel = open_socket(groups=groups)
+        if only:
+            attach_filter(self._kernel, only)
 
     def close(self) -> None:
         self._kernel.close()
@@ -95,23 +99,27 @@ class ChangeAlarm:
         """Return whether something has changed since the last call."""
         return sum(1 for _ in _receive(self._kernel, _ALARM_DATAGRAMS_MAX)) > 0
 
+    async def wait(self) -> None:
+        """Wait until something has changed."""
+        loop = asyncio.get_running_loop()
+        while True:
+            readable = asyncio.Event()
+            # The reader is added anew each time, because uvloop removes it when the socket reports lost events.
+            loop.add_reader(self._kernel.fileno(), readable.set)
+            try:
+                await readable.wait()
+            finally:
+                loop.remove_reader(self._kernel.fileno())
+            if self.has_changed():
+                return
+
 
 async def watch_interfaces(changed: Callable[[], None]) -> None:
     """Call `changed` whenever some interface, qdisc, filter or address has changed, until this is cancelled."""
-    loop, alarm = asyncio.get_running_loop(), ChangeAlarm()
-    readable = asyncio.Event()
-    try:
+    with closing(ChangeAlarm()) as alarm:
         while True:
-            # The reader is added anew each time, because uvloop removes it when the socket reports lost events.
-            loop.add_reader(alarm.fileno(), readable.set)
-            await readable.wait()
-            loop.remove_reader(alarm.fileno())
-            readable.clear()
-            if alarm.has_changed():
-                changed()
-    finally:
-        loop.remove_reader(alarm.fileno())
-        alarm.close()
+            await alarm.wait()
+            changed()
 
 
 def _receive(kernel: socket.socket, limit: int) -> Iterator[bytes | None]:

@@ -6,5 +6,6 @@ this for operators.
 
 `survey.py` reads the machine, and the pure functions in `requirements.py` and `plan.py` decide what to change.
 `configurator.py` makes each change after `undo_log.py` has recorded it, using the model in gale/linux/host/.
-`preparer.py` repeats this whenever a load balancer sends a new configuration, and every few seconds for repairs.
+`preparer.py` repeats this whenever a load balancer sends a new configuration or an address is removed, and every few
+seconds for other repairs.
 """

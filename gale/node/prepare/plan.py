@@ -32,7 +32,9 @@ def plan(
             change = Attached(interface, program, contents, _had_clsact(interface, program, records, host))
             if records.get(change.key) != change or (interface, program) not in host.programs:
                 missing.append(change)
-    missing += [LoopbackAddress(address) for address in sorted(needed.addresses) if address not in host.addresses]
+    for wanted in map(LoopbackAddress, sorted(needed.addresses)):
+        if wanted.address not in host.addresses or (wanted.address in host.unrouted and wanted.key in records):
+            missing.append(wanted)
     return plan_changes(missing, records.values(), needed_keys(needed) if all_configs_received else records)
 
 

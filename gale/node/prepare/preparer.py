@@ -15,6 +15,7 @@ from gale.core.conditions import Condition, Severity
 from gale.errors import GaleError
 from gale.linux.host.plan import Key, Plan, in_revert_order
 from gale.linux.host.reconcile import HostState, execute
+from gale.linux.host.removals import repair_after_removals
 from gale.linux.netlink.attach import NoEgressError
 from gale.node.prepare.configurator import NodeConfigurator, is_possible, revert
 from gale.node.prepare.plan import NodeChange, needed_keys, plan
@@ -190,7 +191,25 @@ class PreparationLoop:
         await self._prepare_now(only_if_stale=True)
 
     async def keep(self) -> None:
-        """Check the machine regularly, until cancelled."""
+        """Check the machine regularly, and when the kernel reports a removal, until cancelled."""
+        watching = asyncio.create_task(self._check_after_removals())
+        try:
+            await self._check_regularly()
+        finally:
+            watching.cancel()
+
+    async def _check_after_removals(self) -> None:
+        async def repair() -> bool:
+            if self._configs and self._preparer.done:
+                await self._prepare_now()
+            return True  # The regular check retries what has failed.
+
+        try:
+            await repair_after_removals(repair)
+        except OSError as error:  # Some sandboxes have no netlink events.
+            log.info("removed addresses are only noticed by the regular check", reason=str(error))
+
+    async def _check_regularly(self) -> None:
         while True:
             changed = self.changed
             try:

@@ -91,6 +91,8 @@ class Host:
     """These interfaces have a clsact qdisc, which TC programs need."""
     programs: frozenset[tuple[str, str]] = frozenset()
     """This holds the interface and the name of each attached program of gale-node."""
+    unrouted: frozenset[str] = frozenset()
+    """These addresses on the loopback interface have lost their local route."""
 
     def address6(self) -> str:
         """Return the node's IPv6 address on the interface that leads to the load balancers, or an empty string."""

@@ -9,6 +9,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.linux.host.sysctls import read_sysctl
 from gale.linux.netlink import dumps
+from gale.linux.netlink.local_routes import without_local_route
 from gale.linux.netlink.pyroute import ask
 from gale.node.prepare.programs import attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LOOPBACK, RP_FILTER, Host, RouteToLoadBalancer
@@ -26,7 +27,7 @@ _LINK_LOCAL, _MULTICAST = "fe80", "ff00"
 def survey(load_balancers: Collection[str], programs: bool) -> Host:
     """Return the state of the machine. Raises OSError or NetlinkError.
 
-    If `programs` is set, it also looks for gale-node's programs, which needs privileges.
+    If `programs` is set, it also looks for gale-node's programs, which needs privileges, and for missing local routes.
     """
     links = dumps.interfaces()
     addresses = dumps.addresses()
@@ -47,7 +48,10 @@ def survey(load_balancers: Collection[str], programs: bool) -> Host:
         clsact=frozenset(names[index] for index, kind in dumps.qdiscs() if kind == "clsact" and index in names),
     )
     interfaces |= {route.device for route in routes_to.values() if route.device}
-    return replace(host, programs=frozenset(attached(interfaces))) if programs else host
+    if not programs:
+        return host
+    loopback = next(link for link in links.values() if link.flags & _IFF_LOOPBACK)
+    return replace(host, programs=frozenset(attached(interfaces)), unrouted=without_local_route(loopback, addresses))
 
 
 def _route_to(ipr: Any, links: Mapping[int, dumps.Interface], peer: str) -> RouteToLoadBalancer | None:
