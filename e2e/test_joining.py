@@ -67,6 +67,13 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
         node_token = create_token(first, "--role node")
         assert "admits only nodes" in second.ctl(f"{join} {node_token}", code=1)
         assert not second.tls("lb/ca.key").exists()
+        # The floating address cannot work on an interface that leads elsewhere.
+        cable = "ip link add other up type veth peer end && ip link set end up && ip address add 192.0.2.7 dev other"
+        second.run(["sh", "-c", cable]).check_returncode()
+        assert f"{address} does not answer on other" in second.ctl(f"{join} {token} --interface other", code=1)
+        second.run(["ip", "link", "del", "other"]).check_returncode()
+        assert not second.config.parent.exists()
+        assert second.ip not in str(first.json("status")["load_balancers"])
         # The first join is not followed by a start, as if it had been interrupted. That must not cost the quorum.
         second.ctl(f"{join} {token}")
         key = second.tls("lb/machine.key").read_bytes()

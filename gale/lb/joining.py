@@ -11,6 +11,7 @@ from cryptography import x509
 from gale.config import LbConfig
 from gale.contracts import Operator
 from gale.core.commands import AuditInfo, Noted
+from gale.core.held_addresses import held_addresses
 from gale.core.host_port import split_host_port
 from gale.core.join_tokens import why_not_admitted
 from gale.core.roster import StillLeavingError
@@ -81,7 +82,9 @@ class JoinPort(Feature):
         line = await asyncio.wait_for(reader.readline(), REQUEST_WITHIN_S)
         try:
             request: Request = msgspec.json.decode(line, type=Request)
-            if isinstance(request, AuthorityRequest):
+            if isinstance(request, AuthorityRequest) and request.token_id:
+                reply = await self._describe_networks(request)
+            elif isinstance(request, AuthorityRequest):
                 reply = Reply(authority=self._credentials.pem()[0].decode())
             elif isinstance(request, JoinRequest):
                 reply = await self._join(request, source)
@@ -102,11 +105,19 @@ class JoinPort(Feature):
             # The listener aborts the connection afterwards, so wait until the client has the reply and closes it.
             await asyncio.wait_for(reader.read(1), READ_WITHIN_S)
 
+    async def _describe_networks(self, request: AuthorityRequest) -> Reply:
+        """Tell a future load balancer where the floating addresses are. Raises ValueError or ConsensusError."""
+        await self._admit_token(request.token_id, request.secret, Role.LOAD_BALANCER.value)
+        state = self._operator.state
+        return Reply(
+            one_interface=self._config.public_interface == self._config.private_interface,
+            shared={"floating_address": [{"public": floating.public} for floating in state.file.floating]},
+            held=held_addresses(state),
+        )
+
     async def _join(self, request: JoinRequest, source: str) -> Reply:
         """Admit a machine. Raises ValueError with the reason for a refusal, ConsensusError or HostError."""
-        self._require_token(request)  # This comes first, so that only the holder of a token causes a log entry.
-        await self._operator.barrier()
-        self._require_token(request)  # It may have been revoked at another load balancer a moment ago.
+        await self._admit_token(request.token_id, request.secret, request.role)
         who = Identity(Role(request.role), request.name)
         self._require_free_name(who, source)
         certificate = self._authority.certify(who, request.public_key.encode(), datetime.now(UTC))
@@ -132,9 +143,15 @@ class JoinPort(Feature):
             shared=state.file.tables() if is_load_balancer else {},
         )
 
-    def _require_token(self, request: JoinRequest) -> None:
+    async def _admit_token(self, token_id: str, secret: str, role: str) -> None:
+        """Check a token against the latest state. Raises ValueError or ConsensusError."""
+        self._require_token(token_id, secret, role)  # This comes first, so that only its holder causes a log entry.
+        await self._operator.barrier()
+        self._require_token(token_id, secret, role)  # It may have been revoked at another load balancer a moment ago.
+
+    def _require_token(self, token_id: str, secret: str, role: str) -> None:
         now_ms = int(datetime.now(UTC).timestamp() * 1_000)
-        if reason := why_not_admitted(self._operator.state, request.token_id, request.secret, request.role, now_ms):
+        if reason := why_not_admitted(self._operator.state, token_id, secret, role, now_ms):
             raise ValueError(reason)
 
     def _require_free_name(self, who: Identity, source: str) -> None:

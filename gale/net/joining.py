@@ -8,6 +8,9 @@ connection there uses TLS 1.3, and carries one line of JSON in each direction. A
 2. It connects again, and verifies that this authority has certified the server as a load balancer. Only then does it
    send the token's secret, together with the public key for which it wants a certificate.
 
+Before it asks for a certificate, a new load balancer asks for the floating addresses, on a verified connection of its
+own. That changes nothing in the cluster, so it can still give up if it is on the wrong network.
+
 A node that renews its certificate makes only the second connection, and shows that certificate instead of a token.
 """
 
@@ -22,6 +25,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from gale.core.held_addresses import HeldAddresses
 from gale.core.host_port import split_host_port
 from gale.errors import ConfigError, ErrorKind, NoAnswerError, RefusedError, RemoteError
 from gale.net.certificate_files import CERTIFICATE_ERRORS
@@ -66,7 +70,14 @@ class Token:
 
 
 class AuthorityRequest(msgspec.Struct, tag="authority", frozen=True):
-    """An AuthorityRequest asks for the authority's certificate, which is public."""
+    """An AuthorityRequest asks for the authority's certificate, which is public.
+
+    With a token for load balancers, it also asks for `held`, `one_interface` and the floating addresses in `shared`.
+    Versions before 0.7 ignore the token, whereas they would log a new kind of request as a refused join.
+    """
+
+    token_id: str = ""
+    secret: str = ""
 
 
 class JoinRequest(msgspec.Struct, tag="join", frozen=True):
@@ -101,6 +112,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     ports: dict[str, int] = {}  # These are the keys of [private_interface] that name ports.
     one_interface: bool = False  # The load balancer that replies has one interface for clients and nodes.
     shared: dict[str, Any] = {}  # A new load balancer gets these tables for its lb.toml.
+    held: HeldAddresses | None = None
 
 
 async def ask(address: str, context: ssl.SSLContext, request: Request, source: str = "") -> Reply:

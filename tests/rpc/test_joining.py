@@ -17,7 +17,7 @@ from gale.lb.authority import Authority
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, recertify, write
 from gale.net.identities import Identity, Role
-from gale.net.joining import JoinRequest, RenewalRequest, Token, ask, pinned_context
+from gale.net.joining import AuthorityRequest, JoinRequest, RenewalRequest, Token, ask, pinned_context
 from gale.net.tls import Credentials
 from gale.node.renewal import renew_if_due
 from tests.rpc.box import load_balancer
@@ -41,6 +41,20 @@ async def test_a_node_gets_a_certificate_for_its_own_key_and_no_secret(cluster: 
     state = cluster.box.operator.state
     assert state.transitions[-1].cause == "node web-1 at 127.0.0.1 gets a certificate"
     assert token.secret not in repr(state)
+
+
+async def test_only_a_load_balancers_token_reveals_the_networks_and_that_changes_nothing(cluster: Cluster) -> None:
+    token, for_nodes, address = await cluster.token("lb"), await cluster.token(), cluster.port.point().address
+    context, before = await pinned_context(address, token), cluster.box.operator.state
+    assert (await ask(address, context, AuthorityRequest())).held is None
+    for wrong in (for_nodes, replace(token, secret="")):
+        with pytest.raises(RefusedError):
+            await ask(address, context, AuthorityRequest(wrong.id, wrong.secret))
+    reply = await ask(address, context, AuthorityRequest(token.id, token.secret))
+    assert reply.held is not None
+    assert not reply.authority_key
+    after = cluster.box.operator.state
+    assert (after.roster, after.transitions) == (before.roster, before.transitions)
 
 
 async def test_each_refusal_says_why(cluster: Cluster) -> None:

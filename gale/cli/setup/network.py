@@ -1,17 +1,13 @@
 """Finds out where this machine is in its networks, and whether an address is free."""
 
 import socket
-import time
-from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
-from gale.dataplane.packets import probe
+from gale.cli.setup.probing import find_owner
 from gale.errors import ConfigError, HostError
 from gale.linux.netlink import dumps
 
-_ETH_P_ARP = 0x0806
-_ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)  # These are positions in the frame.
-PROBES, PROBE_WAIT_S = 2, 0.25
+PROBES = 2
 _INTERNAL = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 _CONTAINER_BRIDGES = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr")
 
@@ -85,25 +81,5 @@ def require_unused(address: str, interface: str) -> None:
     """
     if any(str(own.ip) == address for _, own in own_addresses()):
         raise HostError(f"{address} is this machine's own address: choose one that no machine has, so that it can move")
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ARP)) as link:
-        try:
-            link.bind((interface, _ETH_P_ARP))
-            mac = link.getsockname()[4]
-            for _ in range(PROBES if len(mac) == 6 else 0):
-                link.send(probe(mac, address)[0])
-                if holder := _await_claim(link, address):
-                    raise HostError(f"{address} is in use by the machine with the MAC address {holder}: choose another")
-        except OSError as error:
-            raise HostError(f"{interface}: cannot send: {error.strerror}") from error
-
-
-def _await_claim(link: socket.socket, address: str) -> str:
-    """Return the MAC address of a machine that sends ARP from this address, or an empty string after a short wait."""
-    end_s = time.monotonic() + PROBE_WAIT_S
-    with suppress(TimeoutError):
-        while (left_s := end_s - time.monotonic()) > 0:
-            link.settimeout(left_s)
-            frame = link.recv(64)
-            if frame[_ARP_SENDER] == IPv4Address(address).packed:
-                return frame[_ARP_SENDER_MAC].hex(":")
-    return ""
+    if owner := find_owner([address], [interface], PROBES):
+        raise HostError(f"{address} is in use by the machine with the MAC address {owner}: choose another")

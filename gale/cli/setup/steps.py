@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
@@ -16,7 +17,7 @@ from gale.config.reading import JOIN_PORT
 from gale.errors import HostError, RemoteError
 from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem
 from gale.net.certificates import fingerprint, make_key, public_key_of
-from gale.net.joining import JoinRequest, Reply, Token, ask, pinned_context
+from gale.net.joining import AuthorityRequest, JoinRequest, Reply, Token, ask, pinned_context
 from gale.rpc.client import Server, operator_link
 from gale.rpc.patience import PATIENCE_S, patiently
 
@@ -75,18 +76,32 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-def obtain_certificate(files: MachineFiles, address: str, token: Token, name: str, source: str) -> Reply:
-    """Exchange the token for a certificate of this machine's key, and store it. Raises GaleError.
+def _trust_cluster(files: MachineFiles, address: str, token: Token) -> ssl.SSLContext:
+    """Return a context that trusts only the token's authority. Raises GaleError.
 
-    The key is stored before it is certified, so that a second attempt presents the same one. A node may change to
-    another authority, because it has nothing to lose. A load balancer has the log and the key of its cluster.
+    A node may change to another authority, because it has nothing to lose. A load balancer has the log and the key of
+    its cluster.
     """
     if files is LB and files.ca.exists() and token.authority not in map(fingerprint, read_certificates(files.ca)):
         raise HostError(
             f"{files.ca}: is not the authority in the token: check the token, or run gale-ctl cluster reset to join"
             " another cluster"
         )
-    context = asyncio.run(patiently(lambda: pinned_context(address, token), PATIENCE_S))
+    return asyncio.run(patiently(lambda: pinned_context(address, token), PATIENCE_S))
+
+
+def ask_for_networks(address: str, token: Token, source: str) -> Reply:
+    """Ask a cluster for its floating addresses, and change nothing there or here. Raises GaleError."""
+    context, request = _trust_cluster(LB, address, token), AuthorityRequest(token.id, token.secret)
+    return asyncio.run(patiently(lambda: ask(address, context, request, source), PATIENCE_S))
+
+
+def obtain_certificate(files: MachineFiles, address: str, token: Token, name: str, source: str) -> Reply:
+    """Exchange the token for a certificate of this machine's key, and store it. Raises GaleError.
+
+    The key is stored before it is certified, so that a second attempt presents the same one.
+    """
+    context = _trust_cluster(files, address, token)
     files.write(files.key, make_key())
     try:
         public_key = public_key_of(read_pem(files.key))

@@ -7,7 +7,9 @@ from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.preflight import STATE_DIRECTORY
 from gale.cli.setup import network
 from gale.cli.setup.files import LB, lb_toml
+from gale.cli.setup.segments import require_segment
 from gale.cli.setup.steps import (
+    ask_for_networks,
     interface_option,
     leftovers,
     load_balancer_argument,
@@ -40,6 +42,9 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     /etc/gale/lb.toml, starts gale-lb under systemd, and waits until it takes part in the cluster. Without systemd, it
     prints the command that starts gale-lb. The other machines need no change, and no connection breaks.
 
+    It first checks that the holder of the floating address answers ARP or neighbour discovery on this machine's
+    interface. If not, it refuses the machine and changes nothing.
+
     If the command is interrupted, run it again. It keeps the key and the lb.toml that it has written.
 
     \b
@@ -57,6 +62,8 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
         require_absent([LB.config], "gale-ctl cluster join has not written it: move it away to join")
     if interface:
         network.place_of(own_ip, interface, "--interface")  # A typing error is reported before the cluster changes.
+    if not LB.config.exists():  # Otherwise this was checked before, and a running gale-lb would drop the answers.
+        _check_networks(ask_for_networks(address, token, own_ip), interface, private)
     reply = obtain_certificate(LB, address, token, own_ip, own_ip)
     if not LB.config.exists():
         public = interface or _public_interface(reply, private)
@@ -69,6 +76,16 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
         count = once_ready(lambda session: _count_voters(session, own_ip))
         advice = " Add a third one: if one of two fails, the other accepts no changes." if count == 2 else ""
         click.echo(f"This machine has joined. The cluster has {count} load balancers.{advice}")
+
+
+def _check_networks(reply: Reply, interface: str | None, private: str) -> None:
+    """Raise GaleError if the cluster's floating addresses cannot work on this machine."""
+    if reply.held is None:  # The load balancer runs a version before 0.7.
+        return
+    public = interface or _public_interface(reply, private)
+    for held, name in ((reply.held.public, public), (reply.held.private, private)):
+        for warning in require_segment(held, name, insists=interface is not None):
+            click.echo(f"warning: {warning}", err=True)
 
 
 def _public_interface(reply: Reply, private: str) -> str:

@@ -4,7 +4,6 @@ import shutil
 import sys
 from ipaddress import IPv4Interface
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -99,8 +98,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("docker0", IPv4Interface("172.17.0.1/16")),
     ]
     monkeypatch.setattr(network, "own_addresses", lambda: present)
-    monkeypatch.setattr(network, "PROBES", 0)
-    monkeypatch.setattr(network, "socket", mock.MagicMock())
+    monkeypatch.setattr(network, "find_owner", lambda *_: "")
     monkeypatch.setattr(unit, "has_systemd", lambda: False)
     monkeypatch.setattr(files, "ETC", tmp_path / "etc")
     monkeypatch.setattr(cluster_init, "STATE_DIRECTORY", tmp_path / "state")
