@@ -34,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "python -m e2e.chaos",
         description=__doc__,
-        epilog="faults:\n" + "\n".join(f"  {name:16} {fault.__doc__}" for name, fault in FAULTS.items()),
+        epilog="faults:\n" + "\n".join(f"  {name:20} {fault.__doc__}" for name, fault in FAULTS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument

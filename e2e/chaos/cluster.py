@@ -51,6 +51,7 @@ TCP_SETTINGS = [
 class Setup:
     """A Setup says how a cluster differs from three load balancers with a floating address, XDP and no TLS."""
 
+    pair: bool = False  # There are only two load balancers.
     tc: bool = False
     tls: bool = False  # The cluster's own connections use TLS.
     distant: bool = False  # The client's round trip takes 50 ms.
@@ -73,7 +74,7 @@ async def until(missing: Callable[[], Awaitable[object]], within_s: float = WAIT
 
 
 class Cluster:
-    """A Cluster is a lab with three load balancers and three nodes.
+    """A Cluster is a lab with two or three load balancers and three nodes.
 
     `holders` has the load balancer of each floating address, which with BGP are the source addresses. `away` has the
     machines that suffer a fault at present, and `outdated` those that still run the previous release.
@@ -94,7 +95,9 @@ class Cluster:
             version: [address(Segment.PUBLIC.number, number, version) for number in CLIENT_HOSTS]
             for version in self.targets
         }
-        self.addresses = [self.topology.source(number)[0] for number in range(3)] if setup.bgp else [self.targets[4]]
+        self.addresses = [self.targets[4]]
+        if setup.bgp:
+            self.addresses = [self.topology.source(number)[0] for number in range(len(self.lbs))]
         self.holders: dict[str, str] = {}
         self.away: set[str] = set()
         self.outdated = set(self.lbs if setup.upgrade else ())
@@ -104,6 +107,7 @@ class Cluster:
 
     def lab_options(self) -> LabOptions:
         return LabOptions(
+            load_balancers=2 if self.setup.pair else 3,
             modes=("l4", "l2") if any(service.mode != "l4" for service in self.services) else ("l4",),
             ipv6=True,
             floating=not self.setup.bgp,
@@ -186,6 +190,15 @@ class Cluster:
     def power_on(self, name: str) -> None:
         self.faults.power_on(name)
 
+    def change_routes(self, machine: str, verb: str, *others: str) -> None:
+        """Add or delete routes that keep a machine from reaching the private addresses of others. This blocks."""
+        routes = [
+            f"route {verb} blackhole {self.topology.instance(other).address('private', version)}\n"
+            for other in others
+            for version in self.targets
+        ]
+        self.run(machine, ["ip", "-batch", "-"], "".join(routes))
+
     def private_address(self, name: str) -> str:
         return str(self.topology.instance(name).private)
 
@@ -208,6 +221,12 @@ class Cluster:
     async def move(self, floating: str, to: str) -> None:
         """Move an address. Raises GaleError if the cluster refuses."""
         await self.ask("MoveAddress", pb.MoveAddressRequest(address=floating, to=self.private_address(to)))
+
+    async def leader(self) -> str:
+        """Return the name of the Raft leader, or an empty string during an election."""
+        status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+        leaders = {host(lb["address"]) for lb in status["load_balancers"] if lb["role"] == "leader"}
+        return next((name for name in self.lbs if self.private_address(name) in leaders), "")
 
     async def complaints(self) -> list[str]:
         """Return everything that the cluster's status says is wrong."""

@@ -5,12 +5,15 @@ No fault waits for replication: connections keep opening before, during and afte
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
-from e2e.chaos.cluster import Cluster, until
+from e2e.chaos.cluster import Cluster, Setup, until
+from e2e.chaos.records import MOVED
 from e2e.chaos.workload import Workload
 from gale.errors import GaleError
 from gale.rpc.v1 import api_pb2 as pb
@@ -18,6 +21,9 @@ from gale.rpc.v1 import api_pb2 as pb
 FAILOVER_WITHIN_S = 20.0
 ANNOUNCED_WITHIN_S = 3.0
 POLL_S = 0.01
+STANDBY_FAULT_S = 12.0  # This is long enough for health checks and checks of the public link to fail, and to act.
+STANDBY_RETURN_S = 2.0
+STANDBY_FAULT_BEGINS, STANDBY_FAULT_ENDS = "a standby's fault begins:", "the standby has recovered:"
 POWER_OFF, KILL, UPGRADED = "power off", "kill", "upgraded"
 NODE_OFF, NODE_BACK, SLOTS_MOVED = "node off", "node back", "slots moved"
 LOSS_BEGINS, LOSS_ENDS = "packet loss begins", "packet loss ends"
@@ -36,6 +42,7 @@ class Injector:
     random: Random
     linger_s: float = 3.0
     findings: list[str] = field(default_factory=list)
+    _standby_faults: Counter[str] = field(default_factory=Counter)
 
     def note(self, what: str, subject: str = "") -> None:
         self.cluster.timeline.note(what, subject)
@@ -107,6 +114,35 @@ class Injector:
         for floating, name in zip(self.cluster.addresses, self.cluster.lbs, strict=True):
             if self.cluster.holders[floating] != name:
                 await self.move_address(floating, name)
+
+    async def choose_standby(self, leads: bool) -> str:
+        """Return a standby that is the Raft leader, or one that is not. The address may have to move for that."""
+        (floating,) = self.cluster.addresses
+        leader = await self.cluster.leader()
+        fitting = [name for name in self.cluster.lbs if (name == leader) == leads]
+        if fitting == [self.holder()]:
+            await self.move()
+            await until(self.cluster.missing_standbys)
+            await asyncio.sleep(STANDBY_RETURN_S)
+        standbys = [name for name in self.cluster.lbs if name != self.cluster.holders[floating]]
+        return self.random.choice([name for name in standbys if name in fitting] or standbys)
+
+    async def hit_standby(self, what: str, cause: Callable[..., None], undo: Callable[..., None], *where: str) -> None:
+        """Apply a fault to a standby, and undo it. Each kind hits the Raft leader and a follower in turn."""
+        self._standby_faults[what] += 1
+        name = await self.choose_standby(leads=self._standby_faults[what] % 2 == 1)
+        role = "the leader" if name == await self.cluster.leader() else "a follower"
+        began = time.time()
+        self.note(STANDBY_FAULT_BEGINS, f"{what} of {name}, {role}")
+        self.cluster.away.add(name)
+        await self.do(what, name, cause, *where)
+        await asyncio.sleep(STANDBY_FAULT_S)
+        await self.recover(name, undo, *where)
+        await until(self.cluster.missing_standbys)
+        await asyncio.sleep(STANDBY_RETURN_S)
+        self.note(STANDBY_FAULT_ENDS, name)
+        if self.cluster.timeline.between(began, time.time(), MOVED):
+            self.find(f"the address has moved, although only the standby {name} had a fault ({what})")
 
     # The faults
 
@@ -247,6 +283,49 @@ class Injector:
         self.note(UPGRADED, name)
         await self.recover(name, self.cluster.start)
 
+    # The faults that hit only a standby
+
+    async def standby_no_route(self) -> None:
+        """A standby loses its routes to the nodes."""
+
+        def change(verb: str, name: str) -> None:
+            self.cluster.change_routes(name, verb, *self.cluster.nodes)
+
+        await self.hit_standby("lost routes", partial(change, "add"), partial(change, "del"))
+
+    async def standby_unanswered(self) -> None:
+        """The nodes lose their routes to a standby, which sees no error of its own."""
+
+        def change(verb: str, name: str) -> None:
+            for node in self.cluster.nodes:
+                self.cluster.change_routes(node, verb, name)
+
+        await self.hit_standby("lost replies", partial(change, "add"), partial(change, "del"))
+
+    async def standby_cut_public(self) -> None:
+        """A standby's public link goes silent."""
+        await self.hit_standby("cut public", self.cluster.faults.cut, self.cluster.faults.heal, "public")
+
+    async def standby_cut_private(self) -> None:
+        """A standby's private link goes silent."""
+        await self.hit_standby("cut private", self.cluster.faults.cut, self.cluster.faults.heal, "private")
+
+    async def standby_restart(self) -> None:
+        """A standby's gale-lb is stopped properly, and started again."""
+        await self.hit_standby("stop", self.cluster.lab.stop, self.cluster.start)
+
+    async def standby_kill(self) -> None:
+        """A standby's gale-lb is killed."""
+        await self.hit_standby(KILL, self.cluster.lab.kill, self.cluster.start)
+
+    async def standby_pause(self) -> None:
+        """A standby's gale-lb stalls."""
+        await self.hit_standby("pause", self.cluster.faults.pause, self.cluster.faults.resume)
+
+    async def standby_power(self) -> None:
+        """A standby loses power."""
+        await self.hit_standby(POWER_OFF, self.cluster.power_off, self.cluster.power_on)
+
 
 FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
     fault.__name__: fault
@@ -265,5 +344,19 @@ FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
         Injector.edit,
         Injector.node_death,
         Injector.loss,
+        Injector.standby_no_route,
+        Injector.standby_unanswered,
+        Injector.standby_cut_public,
+        Injector.standby_cut_private,
+        Injector.standby_restart,
+        Injector.standby_kill,
+        Injector.standby_pause,
+        Injector.standby_power,
     )
 }
+STANDBY_FAULTS = tuple(name for name in FAULTS if name.startswith("standby_"))
+
+
+def is_possible(fault: str, setup: Setup) -> bool:
+    """Return whether a setup can have a fault. BGP has no standby, and a pair cannot lose two machines."""
+    return not (setup.bgp and fault in STANDBY_FAULTS) and not (setup.pair and fault == "power_twice")

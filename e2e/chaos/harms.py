@@ -10,7 +10,18 @@ from enum import StrEnum
 from typing import Any
 
 from e2e.chaos.cluster import LEARNING_S
-from e2e.chaos.faults import KILL, LOSS_BEGINS, LOSS_ENDS, NODE_BACK, NODE_OFF, POWER_OFF, SLOTS_MOVED, UPGRADED
+from e2e.chaos.faults import (
+    KILL,
+    LOSS_BEGINS,
+    LOSS_ENDS,
+    NODE_BACK,
+    NODE_OFF,
+    POWER_OFF,
+    SLOTS_MOVED,
+    STANDBY_FAULT_BEGINS,
+    STANDBY_FAULT_ENDS,
+    UPGRADED,
+)
 from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Connection, End, Timeline
 
 Entry = Mapping[str, Any]
@@ -20,12 +31,14 @@ TOO_FEW_BYTES = "its record has too few bytes"
 LOG_WRITTEN_WITHIN_S = 5.0
 LOG_SYNCED_WITHIN_S = 30.0
 STREAMED_WITHIN_S = 2.0  # gale-lb itself replicates a change within this time, even on a busy machine.
+SYN_TIMEOUT_S = 1.0
 FAILOVER_S = 4.0  # The address moves within this time, even if two load balancers die.
 
 
 class Kind(StrEnum):
     HUNG = "hung"
     RESET = "reset"
+    INTERRUPTED = "interrupted"
     LEFT_OPEN = "left open at the server"
     REPEATED = "repeated request"
     FOREIGN = "foreign packets"
@@ -67,6 +80,23 @@ def connection_harms(connection: Connection) -> Iterator[Harm]:
             yield Harm(Kind.RESET, connection)
         if OPEN in outcomes:
             yield Harm(Kind.LEFT_OPEN, connection)
+
+
+def interruptions(connections: Sequence[Connection], timeline: Timeline) -> Iterator[Harm]:
+    """Find the connections whose SYN went unanswered while only a standby had a fault.
+
+    The delay alone could come from a busy test, and a repeated SYN alone from a server's socket in TIME-WAIT.
+    """
+    begins, ends = (timeline.between(0, NEVER, what) for what in (STANDBY_FAULT_BEGINS, STANDBY_FAULT_ENDS))
+    for begin, end in zip(begins, ends, strict=True):
+        for connection in connections:
+            waited_s = connection.client.established - connection.client.opened
+            if (
+                begin.at <= connection.client.opened <= end.at
+                and connection.repeated_syns
+                and waited_s >= SYN_TIMEOUT_S
+            ):
+                yield Harm(Kind.INTERRUPTED, connection, detail=f"it waited {waited_s:.1f} s ({begin.subject})")
 
 
 def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:

@@ -54,6 +54,7 @@ class Connection:
     # Packets with this connection's data have arrived at these other client addresses.
     misdelivered_to: tuple[Address, ...] = ()
     repeated_datagrams: int = 0
+    repeated_syns: int = 0
 
     @property
     def service(self) -> Service:

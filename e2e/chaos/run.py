@@ -5,7 +5,7 @@ import resource
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from e2e.chaos import harms
 from e2e.chaos.cluster import Cluster, until
-from e2e.chaos.faults import FAULTS, Injector
+from e2e.chaos.faults import FAULTS, Injector, is_possible
 from e2e.chaos.harms import Entry, Harm
 from e2e.chaos.observers import find_foreign_packets
 from e2e.chaos.records import LAST_OPENED, OK, Connection
@@ -126,7 +126,8 @@ async def cause_faults(injector: Injector, schedule: Schedule) -> None:
         await step(injector)
         await pause()
     end = time.monotonic() + schedule.seconds
-    for name in shuffled_rounds(schedule):
+    possible = [name for name in schedule.faults if is_possible(name, cluster.setup)]
+    for name in shuffled_rounds(replace(schedule, faults=possible)):
         await FAULTS[name](injector)
         await pause()
         if schedule.seconds and time.monotonic() > end:
@@ -150,6 +151,7 @@ async def judge_connections(injector: Injector, settle_s: float) -> Result:
     result = Result(timeline, connections, findings=injector.findings)
     for connection in connections:
         result.add(harms.connection_harms(connection))
+    result.add(harms.interruptions(connections, timeline))
     result.add(harms.server_harms(end for end in workload.unidentified.values() if end.opened >= timeline.start))
     return result
 

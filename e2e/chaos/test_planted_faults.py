@@ -17,10 +17,10 @@ from e2e.chaos.faults import NODE_BACK, NODE_OFF, POWER_OFF, Injector
 from e2e.chaos.harms import Harm, Kind
 from e2e.chaos.observers import find_foreign_packets
 from e2e.chaos.records import MOVED, NODE_DIED, OK, OPEN, Connection, End, Event, Step, Timeline
-from e2e.chaos.run import examine, serving
+from e2e.chaos.run import Schedule, examine, judge_connections, opening_connections, serving
 from e2e.chaos.services import SERVICES
 from e2e.chaos.streams import TAG_BYTES, socket_in
-from e2e.chaos.workload import ANSWER, PROXY_SIGNATURE, REQUEST, Workload
+from e2e.chaos.workload import ANSWER, PLANS, PROXY_SIGNATURE, REQUEST, Workload
 from gale_lab import network
 from gale_lab.topology import Topology
 from tests.support.labs import lab_prefix
@@ -215,3 +215,22 @@ def test_too_few_bytes_are_excused_only_if_the_new_holder_lost_power(bytes_out, 
     (harm,) = harms.wrong_log_records([record], [connection], timeline, has_bgp=False)
 
     assert bool(harms.excuse(harm, timeline)) == is_excused
+
+
+def test_a_fault_of_a_standby_that_interrupts_clients_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The planted fault also silences the client for a moment, which TCP survives."""
+    monkeypatch.setattr("e2e.chaos.faults.STANDBY_FAULT_S", 0.5)
+    cluster = Cluster(lab_prefix("gale-chaos"), Setup(pair=True), [SERVICE["plain"]], Timeline())
+
+    async def scenario() -> list[Harm]:
+        async with serving(cluster, tmp_path) as workload:
+            injector = Injector(cluster, workload, Random(), linger_s=0)
+            async with opening_connections(cluster, workload, Schedule(plans={"short": PLANS["short"]})):
+                await injector.hit_standby(
+                    "planted",
+                    lambda name: cluster.faults.cut("client", "public"),
+                    lambda name: cluster.faults.heal("client", "public"),
+                )
+            return (await judge_connections(injector, settle_s=30)).harms
+
+    assert {harm.kind for harm in asyncio.run(scenario())} == {Kind.INTERRUPTED}

@@ -39,6 +39,7 @@ def test_no_brief_connection_is_harmed() -> None:
     ("setup", "faults"),
     [
         ("floating", "kill pause power_twice fail_back cut_public edit"),
+        ("pair", "power kill pause restart cut_public cut_private"),
         ("tc+tls+distant", "move_then_power restart node_death"),
         pytest.param("bgp", "power kill", marks=needs_bird),
         ("upgrade", "power"),

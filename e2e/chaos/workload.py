@@ -7,6 +7,7 @@ connection that the load balancer has lost stays open, unless the load balancer 
 import asyncio
 import socket
 import ssl
+import struct
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -34,6 +35,7 @@ GREETING = b"220 chaos\r\n"
 PROXY_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n\x21"
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 IP_BIND_ADDRESS_NO_PORT = 24
+TOTAL_RETRANSMISSIONS = struct.Struct("=100xI")  # This reads tcpi_total_retrans of struct tcp_info.
 OPEN_ENDS_MAX = 8_000  # Beyond this, new connections wait, so that a long outage cannot use up the descriptors.
 BURST_MAX = 10  # The open connections get their turn after this many new ones, even if more are due.
 UDP_ANSWERS = 5
@@ -150,6 +152,8 @@ class Workload:
             if service.protocol == "udp":
                 await self._exchange_datagrams(stream, connection)
                 return
+            info = stream.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TOTAL_RETRANSMISSIONS.size)
+            (connection.repeated_syns,) = TOTAL_RETRANSMISSIONS.unpack(info)
             if service.server_names:
                 await stream.send(HELLO)
             if connection.kind == "greeting":
