@@ -4,6 +4,7 @@ One cluster goes through several disasters in turn, because building a cluster t
 fail requests until the floating address has a holder again. From then on, and through the whole procedure, none may.
 """
 
+import json
 import re
 import time
 from collections.abc import Iterator
@@ -148,6 +149,10 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
         for machine in (second, third):
             machine.power_off()
         with operator.repairing("The majority is lost"):
+            first.await_text("run gale-ctl cluster recover on")
+            rows = json.loads(first.ctl("status -o json", code=1))["load_balancers"]
+            assert [lb["address"] for lb in rows if lb["holds"]] == [f"{first.ip}:9090"]
+            assert first.ctl("address list").splitlines()[1].split()[:2] == [address, f"{first.ip}:9090"]
             assert "not confirmed" in first.ctl("cluster recover", code=None)
             printed = operator.follow("The majority is lost", first, third, blocks=slice(1))[0]
             assert all(words in printed for words in (f"{second.ip}:9090 does not answer", "are lost", "Continue?"))
@@ -157,6 +162,9 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
                 machine.boot()
             for machine in (second, third):
                 machine.await_text("was removed from the cluster")
+                shown = " ".join(machine.ctl("status", code=1).split())
+                assert shown.startswith("This load balancer was removed")
+                assert (shown.count("Next:"), "cluster reset" in shown, "recover" in shown) == (1, True, False), shown
                 assert "given up" in machine.ctl("cluster recover --yes", code=None)
                 assert "event=forwarding" not in machine.log.read_text()
                 machine.power_off()
@@ -168,6 +176,7 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
         with operator.repairing("Setting a log aside"):
             operator.follow("Setting a log aside", first, second, blocks=slice(1))
             second.await_text('"learner"')
+            assert json.loads(second.ctl("status -o json", code=1))["recover_on"] == f"{first.ip}:9090"
             assert "has no usable log" in second.ctl("cluster recover --yes", code=None)
             assert "votes again" in operator.follow("Setting a log aside", first, second, blocks=slice(1, None))[0]
             await_voters(second, first, second)

@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -228,6 +229,18 @@ async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder
         assert 7 in other.dataplane.sharing.adopted
         await assign(OTHER)  # The holder has a log of its own here, so it cannot release the address.
         assert (await moving).holder == OTHER
+
+
+async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
+    holder: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (address,) = free_addresses(1)
+    async with api(holder, address), receiver(address) as other:
+        status = replace(other.operator.local_status(), unfit={PUBLIC: "it reaches no server"})
+        monkeypatch.setattr(other.operator, "local_status", lambda: status)
+        with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \(it reaches no server\)"):
+            await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
+        assert not any(isinstance(proposal.command, MoveAddress) for proposal in other.consensus.log)
 
 
 async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:

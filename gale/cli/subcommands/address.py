@@ -177,7 +177,8 @@ def _holder(status: Mapping[str, Any]) -> str:
     """Name whoever really answers for an address. Versions before 0.7 send no candidacy, and only the log's holder."""
     if status["answered_elsewhere"]:
         return "an unreachable machine"
-    return "\n".join(status["answering"] if status["candidacy"] else [status["holder"]]) or "[bold red]nobody[/]"
+    nobody = "nobody reachable" if status["holder"] else "nobody"
+    return "\n".join(status["answering"] if status["candidacy"] else [status["holder"]]) or f"[bold red]{nobody}[/]"
 
 
 def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:

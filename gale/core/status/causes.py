@@ -11,6 +11,7 @@ from gale.core.status.facts import ClusterFacts, Problem
 
 # The verdict finds these problems itself. All other codes are those of gale/core/problems.py.
 OWN_ADDRESS = "own address"
+UNPLUGGED = "unplugged"
 ABSENT = "absent load balancer"
 NO_QUORUM = "no quorum"
 NOT_READY = "not ready"
@@ -26,6 +27,7 @@ OUTSIDERS = {
     "removed": "was removed from the cluster",
     "not listed": "has another address than the one with which it joined",
     OWN_ADDRESS: "has lost its own address",
+    UNPLUGGED: "is cut off from its network",
 }
 """With these problems, a load balancer is outside its cluster, and what it knows about the cluster is out of date."""
 

@@ -75,7 +75,7 @@ def _no_quorum(cluster: ClusterFacts) -> Problem:
     text = "There is NO QUORUM, so nothing can change."
     if not any(lb.attachments for lb in cluster.load_balancers):
         text += " No reachable load balancer has begun to forward."
-    elif forwarding := [lb.name for lb in cluster.load_balancers if lb.attachments and not cluster.is_standby(lb)]:
+    elif forwarding := [lb.name for lb in cluster.reporting if _forwards(cluster, lb)]:
         text += f" Forwarding continues on {', '.join(forwarding)}."
     if cluster.spare_voters >= 0:
         step = "Enough load balancers run. If this lasts, open the Raft port between them for both TCP and UDP."
@@ -84,7 +84,13 @@ def _no_quorum(cluster: ClusterFacts) -> Problem:
     return Problem(Impact.IN_DOUBT, text, step, code=causes.NO_QUORUM)
 
 
+def _forwards(cluster: ClusterFacts, lb: LoadBalancerHealth) -> bool:
+    return not (lb.not_ready_reasons or lb.servers_lost or cluster.is_standby(lb))
+
+
 def _recovery_step(cluster: ClusterFacts) -> str:
+    if any(address.answered_elsewhere for address in cluster.addresses):  # A recovery would split the cluster.
+        return "Another load balancer is still running, so repair the private network."
     if cluster.not_recoverable:
         return f"The cluster cannot be recovered from here, because {cluster.not_recoverable}."
     place = f" on {cluster.recover_on}" if cluster.recover_on else ""
@@ -125,6 +131,8 @@ def _reported_problem(cluster: ClusterFacts, lb: LoadBalancerHealth, code: str, 
     kind = PROBLEM_KINDS.get(code, FAILED_JOB)
     if code == "interfaces" and KNOWN_BY in text:
         code, kind = causes.OWN_ADDRESS, LOST_OWN_ADDRESS
+    elif code == "interfaces" and len(lb.attachments) == 1 and lb.servers_lost and cluster.reporting == [lb]:
+        code = causes.UNPLUGGED
     remedy = kind.advice(cluster.quorum, has_partner=len(cluster.reporting) > 1)
     remedy = f"{remedy} See {kind.manual}." if kind.manual else remedy
     problem = Problem(

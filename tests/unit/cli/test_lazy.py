@@ -17,14 +17,8 @@ GROUPS = (ctl.COMMANDS, ctl.CLUSTER, ctl.NODE, config.HISTORY_COMMANDS, show.CHA
 SLOW = {"asyncio", "cryptography", "google", "grpc", "msgspec", "rich", "structlog", "uvloop", "yaml"}
 STATUS_NEEDS = {
     *("core", "core.host_port", "core.listing", "core.names", "core.phase", "core.problems"),
-    *(
-        "core.status",
-        "core.status.terms",
-        "core.status.causes",
-        "core.status.facts",
-        "core.status.findings",
-        "core.status.verdict",
-    ),
+    *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
+    *("core.status.terms", "core.status.verdict"),
     *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts"),
 }
 """Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""
