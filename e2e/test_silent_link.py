@@ -34,6 +34,11 @@ def port(lab: Lab, name: str) -> str:
     return f'"{lab.topology.port(lab.topology.instance(name), "public")}"'
 
 
+def serve_all(lab: Lab) -> None:
+    for cell in clients.MATRIX:
+        clients.curl(lab, clients.endpoint_of(lab, *cell), 1, "east")
+
+
 def wait_for_findings(lab: Lab, *names: str) -> None:
     """Wait until exactly these load balancers have a problem or a warning about their public link."""
 
@@ -48,14 +53,41 @@ def wait_for_findings(lab: Lab, *names: str) -> None:
 @pytest.mark.parametrize("direction", ["iifname", "oifname"], ids=["sending", "receiving"])
 def test_the_address_leaves_a_link_that_fails_in_one_direction(lab: Lab, direction: str) -> None:
     first = holder(lab)
+    serve_all(lab)
     with dropping(lab, f"{direction} {port(lab, first)}"):
         wait_for_findings(lab, first)
         assert holder(lab, other_than=first) != first
-        for cell in clients.MATRIX:
-            clients.curl(lab, clients.endpoint_of(lab, *cell), 1, "east")
+        serve_all(lab)
         listed = Ctl.of(lab, first).json("cluster status", code=(0, 1))["load_balancers"]
         assert any("gives up its floating addresses" in lb["problems"].get("public link", "") for lb in listed)
     wait_for_findings(lab)
+
+
+def test_the_address_stays_with_a_quiet_holder_when_the_standbys_lose_their_uplink(lab: Lab) -> None:
+    first = holder(lab)
+    serve_all(lab)
+    island = ", ".join(port(lab, name) for name in others(lab) if name != first)
+    with dropping(
+        lab, f"iifname {{ {island} }} oifname != {{ {island} }}", f"iifname != {{ {island} }} oifname {{ {island} }}"
+    ):
+        wait_for_findings(lab, *others(lab))
+        assert holder(lab) == first
+        serve_all(lab)
+    wait_for_findings(lab)
+
+
+def test_the_address_leaves_a_port_that_filters_its_source_and_no_server_is_blamed(lab: Lab) -> None:
+    first = holder(lab)
+    (listed,) = Ctl.of(lab).json("address list")
+    private = lab.topology.port(lab.topology.instance(first), "private")
+    with dropping(lab, f'iifname "{private}" ip saddr {listed["source"][0]}'):
+        holder(lab, other_than=first)
+        serve_all(lab)
+        assert "no server answered the floating source" in str(Ctl.of(lab).json("address list"))
+        assert "the node's firewall" not in lab.log(first)
+    Ctl.of(lab).json(f"address move {listed['address']} {listed['holder']}")
+    until(lambda: "a clean record" if "no server" in str(Ctl.of(lab).json("address list")) else None, STARTS_WITHIN_S)
+    assert holder(lab) == first
 
 
 def test_the_address_stays_when_the_switch_isolates_all_load_balancers(lab: Lab) -> None:

@@ -52,6 +52,8 @@ class Goodbye:
 Observation = Passed | Missed | NotServing | Goodbye
 
 
+REACHES_NO_SERVER, CANNOT_PROBE = "reaches no server", "cannot probe"
+"""These are the reasons why a load balancer may doubt its own checks (electorate.py). They are stored in the log."""
 REASON_MAX = 200  # characters
 REPORT_BYTES_MAX = 12 * 1024
 """The observations of one report must fit into this, as measured by `max_encoded_size`.
@@ -75,6 +77,7 @@ class Report:
     time_ms: int
     load_balancer: str
     observations: tuple[Observation, ...]
+    doubt: str = ""  # REACHES_NO_SERVER, CANNOT_PROBE or nothing
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,6 +404,7 @@ class ReportMembers:
     load_balancer: str
     results: tuple[CheckResult, ...]
     refusing: tuple[RefusingPorts, ...] = ()
+    doubt: str = ""  # as in a Report
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from gale.core.commands import REASON_MAX, REPORT_BYTES_MAX, CheckResult, RefusingPorts, ReportMembers
+from gale.core.electorate import counted_voters, record_doubt, tie_breakers
 from gale.core.legacy import whole_node_checks
 from gale.core.listing import join_some
 from gale.core.on_failure import surviving_flows
@@ -134,6 +135,7 @@ def apply_member_report(draft: StateBuilder, report: ReportMembers) -> Outcome:
     reporter = report.load_balancer
     if not draft.state.config_in_log or reporter not in draft.load_balancers or draft.state.ignored(reporter):
         return Rejected(f"the results of load balancer {reporter} do not count")
+    record_doubt(draft, reporter, report.doubt)
     votes_by_node: dict[str, dict[str, Votes]] = {}
     supported = not draft.state.why_unsupported(ON_FAILURE_SINCE)  # Older versions skip ports and reasons.
     _apply_refusing_ports(draft, reporter, report.refusing if supported else ())
@@ -189,7 +191,7 @@ def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Vote
     counted = dict(node.results)
     changes: dict[tuple[str, str, str], list[str]] = {}  # the services for each result before, after, and reason
     for key, votes in sorted(results.items()):
-        result = _majority(votes, draft.voters)
+        result = _majority(draft, votes, checks[key].services if key in checks else ())
         counted[key] = Votes(votes.by, result, votes.reason)
         if result != votes.result and key in checks:
             draft.mark_for_rebalance(checks[key].services)
@@ -211,16 +213,21 @@ def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Vote
     draft.put(replace(node, results=counted, slow_start=steps, slow_since_ms={**node.slow_since_ms, **since}))
 
 
-def _majority(votes: Votes, voters: frozenset[str]) -> str:
-    """Count the votes on one check. As with nodes, a member needs a majority to rise, and falls in a tie."""
+def _majority(draft: StateBuilder, votes: Votes, services: Iterable[str]) -> str:
+    """Count the votes on one check of these services. As with nodes, the forwarding load balancers decide a tie."""
+    voters = counted_voters(draft, [voter for voter, result in votes.by.items() if result != DOWN], draft.voters)
     counts = Counter(result for voter, result in votes.by.items() if voter in voters)
     if counts[BLOCKED]:
         return DOWN
-    if 2 * counts[UP] > len(voters):
-        return UP
-    if counts[DOWN] and 2 * counts[DOWN] >= len(voters):
-        return DOWN
-    return DRAIN if counts[DRAIN] and 2 * (counts[DRAIN] + counts[DOWN]) >= len(voters) else votes.result
+
+    def wins(*results: str) -> bool:
+        lead = 2 * sum(counts[result] for result in results) - len(voters)
+        if lead or not counts[results[0]]:
+            return lead > 0 and counts[results[0]] > 0
+        deciding = tie_breakers(draft, (draft.shared.by_name[name] for name in services), voters)
+        return all(votes.by.get(voter) in results for voter in deciding) if deciding else UP not in results
+
+    return UP if wins(UP) else DOWN if wins(DOWN) else DRAIN if wins(DRAIN, DOWN) else votes.result
 
 
 def update_member_ports(draft: StateBuilder, names: list[str]) -> Steps[None]:

@@ -143,7 +143,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_harmless=True,
     ),
     "link check": ProblemKind(
-        "gale-lb cannot open the socket with which it checks its public link.",
+        "gale-lb cannot send the probes that show whether its links and its floating addresses work.",
         "Give gale-lb the capability CAP_NET_RAW, or raise its limit of open files.",
         is_local=True,
     ),

@@ -64,6 +64,7 @@ class LoadBalancer:
     shared: SharedConfig
     alive: bool = True  # The leader is in contact with it.
     members: tuple[str, ...] = ()  # its configured list of load balancers
+    doubt: str = ""  # why it doubts its own health checks, if it does (electorate.py)
 
 
 @dataclass(frozen=True, slots=True)

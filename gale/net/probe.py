@@ -22,7 +22,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 import h11
 
 from gale.config.text import printable
-from gale.core.checks.causes import ALIVE
+from gale.core.checks.causes import ALIVE, COMMAND_FAILED, NO_ANSWER, cause_of
 from gale.core.redaction import REDACTED, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
 from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
@@ -40,6 +40,13 @@ RESET_AT_CLOSE, ORDERLY_CLOSE = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)
 # This header of PROXY protocol version 2 says that the connection has no client behind it.
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
 TLS_SERVERS_MAX = 10_000
+LOCAL_ERRORS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EPERM}
+    | {errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EAFNOSUPPORT}
+)
+"""With these errors, this machine has lacked a resource, a permission or an address, and has asked no server."""
+NO_ROUTE_ERRORS = frozenset({errno.EINVAL, errno.EACCES, errno.ENETDOWN, errno.EHOSTDOWN})
+"""These come from a route or a link, although their texts do not say "unreachable"."""
 
 # These databases, each an address with its check, have refused a login without TLS and then accepted one with TLS.
 _tls_servers = set[tuple[str, Check]]()
@@ -52,6 +59,18 @@ class Result:
     problem: str = ""  # This is empty if the check has passed.
     drain: bool = False  # This is true if the HTTP status is listed in `drain_status`.
     error_number: int = field(default=0, compare=False)  # This is the errno of a failed system call, or ETIMEDOUT.
+    skipped: bool = field(default=False, compare=False)  # This machine was in no position to run the check.
+
+    @property
+    def has_run(self) -> bool:
+        """Return whether the result says anything about the server."""
+        return not self.skipped and self.error_number not in LOCAL_ERRORS
+
+    @property
+    def was_answered(self) -> bool:
+        """Return whether the server is known to have responded, if only with a refusal or an error."""
+        is_silence = bool(self.problem) and cause_of(self.problem) in (NO_ANSWER, COMMAND_FAILED)
+        return self.has_run and not is_silence and self.error_number not in NO_ROUTE_ERRORS
 
 
 async def probe(
@@ -104,9 +123,8 @@ async def _result_of(run: "_Probe", timeout_s: float) -> Result:
         repeats_address = error.errno and str(error.strerror).startswith("Connect call")
         problem = os.strerror(error.errno or 0) if repeats_address else error.strerror or str(error)
         if check.command:
-            problem = (
-                f"{program_of(check.command)}: {'no such command' if isinstance(error, FileNotFoundError) else problem}"
-            )
+            problem = "no such command" if isinstance(error, FileNotFoundError) else problem
+            return Result(printable(f"{program_of(check.command)}: {problem}"), skipped=True)
     except h11.LocalProtocolError:  # Its text would quote the value, which may be a secret.
         problem = "it cannot be asked: HTTP does not allow its URL or one of its headers"
     except Exception as error:  # No behaviour of a server or a library may stop the program.

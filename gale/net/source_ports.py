@@ -35,7 +35,7 @@ class SourcePorts:
                 return
             except PermissionError:
                 reason = f"gale-lb may not use ports below {HIGHEST + 1}: give it CAP_NET_BIND_SERVICE"
-                raise OSError(errno.EACCES, reason) from None
+                raise OSError(errno.EPERM, reason) from None
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or not tries_left:
                     raise

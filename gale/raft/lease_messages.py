@@ -7,7 +7,7 @@
 
 The reports of gale/core/floating/link_check.py travel in the same way, between all load balancers:
 
-    MAC (16 bytes) | kind | the sender's time | whether it has contact
+    MAC (16 bytes) | kind | the sender's time | whether it has contact | its Reach (since 0.7.0)
 
 The MAC is computed as for heartbeats (heartbeat.py), which have another length. Versions without floating addresses
 drop these datagrams, and versions before 0.6.0 drop link reports and the request of a sender that lags.
@@ -42,8 +42,8 @@ def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
         case LeaseGrant(term, sent_ms, request_ms, age_ms, assignments):
             content = GRANT_FORMAT.pack(GRANT, term, sent_ms, request_ms, age_ms)
             content += struct.pack(f">{len(assignments)}Q", *assignments)
-        case LinkReport(sent_ms, has_contact):
-            content = LINK_REPORT_FORMAT.pack(LINK_REPORT, sent_ms, has_contact)
+        case LinkReport(sent_ms, has_contact, reach):
+            content = LINK_REPORT_FORMAT.pack(LINK_REPORT, sent_ms, has_contact) + reach
     return compute_mac(key, content) + content
 
 
@@ -58,7 +58,8 @@ def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     _, *times = layout.unpack_from(content)
     rest = content[layout.size :]
     if content[0] == LINK_REPORT:
-        return LinkReport(*times)
+        sent_ms, has_contact = times
+        return LinkReport(sent_ms, has_contact, rest)
     if content[0] != GRANT:
         term, sent_ms, leader_ms, *lag_ms = times
         return LeaseRequest(term, sent_ms, leader_ms, rest.decode(errors="replace"), *lag_ms)

@@ -38,7 +38,7 @@ async def give_away(cluster: Trio) -> None:
     while True:
         for consensus in list(cluster.running.values()):
             consensus.leases.set_eligibility("", supports_leader=True)
-            if command := consensus.leases.next_assignment(CLOCK.wall_ms()):
+            if command := consensus.leases.next_assignment(CLOCK.wall_ms(), {}):
                 with suppress(ConsensusError):
                     await consensus.propose(command)
         assert len(holders(cluster)) < 2

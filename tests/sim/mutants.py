@@ -418,7 +418,7 @@ def members_never_down() -> Patches:
 
 def data_paths_ignored() -> Patches:
     """Ignore the failed probes of data paths."""
-    yield mock.patch.object(BlockedPaths, "suspect")
+    yield mock.patch.object(BlockedPaths, "record")
 
 
 def fail_open_keeps_nobody() -> Patches:

@@ -281,16 +281,16 @@ class MemoryLeases:
             flows_lag_ms,
         )
 
-    def report_link(self, peers: object, has_contact: bool) -> None:
+    def report_link(self, peers: object, has_contact: bool, reach: bytes) -> None:
         pass
 
-    def link_reports(self) -> dict[str, bool]:
+    def link_reports(self) -> dict[str, bytes]:
         return {}
 
     def until_ms(self, assignment: int) -> int:
         return self.ends_ms.get(assignment, 0)
 
-    def next_assignment(self, time_ms: int) -> Assign | None:
+    def next_assignment(self, time_ms: int, reaches: object) -> Assign | None:
         command, self.next = self.next, None
         return command
 

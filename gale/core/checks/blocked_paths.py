@@ -1,8 +1,18 @@
 """Decides which data paths (data_paths.py) are blocked, from the results of their probes."""
 
+from collections import Counter
+from collections.abc import Container
+
+from gale.core.checks.causes import REFUSED, cause_of
 from gale.core.checks.check_plan import CheckPlan
-from gale.core.checks.tally import INITIAL_PROBES, CheckTarget, Tallies
-from gale.core.state import DOWN
+from gale.core.checks.tally import INITIAL_PROBES, MACHINE, CheckTarget, Subject, Tallies
+from gale.core.state import BLOCKED, DOWN, ClusterState, Phase
+
+LONE_FAILURES = 2
+"""A path is singled out once another server has answered the same source before so many of its failures.
+
+One is not enough, because that probe may have been under way while the source began or ceased to work.
+"""
 
 
 class BlockedPaths:
@@ -10,44 +20,95 @@ class BlockedPaths:
 
     A path is blocked if its probe is down while a control probe of the same port, from this load balancer's own
     address, passes. Otherwise the server itself has failed, which is for the health checks to find.
+
+    A path from a floating source must also be singled out. If no server answers that source, the fault may be this load
+    balancer's, and the address has to move instead (evidence/address_check.py).
     """
 
     def __init__(self) -> None:
         self.reasons: dict[CheckTarget, str] = {}  # for each blocked path
         self.nodes = set[str]()  # the nodes that have a blocked path
-        self._suspects = set[CheckTarget]()
+        self._answers = Counter[str]()  # how many probes from each source address were answered
+        # For each failing path, this has `_answers` of its source at its last failure, and its lone failures so far.
+        self._suspects: dict[CheckTarget, tuple[int, int]] = {}
 
-    def suspect(self, path: CheckTarget) -> None:
-        """Note that a probe of this path has failed."""
-        self._suspects.add(path)
+    def note_answer(self, source: str) -> None:
+        """Note that some server has accepted a probe from this source address."""
+        self._answers[source] += 1
 
-    def review(self, plan: CheckPlan, tallies: Tallies) -> set[CheckTarget]:
+    def record(self, path: CheckTarget, passed: bool) -> None:
+        """Note the result of a probe of this path."""
+        if passed:
+            self.note_answer(path.source)
+        answers = self._answers[path.source]
+        before, lone_failures = self._suspects.get(path, (answers, 0))
+        if not passed:
+            self._suspects[path] = answers, lone_failures + (answers > before)
+        elif path in self._suspects and path not in self.reasons:
+            del self._suspects[path]
+
+    def review(self, plan: CheckPlan, tallies: Tallies, floating_sources: Container[str]) -> set[CheckTarget]:
         """Update the blocked paths, and return the control probes that have to run."""
-        self._suspects = {path for path in self._suspects if path in tallies and tallies[path].failing}
+        self._suspects = {
+            path: counts for path, counts in self._suspects.items() if path in tallies and tallies[path].failing
+        }
         already_blocked = self.reasons
         self.reasons = {}
         self.nodes = set()
         controls = set[CheckTarget]()
-        for path in self._suspects:
-            name, _ = plan.subjects[path][0]
-            info = plan.nodes[name].info
-            control = CheckTarget(info.address, path.check)
-            controls.add(control)
+        for path, (_, lone_failures) in self._suspects.items():
+            controls.add(control := _control_of(path, plan))
             tally = tallies[path]
             port_is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
-            if path in already_blocked or (tally.verdict == DOWN and tally.failed and port_is_open):
-                self.reasons[path] = _describe_blocked_path(path, tally.reason)
-                self.nodes.add(info.id)
+            is_singled_out = lone_failures >= LONE_FAILURES or cause_of(tally.reason) == REFUSED
+            counts = port_is_open and (is_singled_out or path.source not in floating_sources)
+            if path in already_blocked or (tally.verdict == DOWN and tally.failed and counts):
+                self.reasons[path] = _describe_blocked_path(path, tally.reason, is_singled_out)
+                self.nodes.add(plan.subjects[path][0][0])
         return controls
 
 
-def _describe_blocked_path(path: CheckTarget, problem: str) -> str:
+def stays_out(state: ClusterState, me: str, plan: CheckPlan, tallies: Tallies, subject: Subject) -> bool:
+    """Return whether a subject that is out must wait for a probe of its data path, whatever its checks say.
+
+    Only the forwarder can send that probe, so the others follow its vote. When the address moves, the subject
+    therefore stays out until the new forwarder has probed it too.
+    """
+    name, key = subject
+    node = plan.nodes[name]
+    known, forwarder = state.nodes.get(name), node.forwarders.get(key, "")
+    if known is None or forwarder not in state.load_balancers or state.ignored(forwarder):
+        return False
+    if key != MACHINE:
+        is_out = key in known.results and known.results[key].by.get(forwarder) == BLOCKED
+    else:
+        is_own_fault = forwarder in known.checks and state.load_balancers[forwarder].doubt
+        is_out = known.phase is Phase.FAILED and not known.checks.get(forwarder) and not is_own_fault
+    if not is_out or forwarder != me:
+        return is_out
+    return all(path and _may_be_blocked(path, plan, tallies) for path in node.data_paths.get(key, {None}))
+
+
+def _may_be_blocked(path: CheckTarget, plan: CheckPlan, tallies: Tallies) -> bool:
+    """Return whether a path has never passed a probe here, and the server's own failure does not explain that."""
+    control = tallies.get(_control_of(path, plan))
+    return not tallies[path].has_passed and not (control and control.failed)
+
+
+def _control_of(path: CheckTarget, plan: CheckPlan) -> CheckTarget:
+    name, _ = plan.subjects[path][0]
+    return CheckTarget(plan.nodes[name].info.address, path.check)
+
+
+def _describe_blocked_path(path: CheckTarget, problem: str, is_singled_out: bool) -> str:
     if path.service_address:
         endpoint = f"{path.service_address} port {path.check.tcp}"
         remedy = f"prepare the node for {path.mode}"
     else:
         endpoint = f"{path.address} port {path.check.tcp} from {path.source}"
         remedy = "allow that source in the node's firewall"
-        if ":" in path.address:
+        if not is_singled_out:
+            remedy = "no other node answers that source, so check the network from this load balancer too"
+        elif ":" in path.address:
             remedy += ", and let its server listen on IPv6"
     return f"{endpoint}, the path of clients' packets: {problem}; {remedy}"

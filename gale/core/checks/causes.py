@@ -7,7 +7,7 @@ import re
 
 from gale.core.services.check import PROBE_REASON_PREFIX
 
-REFUSED, NO_ANSWER = "connection refused", "no answer"
+REFUSED, NO_ANSWER, COMMAND_FAILED = "connection refused", "no answer", "command failed"
 UNEXPECTED = "unexpected answer"
 ALIVE = (
     "alive, but not serving"  # A problem begins with this if the server has turned the check away, as when it is full.
@@ -15,7 +15,7 @@ ALIVE = (
 _CAUSES = (
     (REFUSED, r"Connection refused|\[Errno 111\]"),
     (NO_ANSWER, r"no answer within|timed out|No route to host|unreachable"),
-    ("command failed", r"ended with code|no such command"),
+    (COMMAND_FAILED, r"ended with code|no such command"),
     ("tls", r"no TLS|certificate is refused"),
 )
 

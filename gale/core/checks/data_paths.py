@@ -11,6 +11,7 @@ from functools import cache
 from typing import NamedTuple
 
 from gale.core.checks.tally import MACHINE, CheckTarget
+from gale.core.electorate import holders_of
 from gale.core.services.check import Check
 from gale.core.services.service import Service, ip_version
 from gale.core.shared_config import SharedConfig
@@ -86,6 +87,5 @@ def data_paths_to(
 
 def sole_forwarder(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:
     """Return the load balancer that forwards all packets of these services, or an empty string if there are several."""
-    used = {shared.floating_by_address.get(address) for service in services for address in service.addresses or ("",)}
-    holders = {floating.get(entry.name, Floating()).holder if entry else "" for entry in used}
+    holders = holders_of(shared, floating, services)
     return holders.pop() if len(holders) == 1 else ""

@@ -103,6 +103,13 @@ class FailureDetector:
                 seen.seen_ms = min(now_ms - self._timeout_ms, oldest.seen_ms)
                 self._seen.move_to_end(name, last=False)
 
+    def check_skipped(self, name: str, now_ms: int) -> None:
+        """Give a node more time, because its silence is due to a check that this load balancer could not run."""
+        seen = self._seen.get(name)
+        if seen and not self.is_silent(name, now_ms):
+            seen.seen_ms = now_ms
+            self._seen.move_to_end(name)
+
     def goodbye(self, name: str) -> None:
         if name in self._seen:
             self._seen[name].left = True
@@ -296,6 +303,11 @@ class FailureDetector:
     def is_silent(self, name: str, now_ms: int) -> bool:
         return name not in self._seen or now_ms - self._seen[name].seen_ms >= self._timeout_ms
 
+    def is_heard(self, name: str, now_ms: int) -> bool:
+        """Return whether the node's last heartbeat was on time."""
+        seen = self._seen.get(name)
+        return bool(seen and seen.info and not seen.left and 2 * (now_ms - seen.seen_ms) < self._timeout_ms)
+
     def says_not_serving(self, name: str) -> bool:
         """Return whether the node's last heartbeat said that it is not serving."""
         return name in self._seen and not self._seen[name].serving
@@ -324,6 +336,11 @@ class FailureDetector:
         return streak >= needed or (streak > 0 and self._seen[name].probed)
 
     # Questions about all nodes.
+
+    @property
+    def has_missed_nodes(self) -> bool:
+        """Return whether the log has a vote of this load balancer against some node."""
+        return bool(self._missed)
 
     def seen_addresses(self) -> frozenset[str]:
         """Return the addresses of the nodes that this load balancer has seen itself."""

@@ -48,6 +48,8 @@ class ProbeOutcome(NamedTuple):
     problem: str  # It is empty if the probe passed.
     drain: bool  # The response had one of the check's `drain_status` codes.
     started_ms: int
+    has_run: bool = True  # If not, it says nothing about the target, and any problem is this machine's.
+    was_answered: bool = False  # The server has responded, if only with a refusal or an error.
 
 
 def usual_interval_s(policy: HealthPolicy) -> float:
@@ -65,6 +67,7 @@ class CheckTally:
     verdict: str = ""  # UP, DRAIN or DOWN, or empty while there is none yet
     passed: int = 0  # consecutive good results
     failed: int = 0  # consecutive bad results
+    has_passed: bool = False  # There has been a good result.
     reason: str = ""  # the problem of the last result that was not good; it stays until the verdict is UP again
     early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left
     rise: int = 0  # consecutive good results that make it up; with 0, `checks_before_routing` applies
@@ -99,6 +102,7 @@ class CheckTally:
         else:
             self.passed = 0 if drain else self.passed + 1
             self.failed = 0
+            self.has_passed = True
             self.passed_ms = now_ms
             if drain:
                 self.verdict = DRAIN
@@ -163,10 +167,13 @@ class Tallies(dict[CheckTarget, CheckTally]):
     def count(self, target: CheckTarget, outcome: ProbeOutcome, policy: HealthPolicy, now_ms: int) -> float:
         """Add one result to a target's tally, and return the pause before its next probe."""
         tally = self[target]
+        interval_s = target.check.interval_ms / 1_000 or usual_interval_s(policy)
+        if not outcome.has_run:
+            tally.passed_ms = min(now_ms, tally.passed_ms + round(1_000 * interval_s))
+            return interval_s
         if not (tally.passed or tally.failed or tally.verdict):
             tally.passed_ms = outcome.started_ms
         tally.count(outcome.problem, outcome.drain, policy, now_ms)
-        interval_s = target.check.interval_ms / 1_000 or usual_interval_s(policy)
         if target.is_data_path and not tally.failing:
             interval_s = max(interval_s, self.data_path_round_s)
             tally.grace_ms = DATA_PATH_GRACE_MS + round(1_000 * self.data_path_round_s)

@@ -23,7 +23,7 @@ only in this load balancer's own maps, and they can only take traffic away.
 
 Votes on nodes are `Report` commands, and votes on members are `ReportMembers` commands. A failure is reported only
 after the log knows which of the node's ports merely refuse connections (closed_ports.py), because that decides whether
-open connections are reset.
+open connections are reset. Each report also says whether this load balancer doubts its own checks (self_doubt.py).
 
 The tracker reads no clock and does no I/O. Its caller passes in the time and the committed state, sends the probes
 that the tracker asks for, and logs its events.
@@ -37,7 +37,7 @@ from typing import NamedTuple
 
 from gale.core.admin_commands import supports_agentless_nodes
 from gale.core.apply import identity_conflict, screen_report
-from gale.core.checks.blocked_paths import BlockedPaths
+from gale.core.checks.blocked_paths import BlockedPaths, stays_out
 from gale.core.checks.causes import REFUSED, cause_of, is_from_probe, shows_life
 from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.checks.closed_ports import ClosedPorts
@@ -49,9 +49,11 @@ from gale.core.checks.outliers import Outliers
 from gale.core.checks.overlay import NoQuorumOverlay
 from gale.core.checks.primaries import RivalPrimaries
 from gale.core.checks.retirement import Retirement
+from gale.core.checks.self_doubt import SERVER_REACH, SelfDoubt
 from gale.core.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcome, Subject, Tallies
 from gale.core.commands import Report, ReportMembers
 from gale.core.conditions import Condition
+from gale.core.electorate import weighs_votes
 from gale.core.listing import join_some
 from gale.core.member_health import next_report
 from gale.core.on_failure import AGENT
@@ -99,13 +101,14 @@ class HealthTracker:
         self.closed_ports = ClosedPorts(me)
         self.refusals = HeartbeatRefusals()
         self.outliers = Outliers()
+        self.doubt = SelfDoubt()
         self.overlay: NoQuorumOverlay | None = None  # It exists only while there is no quorum.
         self.second_checks: dict[str, str] = {}
         """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
         self.check_reasons: dict[Subject, str] = {}
         self.report_is_urgent = False  # The caller resets it when it has asked for a report.
         self._planner = CheckPlanner()
-        self._blocked_paths = BlockedPaths()
+        self.blocked_paths = BlockedPaths()
         self._fail_open = FailOpen()
         self._primaries = RivalPrimaries()
         self._retirement = Retirement()
@@ -131,6 +134,13 @@ class HealthTracker:
         self._policy = policy
         self._leads = leads
         self.detector.tick(state, now_ms, rest_ms)
+        self.doubt.update(
+            none_passes=not self.detector.has_contact(now_ms) and any(node.checks for node in state.nodes.values()),
+            some_fail=self.detector.has_missed_nodes or bool(self._members_out),
+            lacks_command=bool(self.plan.lacking_command),
+            timeout_ms=policy.checks_timeout_ms,
+            now_ms=now_ms,
+        )
 
     def needs_attention(self, state: ClusterState) -> bool:
         """Return whether anything fails, or has yet to be decided, logged or reported."""
@@ -232,11 +242,21 @@ class HealthTracker:
     ) -> Steps[dict[str, CheckedNode | None]]:
         """Compute the changes for `apply_plan`. The tracker may take observations between the steps."""
         self.follow_listed_nodes(state.in_force(file))
+        # A lease may be late or lapse for a moment, and the verdicts on data paths must outlast that.
+        assigned = (name for name, floating in state.floating.items() if floating.holder == self._me)
+        sources = sources._replace(held={*sources.held, *assigned})
         return self._planner.plan_changes(state, file, sources, dict(self.second_checks), self.plan, load_balancers)
 
     def apply_plan(self, state: ClusterState, changes: Mapping[str, CheckedNode | None], now_ms: int) -> FollowUp:
         """Put the changed plan into effect."""
         self._reported = None
+        # A move changes only data paths. To evaluate the checks again then would count their last result twice.
+        only_moved = {
+            name
+            for name, node in changes.items()
+            if node and (old := self.plan.nodes.get(name))
+            if replace(old, data_paths=node.data_paths, forwarders=node.forwarders) == node
+        }
         self.tallies.remove(self.plan.update(changes) - self._control_targets)
         may_wait: dict[CheckTarget, bool] = {}
         subjects: list[Subject] = []
@@ -244,7 +264,7 @@ class HealthTracker:
             if node:
                 has_flows = name in state.nodes and state.nodes[name].has_flows
                 may_wait.update((target, not has_flows) for _, target in node.targets())
-                subjects.extend((name, key) for key in node.checks)
+                subjects.extend((name, key) for key in node.checks if name not in only_moved)
         self._retirement.follow(self.plan.delisted, now_ms)
         if changes:
             self._forget_unplanned(changes.keys())
@@ -266,15 +286,28 @@ class HealthTracker:
     def record_result(self, state: ClusterState, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> float:
         """Count the result of a scheduled probe. Return the seconds until the target is to be probed again."""
         pause_s = self.tallies.count(target, outcome, self._policy, now_ms)
-        if not outcome.problem and target in self._control_targets:
-            self.detector.note_contact(now_ms)
-        if not target.is_data_path:
+        self.doubt.record(target, outcome)
+        if not outcome.has_run:
+            self._skip_check(target, outcome.problem, now_ms)
+        elif target.is_data_path:
+            self.blocked_paths.record(target, passed=not outcome.problem)
+        else:
+            if not outcome.problem:
+                self.detector.note_contact(now_ms)
             for name, key in self.plan.subjects.get(target, ()):
                 if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
                     self.evaluate(state, (name, key), now_ms)
-        elif self.tallies[target].failed:
-            self._blocked_paths.suspect(target)
         return pause_s
+
+    def _skip_check(self, target: CheckTarget, error: str, now_ms: int) -> None:
+        """Leave the votes as they are. A server that has no verdict yet shows the error as its reason for waiting."""
+        for name, key in () if target.is_data_path else self.plan.subjects.get(target, ()):
+            node = self.plan.nodes[name]
+            if node.info.agentless and (key == MACHINE or MACHINE not in node.checks):
+                self.detector.check_skipped(name, now_ms)
+            if not self.tallies[target].verdict:
+                self.tallies[target].reason = error
+                self._set_reason((name, key), node.info, self._first_reason(node, key))
 
     def review(self, state: ClusterState, now_ms: int) -> FollowUp:
         """Make the decisions that compare several checks: blocked data paths and fail-open.
@@ -282,10 +315,11 @@ class HealthTracker:
         Call it every 200 ms for as long as the tracker `needs_attention`.
         """
         previously_kept = self._fail_open.kept
-        controls = self._blocked_paths.review(self.plan, self.tallies)
+        controls = self.blocked_paths.review(self.plan, self.tallies, state.shared.floating_sources)
         controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)
         self.tallies.remove(target for target in self._control_targets - controls if target not in self.plan.subjects)
         self._control_targets = controls
+        self.doubt.forget_except(self.tallies)
         return FollowUp(dict.fromkeys(self.tallies.add(controls), False), list(previously_kept | self._fail_open.kept))
 
     def evaluate(self, state: ClusterState, subject: Subject, now_ms: int) -> None:
@@ -307,9 +341,10 @@ class HealthTracker:
         self._set_reason(subject, node.info, reason)
         kept = subject in self._fail_open.kept
         if key != MACHINE:
-            status = self._data_path_status(state, node, key) or (
-                DOWN if rivalry else UP if kept else tallies[0].verdict
-            )
+            status = DOWN if rivalry else UP if kept else tallies[0].verdict
+            if stays_out(state, self._me, self.plan, self.tallies, subject):
+                status = BLOCKED
+            status = self._data_path_status(state, node, key) or status
             self._vote_on_member(subject, Health(status, reason))
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             counts_as_passing = all(tally.counts_as_passing for tally in tallies)
@@ -337,7 +372,7 @@ class HealthTracker:
         for target in node.checks.get(key, ()):
             if reason := self.tallies[target].reason:
                 return f"{target.check.at(target.address)}: {reason}"
-        blocked = self._blocked_paths.reasons
+        blocked = self.blocked_paths.reasons
         return min((blocked[path] for path in node.data_paths.get(key, ()) if path in blocked), default="")
 
     def _set_reason(self, subject: Subject, info: NodeInfo, reason: str) -> None:
@@ -353,7 +388,7 @@ class HealthTracker:
 
         BLOCKED cannot be outvoted. It applies if all of the clients' packets pass through this load balancer.
         """
-        if key not in node.data_paths or not node.data_paths[key] <= self._blocked_paths.reasons.keys():
+        if key not in node.data_paths or not node.data_paths[key] <= self.blocked_paths.reasons.keys():
             return ""
         return BLOCKED if node.forwarders[key] == self._me and state.config_in_log else DOWN
 
@@ -388,18 +423,14 @@ class HealthTracker:
         `assumed` says that the machine counts as healthy only because of fail-open.
         """
         info = node.info
-        known = state.nodes.get(info.id)
         path_status = self._data_path_status(state, node, MACHINE)
         if path_status == BLOCKED:
             self._fail_open.agent_reasons.pop(info.id, None)
             self.detector.record(info, False, now_ms, reason, probed=True)
         elif path_status == DOWN:
             self.detector.check_failed(info.id, reason, now_ms, final=False)
-        forwarder = node.forwarders.get(MACHINE, "")
-        if known and known.phase is Phase.FAILED and forwarder != self._me and forwarder in state.voters():
-            # The forwarder may have found the data path blocked, so the node returns only after the forwarder's vote.
-            healthy = healthy and bool(known.checks.get(forwarder))
-        healthy = healthy and not path_status
+        awaits_probe = stays_out(state, self._me, self.plan, self.tallies, (info.id, MACHINE))
+        healthy = healthy and not path_status and not awaits_probe
         if info.agentless:
             if healthy:
                 self._record_healthy_machine(state, node, now_ms, assumed)
@@ -467,10 +498,15 @@ class HealthTracker:
         """Return the votes on nodes that the log lacks. Call it again only after the previous report has ended."""
         due = self.detector.due(state, now_ms, self._leads, lambda name: self.closed_ports.delays_failure(state, name))
         self._fail_open.forget_agents_except(self.detector.knows)
-        observed = Report(wall_ms, self._me, due)
+        observed = Report(wall_ms, self._me, due, self._doubt(state))
         report, refusals = screen_report(state, observed)
         self.refusals.update(observed, refusals)
-        return report if report.observations else None
+        known = state.load_balancers.get(self._me)
+        has_new_doubt = known and known.doubt != report.doubt and self.doubt.needs_own_report(known.doubt)
+        return report if report.observations or (has_new_doubt and weighs_votes(state)) else None
+
+    def _doubt(self, state: ClusterState) -> str:
+        return self.doubt.reason if self.doubt.reason and weighs_votes(state) else ""
 
     def member_report(self, state: ClusterState, wall_ms: int) -> ReportMembers | None:
         """Return the votes on members and the closed ports that the log lacks."""
@@ -480,7 +516,7 @@ class HealthTracker:
         report = next_report(state, self._me, self._member_votes, wall_ms, self.check_reasons, ports)
         if report is None and self._me in state.voters():
             self._reported = state.nodes, self.closed_ports.changes
-        return report
+        return report and replace(report, doubt=self._doubt(state))
 
     def health_of(self, subject: Subject, now_ms: int) -> Health:
         """Return this load balancer's opinion of a member, or of a node if the key is MACHINE."""
@@ -503,10 +539,15 @@ class HealthTracker:
             check_lines.setdefault(name, set()).add(prefix + reason)
         return lines | {name: join_some(sorted(reasons), NAMES_SHOWN, "; ") for name, reasons in check_lines.items()}
 
-    def conditions(self) -> Iterator[Condition]:
+    def conditions(self, state: ClusterState) -> Iterator[Condition]:
         """Yield the problems that an operator should act on. One without a message does not hold."""
-        blocked = f"answers checks, but not at {min(self._blocked_paths.reasons.values(), default='')}"
-        yield _naming("ways to nodes", "node", self._blocked_paths.nodes, blocked)
+        yield self.doubt.error_condition
+        in_use = (node for node in state.nodes.values() if node.phase.forwards)
+        expected = (node for node in in_use if self._me in node.checks or node.info.reports_to > len(node.checks))
+        is_cut_off = self.doubt.is_cut_off and any(expected)
+        yield SERVER_REACH.because("no server answers its checks or sends it heartbeats" if is_cut_off else "")
+        blocked = f"answers checks, but not at {min(self.blocked_paths.reasons.values(), default='')}"
+        yield _naming("ways to nodes", "node", self.blocked_paths.nodes, blocked)
         kept = "fail their checks; those that accept connections stay in use"
         yield _naming("fail_open", "all nodes of service", self._fail_open.services, kept)
         missing = "is checked by a command that this machine's lb.toml lacks; copy the file to this load balancer"

@@ -3,7 +3,7 @@
 The log records the holder of each address, which the leader chooses (assignment.py). The holder also needs a short
 lease from the leader (lease.py), so that two load balancers never answer at once, even if one is paused or cut off.
 Without a quorum there are no leases, and without_quorum.py lets a load balancer take the addresses that nobody answers
-for. A load balancer whose public link has gone silent declares itself ineligible (link_check.py).
+for. In both cases the best candidate wins (ranking.py), judged by what each load balancer reports to reach (reach.py).
 
 A new holder has to inform its neighbours by ARP or neighbour discovery, which announcements.py schedules. It also needs
 the flows of the previous holder, and flow_sharing.py decides how long to wait for them.

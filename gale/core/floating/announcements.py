@@ -266,7 +266,8 @@ class AnnouncementScheduler:
         These probes get the share that routine frames must leave, so neither kind can starve the other.
         """
         total, probes_ms = self._frames_in_last_second(port, now_ms), self._neighbour_probes_ms[port]
-        if total >= self._rate or len(probes_ms) >= self._rate - ceil(self._rate * ROUTINE_SHARE):
+        in_this_round = sum(now_ms - sent_ms < _SECOND_MS / 2 for sent_ms in probes_ms)  # Rounds are a second apart.
+        if total >= self._rate or in_this_round >= self._rate - ceil(self._rate * ROUTINE_SHARE):
             return False
         probes_ms.append(now_ms)
         return True

@@ -9,7 +9,7 @@ from contextlib import suppress
 from gale.dataplane.packets import BROADCAST
 
 ETHERTYPE = 0x88B5  # IEEE 802 reserves it for local use.
-_BEACON_BYTES_MAX = 512
+_BEACON_BYTES_MAX = 1_500
 _FRAMES_MAX = 256  # This limits the work that a flood can cause.
 
 

@@ -45,7 +45,7 @@ class DirectProbe:
             finally:
                 self._send(target, hop, sequence + 1, _RST)
         except OSError as error:
-            return Result(error.strerror or f"no answer within {timeout_s:.3g} s")
+            return Result(error.strerror or f"no answer within {timeout_s:.3g} s", error_number=error.errno or 0)
         finally:
             self._waiting.pop(sequence + 1, None)
 

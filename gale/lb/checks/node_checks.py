@@ -90,11 +90,12 @@ class NodeChecks(Feature):
         result = await self._probe(target, timeout_s)
         if result.problem:
             self._lb.hurry()
-        if result.problem and not result.drain and not target.is_data_path and target in health.tallies:
+        has_failed = result.problem and result.has_run and not result.drain
+        if has_failed and not target.is_data_path and target in health.tallies:
             await self._port_prober.after_failed_check(target, result.problem, health.tallies[target].verdict == DOWN)
         if health.tallies.get(target) is not tally:
             return None
-        outcome = ProbeOutcome(result.problem, result.drain, started_ms)
+        outcome = ProbeOutcome(result.problem, result.drain, started_ms, result.has_run, result.was_answered)
         pause_s = health.record_result(self._lb.state, target, outcome, self._now_ms())
         self._lb.wake_if_health_changed()
         return pause_s
@@ -103,7 +104,7 @@ class NodeChecks(Feature):
         while True:
             follow_up = self._health.review(self._lb.state, self._now_ms())
             self._schedule.add(follow_up.targets)
-            for condition in self._health.conditions():
+            for condition in self._health.conditions(self._lb.state):
                 self._lb.conditions.report(condition)
             await self._evaluate(follow_up.subjects)
             self._health.expire_closed_ports(self._lb.state, self._now_ms())

@@ -39,25 +39,29 @@ class Prober:
         self._direct.close()
 
     async def probe(self, target: CheckTarget, timeout_s: float) -> Result:
-        """Send one probe. A data path that this load balancer cannot test counts as open."""
+        """Send one probe. It is skipped if this load balancer cannot send it, or could not receive the reply."""
         if target.service_address:
             return await self._probe_service_address(target, timeout_s)
         source = self._source_for(target.address, target.source)
         if not source and ":" in target.address and not (source := self._sources().address6):
-            return Result("this load balancer has no IPv6 address on its private interface: give it one")
+            return Result("this load balancer has no IPv6 address on its private interface: give it one", skipped=True)
+        if self._lacks_lease(source):
+            return Result(skipped=True)
         source_ports = self._source_ports_at(source)
-        sources_before = self._sources() if target.source else None
         result = await probe(target.check, timeout_s, target.address, source_ports, target.proxy_version)
-        if sources_before and sources_before != self._sources():
-            return Result()  # A lease may have ended, and then no reply can arrive here.
-        return result
+        return Result(skipped=True) if result.problem and self._lacks_lease(source) else result
+
+    def _lacks_lease(self, source: str) -> bool:
+        """Return whether this is a floating source that is not served here now."""
+        addresses = self._lb.state.shared.floating if source else ()
+        return any(source in address.source and address.name not in self._sources().held for address in addresses)
 
     async def _probe_service_address(self, target: CheckTarget, timeout_s: float) -> Result:
         node = self._lb.state.node_at(target.address)
         for hop in self._lb.dataplane.inspection.nodes.reached(node.number) if node else ():
             if hop.address == target.address and not hop.trouble:
                 return await self._direct.ask(target, hop, timeout_s)
-        return Result()  # Without a next hop, the packets of clients are not sent there either.
+        return Result(skipped=True)  # Without a next hop, the packets of clients are not sent there either.
 
     def _source_ports_at(self, source: str) -> SourcePorts:
         """Return the ports to send from at this address. They must not include a port of a service."""

@@ -628,3 +628,104 @@ class CanvassAnswer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CanvassAnswer: _TypeAlias = CanvassAnswer  # noqa: Y015
+
+@_typing.final
+class Reach(_message.Message):
+    """A Reach says what a load balancer reaches. Since 0.7, it follows each beacon and link report, whose formats are in
+    gale/core/floating/link_check.py and gale/raft/lease_messages.py. gale/core/floating/reach.py explains the fields.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Span(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        LEAST_FIELD_NUMBER: _builtins.int
+        MOST_FIELD_NUMBER: _builtins.int
+        least: _builtins.int
+        most: _builtins.int
+        def __init__(
+            self,
+            *,
+            least: _builtins.int = ...,
+            most: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["least", b"least", "most", b"most"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Failure(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NUMBER_FIELD_NUMBER: _builtins.int
+        OF_SOURCE_FIELD_NUMBER: _builtins.int
+        ASSIGNMENT_FIELD_NUMBER: _builtins.int
+        AGE_S_FIELD_NUMBER: _builtins.int
+        IS_OLD_FIELD_NUMBER: _builtins.int
+        number: _builtins.int
+        of_source: _builtins.bool
+        assignment: _builtins.int
+        age_s: _builtins.int
+        is_old: _builtins.bool
+        def __init__(
+            self,
+            *,
+            number: _builtins.int = ...,
+            of_source: _builtins.bool = ...,
+            assignment: _builtins.int = ...,
+            age_s: _builtins.int = ...,
+            is_old: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "assignment", b"assignment", "is_old", b"is_old", "number", b"number", "of_source", b"of_source"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PUBLIC_FIELD_NUMBER: _builtins.int
+    ANY_SERVER_FIELD_NUMBER: _builtins.int
+    SERVERS_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    WITNESS_FIELD_NUMBER: _builtins.int
+    WITNESS_IS_ROUTER_FIELD_NUMBER: _builtins.int
+    TAKES_OVER_FIELD_NUMBER: _builtins.int
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    witness: _builtins.str
+    witness_is_router: _builtins.bool
+    takes_over: _builtins.bool
+    load_balancer: _builtins.str
+    @_builtins.property
+    def public(self) -> Global___Reach.Span: ...
+    @_builtins.property
+    def any_server(self) -> Global___Reach.Span: ...
+    @_builtins.property
+    def servers(self) -> Global___Reach.Span: ...
+    @_builtins.property
+    def peers(self) -> Global___Reach.Span: ...
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach.Failure]: ...
+    def __init__(
+        self,
+        *,
+        public: Global___Reach.Span | None = ...,
+        any_server: Global___Reach.Span | None = ...,
+        servers: Global___Reach.Span | None = ...,
+        peers: Global___Reach.Span | None = ...,
+        failures: _abc.Iterable[Global___Reach.Failure] | None = ...,
+        witness: _builtins.str = ...,
+        witness_is_router: _builtins.bool = ...,
+        takes_over: _builtins.bool = ...,
+        load_balancer: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "peers", b"peers", "public", b"public", "servers", b"servers"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "failures", b"failures", "load_balancer", b"load_balancer", "peers", b"peers", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reach: _TypeAlias = Reach  # noqa: Y015

@@ -580,7 +580,10 @@ class Report(_message.Message):
 
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
+    doubt: _builtins.str
+    """This says why the sender doubts its own checks: "reaches no server" or "cannot probe". It is empty before 0.7."""
     @_builtins.property
     def observations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Observation]: ...
     def __init__(
@@ -588,10 +591,11 @@ class Report(_message.Message):
         *,
         load_balancer: _builtins.str = ...,
         observations: _abc.Iterable[Global___Observation] | None = ...,
+        doubt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "observations", b"observations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "load_balancer", b"load_balancer", "observations", b"observations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1388,7 +1392,10 @@ class ReportMembers(_message.Message):
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     REFUSING_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
+    doubt: _builtins.str
+    """This is the same as in a Report."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckResult]: ...
     @_builtins.property
@@ -1399,10 +1406,11 @@ class ReportMembers(_message.Message):
         load_balancer: _builtins.str = ...,
         results: _abc.Iterable[Global___CheckResult] | None = ...,
         refusing: _abc.Iterable[Global___RefusingPorts] | None = ...,
+        doubt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancer", b"load_balancer", "refusing", b"refusing", "results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "load_balancer", b"load_balancer", "refusing", b"refusing", "results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2103,10 +2111,13 @@ class LoadBalancer(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     ALIVE_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     api: _builtins.str
     version: _builtins.str
     alive: _builtins.bool
+    doubt: _builtins.str
+    """This is the doubt in its last Report or ReportMembers."""
     @_builtins.property
     def shared(self) -> Global___SharedConfig: ...
     @_builtins.property
@@ -2120,10 +2131,11 @@ class LoadBalancer(_message.Message):
         shared: Global___SharedConfig | None = ...,
         alive: _builtins.bool = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
+        doubt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shared", b"shared"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alive", b"alive", "api", b"api", "members", b"members", "shared", b"shared", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alive", b"alive", "api", b"api", "doubt", b"doubt", "members", b"members", "shared", b"shared", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

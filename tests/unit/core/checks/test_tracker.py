@@ -90,7 +90,7 @@ def test_fail_open_overrides_a_failed_probe_while_the_node_accepts_connections()
     world.elapse(1_000)
     world.elapse(3 * TIMEOUT_MS, serving=False, reason=reason)
     assert (world.phase, world.health) == (Phase.ROUTING, Health(UP, reason))
-    assert [condition.code for condition in world.tracker.conditions() if condition] == ["fail_open"]
+    assert [condition.code for condition in world.tracker.conditions(world.state) if condition] == ["fail_open"]
     world.elapse(TIMEOUT_MS + 500, serving=False, reason=reason, failing_ports=(80,))
     assert (world.phase, world.health) == (Phase.FAILED, Health(DOWN, reason))
 

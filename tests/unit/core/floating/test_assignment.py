@@ -21,6 +21,7 @@ from gale.core.commands import (
     ShareSecret,
 )
 from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness, next_assignment
+from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared_config import FloatingAddress, Service, SharedConfig
@@ -53,8 +54,8 @@ class Log:
         was = self.state.floating[address.name].index
         assert isinstance(self.put(Assign(0, address.name, was, to, TERM, True, "it is new")), Applied)
 
-    def decide(self, readiness: LoadBalancerReadiness) -> tuple[str, str, bool, str] | None:
-        command = next_assignment(self.state, readiness, TERM, 9)
+    def decide(self, readiness: LoadBalancerReadiness, *reaches: Reach) -> tuple[str, str, bool, str] | None:
+        command = next_assignment(self.state, readiness, {reach.load_balancer: reach for reach in reaches}, TERM, 9)
         return command and (command.address, command.to, command.ended, command.cause)
 
 
@@ -361,3 +362,36 @@ def test_an_address_returns_only_when_its_preferred_load_balancer_has_the_flows(
     settled = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS))
     assert log.decide(replace(settled, flows_lag_ms={B: 5_000})) is None
     assert log.decide(settled)[1] == B
+
+
+def test_only_a_lasting_difference_between_load_balancers_moves_an_address() -> None:
+    log, ready = one_address(), LoadBalancerReadiness(eligible(A, B))
+
+    def move(holder: Span, standby: Span) -> object:
+        return log.decide(ready, Reach(A, any_server=holder), Reach(B, any_server=standby))
+
+    assert move(Span(0, 0), Span(1, 1)) == (ONE.name, B, False, "it reaches no server")
+    assert not any(move(Span(0, 0), standby) for standby in (Span(0, 0), Span(0, 1), Span()))
+    assert not any(move(holder, Span(1, 1)) for holder in (Span(0, 1), Span()))
+
+
+def test_a_drain_does_not_send_the_address_where_it_cannot_work_and_is_undone_if_it_did() -> None:
+    log, ready = one_address(), LoadBalancerReadiness(eligible(A, B))
+    log.put(DrainLoadBalancer(0, A, True))
+    assert log.decide(ready, Reach(A, public=Span(2, 2)), Reach(B, public=Span(0, 0))) is None
+    log.give(ONE, B)
+    failure = Failure(0, False, log.index, 0)
+    assert log.decide(ready, Reach(B, failures=(failure,)))[1] == A
+    log.give(ONE, A)
+    assert log.decide(ready, Reach(B, failures=(replace(failure, is_old=True),))) is None
+    log.give(ONE, B)
+    assert log.decide(ready, Reach(B, failures=(failure,))) is None, "an earlier failure does not end a new attempt"
+
+
+def test_the_best_candidate_replaces_a_dead_holder_even_if_all_are_impaired() -> None:
+    log = one_address()
+    ready = LoadBalancerReadiness(eligible(C), {B: "eth2 has no carrier"}, {ONE.name: 700})
+    log.put(DrainLoadBalancer(0, C, True))
+    assert log.decide(ready)[1] == C
+    assert log.decide(replace(ready, eligible_ms={}))[1] == B
+    assert log.decide(replace(ready, eligible_ms={}, deaf={B})) is None

@@ -1,0 +1,67 @@
+"""Turns each round of one load balancer's probes into the Reach that it reports."""
+
+from collections.abc import Mapping
+
+from gale.core.evidence.address_check import AddressChecks
+from gale.core.evidence.server_reach import ServerCount
+from gale.core.evidence.witnesses import PublicWitnesses
+from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Measurements, Reach, Witness
+from gale.core.state import ClusterState
+
+OUTDATED_MS = 3 * PROBE_ROUND_MS  # After a pause this long, the measurements begin anew.
+
+
+class OwnReach:
+    """OwnReach holds all evidence about the paths of the load balancer `me`."""
+
+    def __init__(self, me: str) -> None:
+        self._me = me
+        self.witnesses = PublicWitnesses()
+        self.addresses = AddressChecks()
+        self._public, self._any_server, self._servers, self._peers = (Measurements() for _ in range(4))
+        self._measured_ms = 0
+
+    def end_round(
+        self,
+        answers: Mapping[Witness, bool | None],
+        handshakes: Mapping[tuple[str, int], int],
+        servers: ServerCount,
+        has_contact: bool | None,
+        now_ms: int,
+    ) -> None:
+        """Add a round's measurements. One that better evidence contradicts counts as unknown."""
+        self._forget_outdated(now_ms)
+        self._measured_ms = now_ms
+        public, reached = self.witnesses.record(answers), servers.reached
+        serves_clients = self.addresses.note_clients(handshakes, now_ms)
+        if serves_clients and not public:
+            public, self.witnesses.silent_rounds = None, 0
+        source_works = any(side.is_source and check.answering for side, check in self.addresses.sides.items())
+        if not reached and (serves_clients or source_works):
+            reached = None
+        rounds = max(ROUNDS, servers.skew_ms // PROBE_ROUND_MS + 3)
+        self._public.add(public)
+        self._any_server.add(reached and 1, rounds)
+        self._servers.add(reached, rounds + 2)
+        self._peers.add(has_contact)
+
+    def _forget_outdated(self, now_ms: int) -> None:
+        if now_ms - self._measured_ms > OUTDATED_MS:
+            for measurements in (self._public, self._any_server, self._servers, self._peers):
+                measurements.add(None)
+            self.witnesses.silent_rounds = 0
+
+    def report(self, state: ClusterState, takes_over: bool, now_ms: int) -> Reach:
+        self._forget_outdated(now_ms)
+        witness = self.witnesses.answering or Witness("")
+        return Reach(
+            load_balancer=self._me,
+            public=self._public.span,
+            any_server=self._any_server.span,
+            servers=self._servers.span,
+            peers=self._peers.span,
+            failures=tuple(self.addresses.failures(state, now_ms)),
+            witness=witness.address,
+            witness_is_router=witness.is_router,
+            takes_over=takes_over,
+        )

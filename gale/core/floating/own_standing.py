@@ -1,0 +1,42 @@
+"""Lets a load balancer rank itself among those that it hears, on either network. This needs no leader."""
+
+from collections.abc import Mapping
+
+from gale.core.floating.assignment import candidate
+from gale.core.floating.ranking import Standing, rank
+from gale.core.floating.reach import ROUNDS, Reach
+from gale.core.shared_config import FloatingAddress
+from gale.core.state import ClusterState
+
+
+class KnownReaches:
+    """KnownReaches has the latest Reach of the load balancer `me`, and of each other one that it hears."""
+
+    def __init__(self, me: str) -> None:
+        self._me = me
+        self.by_name: Mapping[str, Reach] = {}
+        self.silent_rounds = 0  # For so long, its public link has shown no sign of life, although it did before.
+
+    def own_standings(self, state: ClusterState, ineligible: str) -> dict[str, Standing]:
+        """Return this load balancer's standing for each floating address."""
+        addresses = enumerate(state.shared.floating)
+        return {address.name: self._own_and_best(state, number, ineligible)[0] for number, address in addresses}
+
+    def should_yield(self, state: ClusterState, address: FloatingAddress, ineligible: str, has_it: bool) -> bool:
+        """Return whether this load balancer should leave an address alone while there is no quorum.
+
+        With a dead public link it can neither serve clients nor see a holder. It would only draw the servers' replies
+        away from that holder. Giving an address up takes more evidence of that than not taking it.
+        """
+        if address not in state.shared.floating:
+            return False
+        if address.source != address.own_sources and self.silent_rounds >= (ROUNDS if has_it else 1):
+            return True
+        own, best = self._own_and_best(state, state.shared.floating.index(address), ineligible)
+        return own.cannot_serve and best.beats(own)
+
+    def _own_and_best(self, state: ClusterState, number: int, ineligible: str) -> tuple[Standing, Standing]:
+        reasons = {name: "" if reach.takes_over else "it takes no address" for name, reach in self.by_name.items()}
+        reasons[self._me] = ineligible
+        ranking = rank([candidate(state, number, name, self.by_name, reason) for name, reason in reasons.items()])
+        return next(standing for standing in ranking if standing.candidate.name == self._me), ranking[0]

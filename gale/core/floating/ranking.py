@@ -1,0 +1,135 @@
+"""Ranks the load balancers as holders of one floating address.
+
+The leader assigns addresses by this ranking (assignment.py). Each load balancer also computes it, for the status and to
+choose a holder without a quorum (own_standing.py). The best candidate holds the address even if it is impaired.
+
+Only a holder can find out whether the address itself works on its machine. It remembers a failure after the address has
+left. If the address fails everywhere, the machine where it failed first ranks best, so the useless moves are undone.
+"""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from gale.core.floating.reach import Failure, Reach
+
+FLOWS_LAG_MAX_MS = 1_000
+"""A load balancer lacks flows if its copies lag further behind than this."""
+
+
+class Impairment(IntEnum):
+    """An Impairment is the worst thing that is known about a candidate. A greater one is worse, or more certain."""
+
+    NONE = 0
+    FEWER_SERVERS = 1
+    NO_CONTACT = 2
+    DRAINED = 3
+    FAILED_LONG_AGO = 4
+    # From here on, clients are not expected to be served.
+    ADDRESS_FAILS = 5
+    SOURCE_FAILS = 6
+    CUT_OFF = 7
+    INELIGIBLE = 8
+    EXCLUDED = 9  # Only this one rules a candidate out.
+
+
+class Candidate(NamedTuple):
+    """A Candidate has the facts about one running load balancer, as the holder of one address."""
+
+    name: str
+    reach: Reach = Reach()
+    failure: Failure | None = None  # The address has failed on it.
+    excluded: str = ""  # why it may never hold this address
+    ineligible: str = ""  # why it asks not to get addresses, as while it starts or its cable is pulled
+    is_drained: bool = False
+    flows_lag_ms: int = 0
+    has_just_returned: bool = False  # It may lack flows without knowing it.
+    is_target: bool = False  # The address is on its way there.
+    other_addresses: int = 0
+    is_preferred: bool = False
+    is_holder: bool = False
+
+
+class Standing(NamedTuple):
+    """A Standing is the judgement on one candidate."""
+
+    candidate: Candidate
+    impairment: Impairment
+    reason: str
+    failed_s: int = 0  # For ADDRESS_FAILS and SOURCE_FAILS, this says how long ago the address failed there first.
+
+    @property
+    def cannot_serve(self) -> bool:
+        return self.impairment >= Impairment.ADDRESS_FAILS
+
+    def beats(self, other: "Standing") -> bool:
+        """Return whether this candidate is so much better that the address should move from the other one."""
+        return (self.impairment, -self.failed_s) < (other.impairment, -other.failed_s)
+
+
+def rank(candidates: Sequence[Candidate]) -> list[Standing]:
+    """Judge the candidates, and return the best one first."""
+    least_lag_ms = min((other.flows_lag_ms for other in candidates if not other.is_holder), default=0)
+
+    def order(standing: Standing) -> tuple[int | str, ...]:
+        candidate = standing.candidate
+        return (
+            standing.impairment,
+            -standing.failed_s,
+            candidate.flows_lag_ms > least_lag_ms + FLOWS_LAG_MAX_MS,
+            candidate.has_just_returned,
+            not candidate.is_target,
+            candidate.other_addresses,
+            not candidate.is_preferred,
+            not candidate.is_holder,
+            candidate.name,
+        )
+
+    reaches = [candidate.reach for candidate in candidates]
+    return sorted((_judge(candidate, reaches) for candidate in candidates), key=order)
+
+
+class Shortfalls(NamedTuple):
+    """Shortfalls say in which measurements of its Reach a load balancer is worse than some other one."""
+
+    public: bool
+    any_server: bool
+    servers: bool
+    peers: bool
+
+    @classmethod
+    def of(cls, own: Reach, others: Sequence[Reach]) -> "Shortfalls":
+        public = any_server = servers = peers = False
+        for other in others:
+            public |= own.public.most < other.public.least
+            any_server |= own.any_server.most < other.any_server.least
+            servers |= own.servers.most < other.servers.least
+            peers |= own.peers.most < other.peers.least
+        return cls(public, any_server, servers, peers)
+
+
+def _judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
+    lacks, failure = Shortfalls.of(candidate.reach, reaches), candidate.failure
+    recent = failure if failure and not failure.is_old else None
+    findings = (
+        (candidate.excluded, Impairment.EXCLUDED, candidate.excluded),
+        (candidate.ineligible, Impairment.INELIGIBLE, candidate.ineligible),
+        (lacks.public, Impairment.CUT_OFF, "its public interface does not reach a neighbour that others reach"),
+        (lacks.any_server, Impairment.CUT_OFF, "it reaches no server"),
+        (recent and recent.of_source, Impairment.SOURCE_FAILS, "no server answered the floating source there"),
+        (recent, Impairment.ADDRESS_FAILS, "no neighbour answered the floating address there"),
+        (failure, Impairment.FAILED_LONG_AGO, "the address failed there earlier; gale-ctl address move tries it again"),
+        (candidate.is_drained, Impairment.DRAINED, "it is drained"),
+        # A holder without contact may be the only one that clients reach, so this never takes an address away.
+        (
+            lacks.peers and not candidate.is_holder,
+            Impairment.NO_CONTACT,
+            "its public interface does not reach its peers",
+        ),
+        (lacks.servers, Impairment.FEWER_SERVERS, "it reaches fewer servers than another load balancer"),
+    )
+    for applies, impairment, reason in findings:
+        if applies:
+            failed_s = recent.age_s if recent and impairment <= Impairment.SOURCE_FAILS else 0
+            return Standing(candidate, impairment, reason, failed_s)
+    return Standing(candidate, Impairment.NONE, "nothing speaks against it")

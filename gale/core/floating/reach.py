@@ -1,0 +1,80 @@
+"""Defines what a load balancer tells the others about the neighbours and servers that it reaches.
+
+Silence alone proves nothing, because a router or a server may be dead for everybody. A load balancer is impaired only
+if another one does better. They notice the same change at different moments, so each reports the least and the most
+that it has measured in the last seconds. One is worse than another if its most is below the other's least.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from typing import NamedTuple
+
+PROBE_ROUND_MS = 1_000
+ROUNDS = 4
+"""A finding must last for so many rounds before it moves an address."""
+UNLIMITED = 0xFFFF_FFFF
+NOBODY, NEIGHBOUR, ROUTER = range(3)
+"""These are the measurements of the public link: who answers there."""
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """A Span has the extremes of the recent measurements. The default says nothing, and loses or wins no comparison."""
+
+    least: int = 0
+    most: int = UNLIMITED
+
+
+class Measurements:
+    """Measurements keeps one value for each of the last rounds."""
+
+    def __init__(self) -> None:
+        self._values = deque[int]()
+        self.span = Span()
+
+    def add(self, value: int | None, rounds: int = ROUNDS) -> None:
+        """Add a round's value, or None if it could not be measured. There is a span after `rounds` values in a row."""
+        if value is None:
+            self._values.clear()
+        else:
+            self._values.append(value)
+        while len(self._values) > rounds:
+            self._values.popleft()
+        self.span = Span(min(self._values), max(self._values)) if len(self._values) == rounds else Span()
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A Failure says that a floating address did not work while this load balancer held it."""
+
+    number: int  # the position of the address in the configuration
+    of_source: bool  # Its source did not reach the servers. Otherwise its public address did not work.
+    assignment: int  # the log index of the assignment during which it failed last
+    age_s: int  # how long ago it failed first
+    is_old: bool = False  # It failed last so long ago that another attempt is worthwhile.
+
+
+class Witness(NamedTuple):
+    """A Witness is a neighbour on the public network, with the kind of probe that it gets."""
+
+    address: str
+    is_router: bool = False
+    by_ping: bool = False  # Otherwise it gets an ARP request or a neighbour solicitation.
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """A Reach is the report of one load balancer. The default stands for one that sends none, as before 0.7.0."""
+
+    load_balancer: str = ""
+    public: Span = Span()  # NOBODY, NEIGHBOUR or ROUTER
+    any_server: Span = Span()  # 1 if some server answers, and otherwise 0
+    servers: Span = Span()  # how many answer (evidence/server_reach.py), over a longer time
+    peers: Span = Span()  # 1 if it has contact with another load balancer on the public network, and otherwise 0
+    failures: tuple[Failure, ...] = ()
+    witness: str = ""  # This neighbour answers it, so the others should try that one too.
+    witness_is_router: bool = False
+    takes_over: bool = False  # It would take addresses without a quorum.
+
+    def failure_of(self, number: int) -> Failure | None:
+        return next((failure for failure in self.failures if failure.number == number), None)

@@ -1,0 +1,69 @@
+"""Exchanges each load balancer's Reach with the others, over the private network and in beacons on the public one."""
+
+from collections.abc import Callable
+from functools import lru_cache
+
+from gale.codec.fields import from_message, to_message
+from gale.core.floating.link_check import REPORT_LIFETIME_MS, Beacons
+from gale.core.floating.reach import Reach
+from gale.dataplane.floating.beacon_socket import BeaconSocket
+from gale.lb.controller import Controller
+from gale.rpc.v1 import raft_pb2 as pb
+
+
+class ReachExchange:
+    """A ReachExchange sends this load balancer's Reach, and collects those of its peers."""
+
+    def __init__(self, controller: Controller, open_socket: Callable[[], BeaconSocket]) -> None:
+        self._controller = controller
+        self._open_socket = open_socket
+        self._socket: BeaconSocket | None = None
+        self._beacons = Beacons(controller.address)
+        self._from_beacons: dict[str, tuple[Reach, int]] = {}  # each with the time of its arrival
+        self.had_contact = False
+
+    def send(self, own: Reach, interface: str) -> None:
+        """Send one round. Without an interface there are no beacons, as routed addresses need no common link."""
+        controller, state, now_ms = self._controller, self._controller.state, self._controller.clock.monotonic_ms()
+        peers, encoded = sorted(state.load_balancers.keys() - {controller.address}), _encode(own)
+        controller.consensus.leases.report_link(peers, self._beacons.has_contact, encoded)
+        if peers and interface and state.secret:
+            self._socket = self._socket or self._open_socket()
+            beacon = self._beacons.next_round(self._socket.received(), state.secret, now_ms, encoded)
+            self._socket.broadcast(interface, beacon)
+            self._from_beacons |= {
+                reach.load_balancer: (reach, now_ms) for reach in map(_decode, self._beacons.reaches)
+            }
+            self.had_contact |= self._beacons.has_contact
+        else:
+            self.close()
+
+    @property
+    def has_contact(self) -> bool | None:
+        """Return whether a peer answers on the public network, or None if none is known to send beacons."""
+        is_expected = self._socket and self._controller.consensus.leases.link_reports()
+        return self._beacons.has_contact if is_expected else None
+
+    def peers(self) -> dict[str, Reach]:
+        """Return the Reach of each other load balancer that has reported recently."""
+        controller = self._controller
+        oldest_ms = controller.clock.monotonic_ms() - REPORT_LIFETIME_MS
+        reaches = {peer: reach for peer, (reach, at_ms) in self._from_beacons.items() if at_ms > oldest_ms}
+        reaches |= {peer: _decode(sent) for peer, sent in controller.consensus.leases.link_reports().items() if sent}
+        return {peer: reach for peer, reach in reaches.items() if peer in controller.state.load_balancers}
+
+    def close(self) -> None:
+        if self._socket:
+            self._socket.close()
+            self._socket = None
+
+
+@lru_cache(maxsize=8)
+def _encode(reach: Reach) -> bytes:
+    return to_message(reach, pb.Reach).SerializeToString()
+
+
+@lru_cache(maxsize=16)
+def _decode(encoded: bytes) -> Reach:
+    """Read a Reach whose signature has been checked."""
+    return from_message(Reach, pb.Reach.FromString(encoded))

@@ -1,0 +1,157 @@
+"""Probes this load balancer's public link and its floating addresses, and shares the results with the others.
+
+core/evidence/ chooses the probes and judges their results, and core/floating/ranking.py compares the load balancers.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from gale.core.checks.tally import CheckTarget
+from gale.core.evidence import reach_conditions
+from gale.core.evidence.address_check import Results, Side, Target, servers_to_probe
+from gale.core.evidence.own_reach import OwnReach
+from gale.core.evidence.server_reach import count_servers
+from gale.core.floating.link_check import ROUND_MS
+from gale.core.floating.reach import PROBE_ROUND_MS, Witness
+from gale.dataplane.floating.beacon_socket import BeaconSocket
+from gale.dataplane.floating.public_network import PublicNetwork
+from gale.lb.checks.prober import Probe
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.reach_exchange import ReachExchange
+from gale.pacing import REST_MAX_MS, until_multiple_s
+from gale.types import LocalStatus
+
+TIMEOUT_S = 0.4  # A round of probes ends before the next report is due.
+
+
+class ReachMonitor(Feature):
+    """The ReachMonitor supplies the facts by which holders are ranked. It sends nothing without floating addresses."""
+
+    name = "link check"
+
+    def __init__(
+        self,
+        controller: Controller,
+        floating: FloatingAddresses,
+        network: PublicNetwork,
+        open_socket: Callable[[], BeaconSocket],
+        interface: Callable[[], str],
+        probe_server: Probe,
+    ) -> None:
+        super().__init__(controller.clock)
+        self._controller = controller
+        self._floating = floating
+        self._network = network
+        self._interface = interface
+        self._probe_server = probe_server
+        self._own = OwnReach(controller.address)
+        self._exchange = ReachExchange(controller, open_socket)
+        self._servers: dict[Side, list[CheckTarget]] = {}
+        self._servers_generation = -1
+        self._local_error = ""
+        self.add_job(lambda: self._probe_round() if self._is_needed else None, PROBE_ROUND_MS)
+        self._reports = self.add_job(self._report, REST_MAX_MS)
+
+    @property
+    def _is_needed(self) -> bool:
+        return bool(self._state.shared.floating) and self._controller.reconciler.attached
+
+    @property
+    def _uses_public_link(self) -> bool:
+        return any(not address.routed for address in self._state.shared.floating)
+
+    def idle_ms(self, now_ms: int) -> float:
+        """Ask for no steps, because there is one each second, and the event loop runs the reports."""
+        return math.inf
+
+    async def _probe_round(self) -> None:
+        own, network, state = self._own, self._network, self._state
+        witnesses = []
+        if self._uses_public_link:
+            witnesses = own.witnesses.to_probe(network.routers(), network.askers(), self._exchange.peers().values())
+        sides = own.addresses.due(state, self._floating.leases().keys() & state.floating.keys())
+        probes: dict[tuple[Target, str], asyncio.Task[bool | None]] = {}
+        targets, errors = {}, list[str]()
+        async with asyncio.TaskGroup() as group:
+            wanted: list[tuple[Target, str]] = [(witness, "") for witness in witnesses]
+            for side in sides:
+                check = own.addresses.sides[side]
+                targets[side] = check.to_probe(self._choices(side))
+                sources = [side.ip] if check.answering else [side.ip, ""]
+                wanted += ((target, source) for target in targets[side] for source in sources)
+            for target, source in dict.fromkeys(wanted):
+                probes[target, source] = group.create_task(self._probe(target, source, errors))
+        results = {key: probe.result() for key, probe in probes.items()}
+        self._local_error, now_ms = min(errors, default=""), self._clock.monotonic_ms()
+        for side, probed in targets.items():
+            own.addresses.sides[side].record(
+                {target: Results(results[target, side.ip], results.get((target, ""))) for target in probed}, now_ms
+            )
+        answers = {witness: results[witness, ""] for witness in witnesses}
+        servers = count_servers(self._controller.health, self._state, now_ms)
+        own.end_round(answers, network.served_clients(), servers, self._exchange.has_contact, now_ms)
+        own.addresses.review(self._state, self._exchange.peers(), now_ms)
+
+    def _choices(self, side: Side) -> Sequence[Target]:
+        """Return all that can be probed from one side of an address."""
+        if not side.is_source:
+            return self._own.witnesses.for_address(side.ip)
+        if self._servers_generation != self._state.generation:
+            self._servers, self._servers_generation = {}, self._state.generation
+        if side not in self._servers:
+            self._servers[side] = servers_to_probe(self._state, side)
+        return self._servers[side]
+
+    async def _probe(self, target: Target, source: str, errors: list[str]) -> bool | None:
+        """Return whether a target answers this source, or else the own address. None means that no probe ran."""
+        if isinstance(target, Witness):
+            return await self._network.probe(target.address, source, target.by_ping, TIMEOUT_S)
+        result = await self._probe_server(target._replace(source=source), TIMEOUT_S)
+        if not result.has_run:
+            errors += [result.problem] if result.problem and source else []
+            return None
+        if source and not result.problem:
+            self._controller.health.blocked_paths.note_answer(source)
+        return result.was_answered
+
+    def _report(self) -> None:
+        """Exchange reports with the others, and update the ranking's facts and the conditions."""
+        controller, state, now_ms = self._controller, self._state, self._clock.monotonic_ms()
+        known = self._floating.reaches
+        if not state.shared.floating:
+            if not known.by_name:
+                return
+            self._own, self._local_error = OwnReach(controller.address), ""  # This ends all conditions.
+        else:
+            self._reports.start()
+            self._reports.request(until_multiple_s(ROUND_MS / 1_000, now_ms / 1_000))
+        own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
+        self._exchange.send(own, interface if self._uses_public_link else "")
+        by_name = self._exchange.peers()
+        peers, witnesses = list(by_name.values()), self._own.witnesses
+        before, known.by_name = known.by_name, {**by_name, controller.address: own} if state.shared.floating else {}
+        known.silent_rounds = 0 if peers else witnesses.silent_rounds
+        expected = witnesses.known if witnesses.last_answering else ()
+        for condition in (
+            reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact),
+            reach_conditions.servers_condition(own, peers),
+            *reach_conditions.address_conditions(state, self._own.addresses.sides, peers),
+            reach_conditions.untested_condition(self._local_error),
+        ):
+            controller.conditions.report(condition)
+        if controller.leads and known.by_name != before:
+            controller.hurry()
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        held = self._floating.leases() if self._uses_public_link else ()
+        now_ms = self._clock.monotonic_ms()
+        return replace(status, evidence={name: self._own.addresses.evidence(name, now_ms) for name in held})
+
+    def close(self) -> None:
+        super().close()
+        self._exchange.close()
+        self._network.close()

@@ -1,0 +1,185 @@
+"""Runs the real controller, health checks and floating addresses of one load balancer, on a model of its machine."""
+
+import asyncio
+import errno
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import gale
+from gale.codec.log import LogCodec
+from gale.core.changes.validation import Reserved
+from gale.core.checks.data_paths import OwnSources
+from gale.core.checks.tally import CheckTarget
+from gale.core.commands import Announce
+from gale.core.handshake import Hello
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.checks.prober import Prober
+from gale.lb.configuration import Configurator
+from gale.lb.controller import Controller
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.reach_monitor import ReachMonitor
+from gale.log import Refusals
+from gale.net.probe import Result
+from gale.raft.consensus import RaftConsensus
+from tests.sim.disk import Drive, SimDisk
+from tests.sim.machine import SimClock
+from tests.sim.outages.faults import SERVERS, Kind
+from tests.sim.outages.ideal_log import IdealReplica
+from tests.support.fakes import MemoryDataplane
+
+if TYPE_CHECKING:
+    from tests.sim.outages.site import Site
+
+ADDRESS, SOURCE, ROUTER = "203.0.113.50", "10.0.0.50", "203.0.113.1"
+GRACE_S = 2.0  # This is LEASE_GRACE in bpf/failover/floating.c.
+ROUND_TRIP_S = 0.001
+
+
+class Kernel(MemoryDataplane):
+    """A Kernel answers for the floating address as the packet path does, even after gale-lb has stopped."""
+
+    def __init__(self, lb: "LoadBalancer") -> None:
+        super().__init__()
+        self._lb = lb
+        self.until_s = self.announced_s = -math.inf
+        self.known_holder: LoadBalancer | None = None
+
+    @property
+    def answers(self) -> bool:
+        return self._lb.site.world.now_s < self.until_s
+
+    @property
+    def opens_flows(self) -> bool:
+        return self.answers or (not self.known_holder and self._lb.site.world.now_s < self.until_s + GRACE_S)
+
+    def serve_address(self, number: int, until_ms: int) -> None:
+        answered = self.answers
+        self.until_s = self._lb.clock.true_s(until_ms) if until_ms else -math.inf
+        if self.answers and not answered:
+            self.announce()
+
+    def announce(self) -> None:
+        lb, site = self._lb, self._lb.site
+        self.known_holder, self.announced_s = None, site.world.now_s
+        site.note_holder(lb)
+        if site.paths.clients(lb.role):
+            site.neighbour_entries[ROUTER] = lb
+        site.neighbour_entries.update({server: lb for server in SERVERS if site.paths.server(lb.role, server, True)})
+        for peer in lb.public_peers() if site.paths.may_use_address(lb.role) else ():
+            peer.kernel.known_holder = lb
+
+    def find_holders(self) -> set[int]:
+        paths = self._lb.site.paths
+        return {0 for peer in self._lb.public_peers() if peer.kernel.answers and paths.may_use_address(peer.role)}
+
+
+class PublicSide:
+    """PublicSide stands in for the PublicNetwork and the BeaconSocket."""
+
+    def __init__(self, lb: "LoadBalancer") -> None:
+        self._lb = lb
+        self._beacons: list[bytes] = []
+        self.handshakes = 0
+
+    def routers(self) -> Sequence[str]:
+        return [ROUTER] if self._lb.site.has_route else []
+
+    def askers(self) -> Sequence[str]:
+        return [ROUTER] if self._lb is self._lb.site.neighbour_entries.get(ROUTER) else []
+
+    def served_clients(self) -> Mapping[tuple[str, int], int]:
+        return {(ADDRESS, 4): self.handshakes}
+
+    async def probe(self, neighbour: str, source: str, by_ping: bool, timeout_s: float) -> bool | None:
+        lb, site, paths = self._lb, self._lb.site, self._lb.site.paths
+        if paths.has(lb.role, Kind.LOCAL_ERROR) or (source and not lb.kernel.answers):
+            return None
+        works = paths.router(lb.role) and (site.answers_pings or not by_ping)
+        if source:
+            works = works and paths.may_use_address(lb.role) and not paths.has(lb.role, Kind.ROUTER_IGNORES)
+            works = works and (not by_ping or site.neighbour_entries.get(ROUTER) is lb)
+        await asyncio.sleep(ROUND_TRIP_S if works else timeout_s)
+        return None if source and not lb.kernel.answers else works
+
+    def broadcast(self, interface: str, beacon: bytes) -> None:
+        for peer in self._lb.public_peers():
+            peer.public._beacons.append(beacon)
+
+    def received(self) -> list[bytes]:
+        beacons, self._beacons = self._beacons, []
+        return beacons
+
+    def close(self) -> None:
+        pass
+
+
+class LoadBalancer:
+    """A LoadBalancer is one machine of a site."""
+
+    def __init__(self, site: "Site", role: str, address: str) -> None:
+        self.site, self.role, self.address = site, role, address
+        self.ip = address.partition(":")[0]
+        self.loop = site.world.make_loop(role)
+        self.loop.lb = self
+        self.clock = SimClock(site.world)
+        self.clock.loop, self.clock.on_s = self.loop, -site.rng.uniform(100, 101)
+        self.kernel = Kernel(self)
+        self.public = PublicSide(self)
+        self.is_running = True
+        self.host = site.network.attach(address, self.loop)
+        self.host.listed = site.members
+        self._task = self.loop.create_task(self._run())
+
+    def public_peers(self) -> list["LoadBalancer"]:
+        others = (other for other in self.site.lbs.values() if other is not self)
+        return [other for other in others if self.site.paths.public_peers(self.role, other.role)]
+
+    def servers_in_use(self) -> set[str]:
+        view = self.kernel.view
+        return {view.nodes[number].address for number in view.owners("web")} if view.slots else set()
+
+    async def probe_server(self, target: CheckTarget, timeout_s: float) -> Result:
+        """Answer a probe in place of the machine's sockets."""
+        paths, from_source = self.site.paths, target.source == SOURCE
+        if paths.has(self.role, Kind.LOCAL_ERROR):
+            return Result("Too many open files", error_number=errno.EMFILE)
+        if from_source and paths.has(self.role, Kind.NO_LOOPBACK):
+            return Result("Cannot assign requested address", error_number=errno.EADDRNOTAVAIL)
+        gets_reply = not from_source or (
+            self.kernel.answers and self.site.neighbour_entries.get(target.address) is self
+        )
+        if gets_reply and paths.server(self.role, target.address, from_source):
+            await asyncio.sleep(ROUND_TRIP_S)
+            return Result()
+        await asyncio.sleep(timeout_s)
+        return Result(f"no answer within {timeout_s:.3g} s", error_number=errno.ETIMEDOUT)
+
+    async def _run(self) -> None:
+        site = self.site
+        if site.log:
+            self.consensus = IdealReplica(site.log, self)
+        else:
+            hello, disk = Hello(self.address, site.members, site.shared, False), SimDisk(Drive(site.rng), "/state")
+            self.consensus = RaftConsensus(hello, disk, LogCodec(), self.host, self.clock, Refusals("refused"), False)
+        me = Announce(0, self.address, f"{self.ip}:5555", gale.__version__, site.shared, False, False, site.members)
+        self.controller = controller = Controller(me, self.consensus, self.kernel, self.clock, resumes=True)
+        self.heartbeats = HeartbeatReceiver(controller)
+        floating = FloatingAddresses(controller)
+
+        def sources() -> OwnSources:
+            return OwnSources(self.ip, "", floating.leases().keys())
+
+        probe = Prober(controller, sources).probe
+        checks = NodeChecks(controller, sources, probe)
+        monitor = ReachMonitor(controller, floating, self.public, lambda: self.public, lambda: "eth0", probe)
+        controller.features += [Configurator(controller, Reserved()), floating, checks, monitor]
+        await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
+        await asyncio.gather(controller.run(), checks.run())
+
+    async def stop(self) -> None:
+        """Stop as gale-lb does at SIGTERM."""
+        await self.controller.leave()
+        await self.consensus.stop()
+        self.site.outside.call_soon(self.site.end_process, self, False)

@@ -1,0 +1,134 @@
+"""Tests that no single fault and no pair of faults makes gale cause an outage of its own (rules.py)."""
+
+from unittest import mock
+
+import pytest
+
+from gale.core.evidence.address_check import RETRY_MS
+from gale.core.floating.assignment import SETTLED_MS
+from gale.core.floating.ranking import Shortfalls
+from tests.sim.outages.faults import HOLDER, SERVERS, STANDBY, Fault, Kind, Paths, all_cases
+from tests.sim.outages.rules import RECOVERY_S, play
+from tests.sim.outages.site import Site
+
+CASES = {str(case): case for case in all_cases()}
+SINGLE = [case for case in CASES.values() if len(case.faults) == 1]
+BATCHES = 97
+REPORTED = (
+    "3-listed-busy:standby.stopped+third.no_servers",
+    "3-listed-rare:island",
+    "3-listed-rare:address_unusable",
+    "3-listed-busy:holder.no_loopback",
+    "2-agents-busy:holder.source_filtered",
+    "2-agents-rare:holder.private_link",
+    "2-listed-rare:holder.public_link",
+    "2-listed-busy:standby.power",
+    "2-listed-busy:standby.no_first_server",
+    "2-listed-busy:holder.local_error+server_dead",
+    "3-listed-rare:holder.public_link+server_dead",
+    "3-agents-rare:holder.power+standby.address_filtered",
+)
+thorough = pytest.mark.thorough("more simulated sites")
+
+
+def check(cases, real_raft=False):
+    outcomes = [play(case, real_raft) for case in cases]
+    command = f"python -m tests.sim.outages {'--raft ' if real_raft else ''}"
+    assert outcomes
+    assert not [f"{command}{outcome.case}: {outcome.violations}" for outcome in outcomes if outcome.violations]
+
+
+def test_a_standby_that_reaches_no_server_does_not_disturb_a_pair():
+    check([CASES["2-listed-busy:standby.no_servers"]])
+
+
+@thorough
+def test_each_kind_of_outage_is_avoided():
+    check(CASES[name] for name in REPORTED)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_every_fault_and_every_pair_of_faults(batch):
+    check(list(CASES.values())[batch::BATCHES])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("batch", range(6))
+def test_every_fault_on_the_real_raft(batch):
+    """Each fault runs in one of its four setups."""
+    check([SINGLE[first + first // 4 % 4] for first in range(0, len(SINGLE), 4)][batch::6], real_raft=True)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("target", "mutant", "name", "rule"),
+    [
+        ("electorate.weighs_votes", lambda state: False, "2-listed-busy:standby.no_servers", "undisturbed"),
+        (
+            "floating.ranking.Shortfalls.of",
+            lambda *_: Shortfalls(0, 0, 0, 0),
+            "2-agents-rare:holder.no_clients",
+            "recovery",
+        ),
+        ("floating.reach.Reach.failure_of", lambda *_: None, "2-agents-rare:holder.source_filtered", "recovery"),
+        ("evidence.address_check.SideCheck.fails", False, "2-agents-rare:address_unusable", "status"),
+    ],
+)
+def test_the_rules_notice_a_missing_mechanism(target, mutant, name, rule):
+    with mock.patch(f"gale.core.{target}", mutant):
+        assert rule in play(CASES[name]).violations
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "case", [case for case in SINGLE[::3] if all(map(Paths(case.faults).runs, (HOLDER, STANDBY)))], ids=str
+)
+def test_all_is_well_again_after_the_repair(case):
+    site = Site(case)
+    with site.running():
+        site.inject(*case.faults)
+        site.wait(RECOVERY_S)
+        usable = site.usable_servers()
+        site.repair()
+        for _ in range(10):
+            site.wait(1)
+            assert usable <= site.usable_servers(), "the repair itself takes a server away"
+        assert site.usable_servers() == set(SERVERS)
+        assert not any(verdict.problems for verdict in site.verdicts().values())
+
+
+@pytest.mark.parametrize("size", [pytest.param(2, marks=thorough), pytest.param(3, marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", [Kind.PUBLIC_LINK, Kind.STOPPED])
+def test_a_server_that_blocks_the_floating_source_stays_out_when_the_address_moves(size, kind):
+    site = Site(CASES[f"{size}-listed-busy:server_firewall"])
+    with site.running():
+        site.inject(Fault(Kind.SERVER_FIREWALL))
+        site.wait(RECOVERY_S)
+        site.inject(Fault(kind, HOLDER))
+        for _ in range(150):
+            site.wait(0.1)
+            assert all(lb.servers_in_use() == {SERVERS[1]} for lb in site.lbs.values())
+        assert site.forwarder().role != HOLDER
+
+
+@pytest.mark.release
+def test_an_address_does_not_return_to_a_preferred_load_balancer_on_which_it_has_failed():
+    site = Site(CASES["2-agents-rare:holder.address_filtered"])
+    with site.running():
+        site.inject(*site.case.faults)
+        site.wait((RETRY_MS + 2 * SETTLED_MS) / 1_000)
+        assert [role for _, role in site.holders] == [HOLDER, STANDBY]
+
+
+@pytest.mark.release
+def test_an_address_that_works_nowhere_returns_and_later_finds_a_repaired_standby():
+    site = Site(CASES["2-agents-rare:address_unusable"])
+    with site.running():
+        site.inject(*site.case.faults)
+        site.wait(RETRY_MS / 2_000)
+        assert [role for _, role in site.holders] == [HOLDER, STANDBY, HOLDER]
+        site.repair()
+        site.inject(Fault(Kind.ADDRESS_FILTERED, HOLDER))
+        site.wait(RETRY_MS / 2_000 + RECOVERY_S)
+        assert site.usable_servers()

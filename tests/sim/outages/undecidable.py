@@ -1,0 +1,95 @@
+"""Lists the combinations in which the load balancers cannot know enough to keep every rule, each with its reason.
+
+All of them need two faults. A doubt excuses only the rules that it names. The status must still report a problem.
+"""
+
+from collections.abc import Callable
+from itertools import combinations
+from typing import NamedTuple
+
+from tests.sim.outages.faults import FIRST_SERVER, HOLDER, ROLES, STANDBY, Case, Kind, Paths
+
+
+class Doubt(NamedTuple):
+    excuses: tuple[str, ...]
+    applies: Callable[[Case, Paths], bool]  # Its docstring is the reason.
+
+
+def _running(case: Case, paths: Paths) -> list[str]:
+    return [role for role in ROLES[: case.size] if paths.runs(role)]
+
+
+def no_probes(case: Case, paths: Paths) -> bool:
+    """The load balancer whose probes would show the second fault cannot send any. Nothing changes."""
+    if paths.has(HOLDER, Kind.NO_LOOPBACK):
+        return paths.has(HOLDER, Kind.SOURCE_FILTERED)
+    if paths.has(HOLDER, Kind.LOCAL_ERROR):
+        return paths.runs(HOLDER) and not paths.usable_servers(HOLDER)
+    needs_comparison = paths.has(HOLDER, Kind.PUBLIC_LINK, Kind.NO_CLIENTS, Kind.PRIVATE_LINK, Kind.NO_SERVERS)
+    return case.size == 2 and paths.has(STANDBY, Kind.LOCAL_ERROR) and needs_comparison
+
+
+def standby_looks_cut_off(case: Case, paths: Paths) -> bool:
+    """The only standby would reach the servers from the floating source, but cannot know that. Nothing changes."""
+    is_needed = paths.runs(HOLDER) and not paths.usable_servers(HOLDER)
+    return case.size == 2 and paths.has(STANDBY, Kind.OWN_ADDRESS_FILTERED) and is_needed
+
+
+def all_checks_fail(case: Case, paths: Paths) -> bool:
+    """A server fails every check that can run, although clients reach it. It is removed, like one that is ill."""
+    probing = [role for role in _running(case, paths) if case.agents or not paths.has(role, Kind.LOCAL_ERROR)]
+    is_usable = any(FIRST_SERVER in paths.usable_servers(role) for role in _running(case, paths))
+    return is_usable and bool(probing) and not any(paths.server(role, FIRST_SERVER, False) for role in probing)
+
+
+def outvoted_holder(case: Case, paths: Paths) -> bool:
+    """Both standbys miss one server, and reach the other. The majority removes it, as its check may be right."""
+    return all(paths.has(role, Kind.NO_FIRST_SERVER) for role in ROLES[1:])
+
+
+def mutual_silence(case: Case, paths: Paths) -> bool:
+    """Two running load balancers hear each other on neither network. Each has to take the other for dead."""
+    pairs = combinations(_running(case, paths), 2)
+    return any(not paths.private_peers(*pair) and not paths.public_peers(*pair) for pair in pairs)
+
+
+def untested_standby(case: Case, paths: Paths) -> bool:
+    """The holder seems impaired, and a standby's fault is too new to be known, or shows only when it holds the address.
+
+    The address goes there for some seconds, and that move is undone.
+    """
+    seems_impaired = paths.has(HOLDER, Kind.NO_FIRST_SERVER) or (
+        paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
+    )
+    loses_lease = case.size == 3 and paths.has(HOLDER, Kind.NO_PRIVATE_PEERS)
+    standbys = ROLES[1 : case.size]
+    return (seems_impaired or loses_lease) and any(len(paths.usable_servers(role)) < 2 for role in standbys)
+
+
+def false_evidence(case: Case, paths: Paths) -> bool:
+    """The address fails its probes everywhere, and no client comes in time to show where it works. It returns."""
+    return paths.has(HOLDER, Kind.ROUTER_IGNORES) and paths.has(HOLDER, Kind.ADDRESS_FILTERED) and not case.busy
+
+
+def needless_move_without_quorum(case: Case, paths: Paths) -> bool:
+    """The address fails its probes before a client disproves them. Without a quorum, its move leaves a short gap."""
+    has_quorum = case.size == 3 or paths.private_peers(HOLDER, STANDBY)
+    return paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy and not has_quorum and paths.runs(STANDBY)
+
+
+DOUBTS = (
+    Doubt(("undisturbed",), needless_move_without_quorum),
+    Doubt(("recovery",), no_probes),
+    Doubt(("recovery",), standby_looks_cut_off),
+    Doubt(("recovery",), false_evidence),
+    Doubt(("undisturbed",), untested_standby),
+    Doubt(("undisturbed", "recovery"), all_checks_fail),
+    Doubt(("undisturbed",), outvoted_holder),
+    Doubt(("undisturbed", "recovery", "stable"), mutual_silence),
+)
+
+
+def doubts_about(case: Case) -> list[Doubt]:
+    paths = Paths(case.faults)
+    can_serve = any(map(paths.usable_servers, ROLES[: case.size]))
+    return [doubt for doubt in DOUBTS if can_serve and len(case.faults) > 1 and doubt.applies(case, paths)]
