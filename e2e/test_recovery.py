@@ -176,7 +176,8 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
         with operator.repairing("Setting a log aside"):
             operator.follow("Setting a log aside", first, second, blocks=slice(1))
             second.await_text('"learner"')
-            assert json.loads(second.ctl("status -o json", code=1))["recover_on"] == f"{first.ip}:9090"
+            second.await_text(f'"recover_on": "{first.ip}:9090"')
+            assert "cluster join" not in first.ctl("status -o json", code=1)
             assert "has no usable log" in second.ctl("cluster recover --yes", code=None)
             assert "votes again" in operator.follow("Setting a log aside", first, second, blocks=slice(1, None))[0]
             await_voters(second, first, second)

@@ -81,7 +81,7 @@ def where_to_recover(asked: str, logs: Mapping[str, LogStatus], voters: Collecti
     for address, log in sorted(logs.items()):
         if log.quorum:
             return address, f"{address} has a quorum"
-        if log.is_newer_than(logs[best]):
+        if log.is_newer_than(logs[best]) or (log.birth and not logs[best].birth):  # An empty log has no name.
             best = address
     others = {address: log for address, log in logs.items() if address != best}
     if why_not_recoverable(logs[best], others, lambda voting: 2 * len({best, *voting} & {*voters}) > len(voters)):

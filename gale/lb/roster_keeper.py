@@ -82,11 +82,9 @@ class RosterKeeper(Feature):
                 f"it runs as {self._me.address}, but the load balancers in its log are {', '.join(roster.addresses)}",
                 KEEPS_ADDRESS,
             )
-        if status.leader not in (None, self._me.address):
+        if status.leader != self._me.address or not status.quorum:  # The commands that they advise need a quorum.
             return
         yield TWO_VOTERS.because(failure_tolerance_warning(roster))
-        if not status.quorum:  # No change of the list can finish then, and the commands below would be refused.
-            return
         for address in roster.joining:
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",

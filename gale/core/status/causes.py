@@ -96,7 +96,7 @@ RULES = (
     Rule(("source address", SERVERS_LOST), (EJECTED_MEMBER, NO_HEALTHY_MEMBER), _anywhere),
     Rule(("no log", "backup"), (NOT_READY,), _same_machine),
     Rule(("no log", ABSENT), (NO_QUORUM,), _majority_is_missing),
-    Rule((ABSENT,), (NO_LEASE,), _same_machine),
+    Rule((ABSENT,), (NO_LEASE, NOT_READY), _same_machine),
     Rule((NO_QUORUM,), (NO_LEASE,), _anywhere),
     Rule((NO_QUORUM,), (NOT_READY,), _never_attached),
     Rule(_MEMBERS, (NO_HEALTHY_MEMBER,), _anywhere),

@@ -128,11 +128,8 @@ def _load_balancer(
         answer = pb.LocalStatus(config_hash=known.shared.hash, version=known.version) if known else pb.LocalStatus()
     elif answer is asked and (reason := _why_ignored(asked, answers)):
         row = row._replace(role=IGNORED, reason=reason)
-    holds = [
-        name
-        for name, floating in sorted(state.floating.items())
-        if address in (answering_for(name, answers) or ([floating.holder] if asked.quorum else []))
-    ]
+    leased = (name for name in answer.leases if address in answering_for(name, answers))
+    holds = sorted({*leased, *(name for name in row.addresses if asked.quorum and not answering_for(name, answers))})
     return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), host_name=host_name, holds=holds)
 
 

@@ -194,7 +194,9 @@ def test_a_machine_outside_its_cluster_says_only_that(problem, words: str) -> No
 
 def test_a_recovery_is_advised_only_where_it_would_be_accepted() -> None:
     alone, new = lb(B, quorum=False), lb(B, quorum=False, attachments={}, raft={"learner": True, "last_entry": (0, 1)})
-    assert f"cluster recover on {A}." in said(verdict(new, lb(A, quorum=False), state=ClusterState()))
+    assert f"cluster recover on {A}." in said(
+        verdict(new, lb(A, quorum=False, raft={"birth": "first"}), state=ClusterState())
+    )
     for judged in (
         verdict(alone, lb(A), dead=[C]),
         verdict(alone, lb(A, quorum=False, raft={"last_entry": (3, 10)}), dead=[C]),
