@@ -139,7 +139,7 @@ def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     """Yield what shows that each address works, and each load balancer's reason in the ranking of its holders."""
     for status in addresses:
         if status["evidence"]:
-            yield f"{status['address']} works: {status['evidence']}"
+            yield f"{status['address']} is reachable: {status['evidence']}"
         elif status["evidence"] is not None:
             yield f"{status['address']} is unconfirmed: no client has reached it yet"
         for load_balancer, reason in status["candidacy"].items():

@@ -162,9 +162,10 @@ def _servers_lost(cluster: ClusterFacts, lb: LoadBalancerHealth) -> Problem:
     services = {service.name for service in (cluster.services if is_everywhere else cluster.services_only_through(lb))}
     names = sorted(services if lb.servers_lost == CHECKS else services & lb.unanswered.keys())
     finding = "answers the checks of" if lb.servers_lost == CHECKS else "sends heartbeats to"
+    text = "Without a quorum, it keeps the servers in use and shows their last known state."
     return Problem(
         Impact.NOT_SERVED if names else Impact.NONE if cluster.is_standby(lb) else Impact.IN_DOUBT,
-        f"No server {finding} {lb.name}. Without a quorum, it keeps them in use and shows their last known state.",
+        text if "server reach" in lb.problems else f"No server {finding} {lb.name}. {text}",
         f"Check the servers, and the private link and routes of {lb.name}.",
         names,
         causes.SERVERS_LOST,

@@ -134,7 +134,7 @@ def test_serving_needs_evidence_from_a_holder_that_can_give_it(evidence, word: s
 def test_address_list_has_the_evidence_and_a_reason_for_every_load_balancer() -> None:
     holder = lb(A, holds=True, evidence={VIP: "clients connect"}, candidacy={VIP: "it is drained"})
     shown = address_list(holder, lb(B, version="0.6.0"), dead=[C])
-    for words in ("works: clients connect", f"{A}: it is drained", "(version 0.6.0)", f"{C}: it is unreachable"):
+    for words in ("reachable: clients connect", f"{A}: it is drained", "(version 0.6.0)", f"{C}: it is unreachable"):
         assert words in shown
 
 
