@@ -21,12 +21,13 @@ class BlockedPaths:
     A path is blocked if its probe is down while a control probe of the same port, from this load balancer's own
     address, passes. Otherwise the server itself has failed, which is for the health checks to find.
 
-    A path from a floating source must also be singled out. If no server answers that source, the fault may be this load
-    balancer's, and the address has to move instead (evidence/address_check.py).
+    A blocked path from a floating source counts against its server only if it is singled out. If no server answers that
+    source, the fault may be this load balancer's, and the address has to move instead (evidence/address_check.py).
     """
 
     def __init__(self) -> None:
         self.reasons: dict[CheckTarget, str] = {}  # for each blocked path
+        self.at_fault = set[CheckTarget]()  # the blocked paths that count against their servers
         self.nodes = set[str]()  # the nodes that have a blocked path
         self._answers = Counter[str]()  # how many probes from each source address were answered
         # For each failing path, this has `_answers` of its source at its last failure, and its lone failures so far.
@@ -44,7 +45,7 @@ class BlockedPaths:
         before, lone_failures = self._suspects.get(path, (answers, 0))
         if not passed:
             self._suspects[path] = answers, lone_failures + (answers > before)
-        elif path in self._suspects and path not in self.reasons:
+        elif path in self._suspects and path not in self.at_fault:
             del self._suspects[path]
 
     def review(self, plan: CheckPlan, tallies: Tallies, floating_sources: Container[str]) -> set[CheckTarget]:
@@ -52,7 +53,7 @@ class BlockedPaths:
         self._suspects = {
             path: counts for path, counts in self._suspects.items() if path in tallies and tallies[path].failing
         }
-        already_blocked = self.reasons
+        already_blocked, self.at_fault = self.at_fault, set()
         self.reasons = {}
         self.nodes = set()
         controls = set[CheckTarget]()
@@ -60,9 +61,11 @@ class BlockedPaths:
             controls.add(control := _control_of(path, plan))
             tally = tallies[path]
             port_is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
-            is_singled_out = lone_failures >= LONE_FAILURES or cause_of(tally.reason) == REFUSED
-            counts = port_is_open and (is_singled_out or path.source not in floating_sources)
-            if path in already_blocked or (tally.verdict == DOWN and tally.failed and counts):
+            lacks_ipv6 = path.address != control.address and cause_of(tally.reason) == REFUSED
+            is_singled_out = lone_failures >= LONE_FAILURES or lacks_ipv6
+            if path in already_blocked or (tally.verdict == DOWN and tally.failed and port_is_open):
+                if path in already_blocked or is_singled_out or path.source not in floating_sources:
+                    self.at_fault.add(path)
                 self.reasons[path] = _describe_blocked_path(path, tally.reason, is_singled_out)
                 self.nodes.add(plan.subjects[path][0][0])
         return controls

@@ -5,7 +5,8 @@ whether all servers have really died, so it still votes, and adds its doubt to e
 prefers the votes of load balancers that have no doubt.
 """
 
-from collections.abc import Container
+from collections.abc import Iterable
+from math import inf
 
 from gale.core.checks.tally import CheckTarget, ProbeOutcome
 from gale.core.commands import CANNOT_PROBE, REACHES_NO_SERVER
@@ -24,26 +25,51 @@ class SelfDoubt:
         self.local_errors: dict[CheckTarget, str] = {}  # why the last probe of each of these targets did not run
         self.reason = ""  # REACHES_NO_SERVER, CANNOT_PROBE or nothing
         self.is_cut_off = False  # No server has answered for so long that all of them should have failed by now.
-        self._rejecting = set[CheckTarget]()  # These fail their checks, but with an answer.
+        self.unanswered = set[CheckTarget]()  # The last probe of these checks got no answer.
+        self._answered: dict[CheckTarget, bool] = {}  # These got one. False stands for a refusal or an error.
+        self._heartbeat_ms = -inf
         self._silent_since_ms: int | None = None
-        self._recovers_until_ms = 0
+        self._recovers_until_ms = self._errs_until_ms = 0
+
+    def note_heartbeat(self, now_ms: int) -> None:
+        self._heartbeat_ms = now_ms
 
     def record(self, target: CheckTarget, outcome: ProbeOutcome) -> None:
         self.local_errors.pop(target, None)
-        self._rejecting.discard(target)
+        self._answered.pop(target, None)
+        self.unanswered.discard(target)
         if outcome.problem and not outcome.has_run:
             self.local_errors[target] = outcome.problem
-        elif outcome.problem and outcome.was_answered and not target.is_data_path:
-            self._rejecting.add(target)
+        elif outcome.has_run and not target.is_data_path:
+            if outcome.was_answered or not outcome.problem:
+                self._answered[target] = not outcome.problem
+            else:
+                self.unanswered.add(target)
 
-    def forget_except(self, targets: Container[CheckTarget]) -> None:
-        self.local_errors = {target: error for target, error in self.local_errors.items() if target in targets}
-        self._rejecting = {target for target in self._rejecting if target in targets}
+    def forget(self, targets: Iterable[CheckTarget]) -> None:
+        for target in targets:
+            self.record(target, ProbeOutcome("", False, 0, has_run=False))
 
-    def update(self, *, none_passes: bool, some_fail: bool, lacks_command: bool, timeout_ms: int, now_ms: int) -> None:
-        """Update `reason`. `none_passes` says that there are servers, and none has passed for half the timeout."""
+    def update(
+        self,
+        *,
+        has_servers: bool,
+        has_contact: bool,
+        some_fail: bool,
+        lacks_command: bool,
+        timeout_ms: int,
+        now_ms: int,
+    ) -> None:
+        """Update `reason`.
+
+        `has_contact` says that some check has passed recently, and `some_fail` that there is a vote against some server.
+        """
         has_errors = any(not target.is_data_path for target in self.local_errors)
-        if has_errors or self._rejecting or not none_passes:
+        if has_errors or lacks_command:
+            self._errs_until_ms = now_ms + timeout_ms  # An error that comes and goes must not fill the log.
+        gets_answers = bool(self._answered) if has_contact else not all(self._answered.values())
+        hears_server = gets_answers or 2 * (now_ms - self._heartbeat_ms) < timeout_ms
+        if hears_server or not has_servers or (has_errors and not self.unanswered):
             self._silent_since_ms = None
         elif self._silent_since_ms is None:
             self._silent_since_ms = now_ms
@@ -56,7 +82,7 @@ class SelfDoubt:
         if since_ms is not None or now_ms < self._recovers_until_ms:
             self.reason = REACHES_NO_SERVER
         else:
-            self.reason = CANNOT_PROBE if has_errors or lacks_command else ""
+            self.reason = CANNOT_PROBE if now_ms < self._errs_until_ms else ""
 
     def needs_own_report(self, logged: str) -> bool:
         """Return whether the log must learn of `reason` even without a vote. One lost probe does not justify that."""

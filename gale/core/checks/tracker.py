@@ -135,7 +135,8 @@ class HealthTracker:
         self._leads = leads
         self.detector.tick(state, now_ms, rest_ms)
         self.doubt.update(
-            none_passes=not self.detector.has_contact(now_ms) and any(node.checks for node in state.nodes.values()),
+            has_servers=any(node.checks for node in state.nodes.values()),
+            has_contact=self.detector.has_contact(now_ms),
             some_fail=self.detector.has_missed_nodes or bool(self._members_out),
             lacks_command=bool(self.plan.lacking_command),
             timeout_ms=policy.checks_timeout_ms,
@@ -182,6 +183,7 @@ class HealthTracker:
         if refusal := self.refusals.reason_for(state, info):
             self.refusals.refuse(info, refusal)
             return
+        self.doubt.note_heartbeat(now_ms)
         name = info.id
         node = state.nodes.get(name)
         probe_failed = not serving and is_from_probe(reason)
@@ -257,7 +259,7 @@ class HealthTracker:
             if node and (old := self.plan.nodes.get(name))
             if replace(old, data_paths=node.data_paths, forwarders=node.forwarders) == node
         }
-        self.tallies.remove(self.plan.update(changes) - self._control_targets)
+        self._stop_probing(self.plan.update(changes) - self._control_targets)
         may_wait: dict[CheckTarget, bool] = {}
         subjects: list[Subject] = []
         for name, node in changes.items():
@@ -269,6 +271,10 @@ class HealthTracker:
         if changes:
             self._forget_unplanned(changes.keys())
         return FollowUp({target: may_wait[target] for target in self.tallies.add(may_wait)}, subjects)
+
+    def _stop_probing(self, targets: Set[CheckTarget]) -> None:
+        self.tallies.remove(targets)
+        self.doubt.forget(targets)
 
     def _forget_unplanned(self, names: Set[str]) -> None:
         """Drop the results of these nodes' checks that are no longer in the plan."""
@@ -303,7 +309,8 @@ class HealthTracker:
         """Leave the votes as they are. A server that has no verdict yet shows the error as its reason for waiting."""
         for name, key in () if target.is_data_path else self.plan.subjects.get(target, ()):
             node = self.plan.nodes[name]
-            if node.info.agentless and (key == MACHINE or MACHINE not in node.checks):
+            is_silent = any(other in self.doubt.unanswered for _, other in node.targets())
+            if node.info.agentless and (key == MACHINE or MACHINE not in node.checks) and not is_silent:
                 self.detector.check_skipped(name, now_ms)
             if not self.tallies[target].verdict:
                 self.tallies[target].reason = error
@@ -317,9 +324,8 @@ class HealthTracker:
         previously_kept = self._fail_open.kept
         controls = self.blocked_paths.review(self.plan, self.tallies, state.shared.floating_sources)
         controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)
-        self.tallies.remove(target for target in self._control_targets - controls if target not in self.plan.subjects)
+        self._stop_probing({target for target in self._control_targets - controls if target not in self.plan.subjects})
         self._control_targets = controls
-        self.doubt.forget_except(self.tallies)
         return FollowUp(dict.fromkeys(self.tallies.add(controls), False), list(previously_kept | self._fail_open.kept))
 
     def evaluate(self, state: ClusterState, subject: Subject, now_ms: int) -> None:
@@ -349,7 +355,7 @@ class HealthTracker:
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             counts_as_passing = all(tally.counts_as_passing for tally in tallies)
             healthy = kept or (counts_as_passing and self._has_opinion(state, name, tallies))
-            self._vote_on_machine(state, node, healthy, reason, now_ms, assumed=kept and subject in self._failing)
+            self._vote_on_machine(state, node, healthy, reason, now_ms, assumed=subject in self._failing)
             if not (kept or counts_as_passing):
                 self.detector.check_failed(name, reason, now_ms, final=self._has_fallen(node, key, tallies))
 
@@ -388,7 +394,7 @@ class HealthTracker:
 
         BLOCKED cannot be outvoted. It applies if all of the clients' packets pass through this load balancer.
         """
-        if key not in node.data_paths or not node.data_paths[key] <= self.blocked_paths.reasons.keys():
+        if key not in node.data_paths or not node.data_paths[key] <= self.blocked_paths.at_fault:
             return ""
         return BLOCKED if node.forwarders[key] == self._me and state.config_in_log else DOWN
 
@@ -420,7 +426,7 @@ class HealthTracker:
     ) -> None:
         """Pass a machine's result to the failure detector, where a good one counts like a heartbeat.
 
-        `assumed` says that the machine counts as healthy only because of fail-open.
+        `assumed` says that the machine counts as healthy although its check fails, because of fail-open or `fall`.
         """
         info = node.info
         path_status = self._data_path_status(state, node, MACHINE)

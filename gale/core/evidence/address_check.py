@@ -56,6 +56,7 @@ class SideCheck:
 
     @property
     def fails(self) -> bool:
+        """Return whether the address has failed. The first round of a failure has no control, and is not counted."""
         return self.failures >= ROUNDS - 1 and not self.is_disproved
 
     def to_probe(self, choices: Sequence[Target]) -> list[Target]:
@@ -154,6 +155,11 @@ class AddressChecks:
             if known := self._failed.get(address.name):
                 age_s, is_old = (now_ms - known.first_ms) // 1_000, now_ms - known.last_ms >= RETRY_MS
                 yield Failure(number, known.side.is_source, known.assignment, 0 if is_old else age_s, is_old)
+
+    @property
+    def source_works(self) -> bool:
+        """Return whether a server answers a floating source, which outweighs the silence of all checks."""
+        return any(side.is_source and check.answering for side, check in self.sides.items())
 
     def evidence(self, name: str, now_ms: int) -> str:
         """Return what shows that clients can reach an address that is held here, or nothing."""

@@ -36,13 +36,12 @@ class OwnReach:
         serves_clients = self.addresses.note_clients(handshakes, now_ms)
         if serves_clients and not public:
             public, self.witnesses.silent_rounds = None, 0
-        source_works = any(side.is_source and check.answering for side, check in self.addresses.sides.items())
-        if not reached and (serves_clients or source_works):
+        if not reached and (serves_clients or self.addresses.source_works):
             reached = None
         rounds = max(ROUNDS, servers.skew_ms // PROBE_ROUND_MS + 3)
         self._public.add(public)
         self._any_server.add(reached and 1, rounds)
-        self._servers.add(reached, rounds + 2)
+        self._servers.add(reached if servers.is_complete else None, rounds + 2)
         self._peers.add(has_contact)
 
     def _forget_outdated(self, now_ms: int) -> None:

@@ -10,23 +10,26 @@ from gale.core.state import ClusterState
 class ServerCount(NamedTuple):
     """A ServerCount is the number of checks that passed last time, plus the agents whose heartbeats arrive."""
 
-    reached: int | None  # It is None while some check has no result.
+    reached: int | None  # It is None if nothing could be measured.
+    is_complete: bool  # Every check has a result.
     skew_ms: int  # Another load balancer may see the same change this much earlier or later.
 
 
 def count_servers(health: HealthTracker, state: ClusterState, now_ms: int) -> ServerCount:
     """Count from the latest results. Votes would be too slow, and partly follow those of the holder."""
-    reached, is_known = 0, not health.plan.lacking_command
+    results, is_complete = [], not health.plan.lacking_command
     skew_ms = state.shared.health.checks_timeout_ms // CHECKS_IN_TIMEOUT
     errors = health.doubt.local_errors
     for target in health.plan.subjects:
         if not target.is_data_path:
             tally = health.tallies[target]
-            reached += not tally.failed
-            is_known &= bool(tally.passed or tally.failed or tally.verdict) and not (errors and target in errors)
+            if (tally.passed or tally.failed or tally.verdict) and not (errors and target in errors):
+                results.append(not tally.failed)
+            else:
+                is_complete = False
             skew_ms = max(skew_ms, target.check.interval_ms)
     for name, node in state.nodes.items():
         if not node.info.agentless and name not in health.second_checks:
             reports_to_all = node.info.reports_to >= len(state.load_balancers)
-            reached += health.detector.is_heard(name, now_ms) if reports_to_all else node.phase.forwards
-    return ServerCount(reached if is_known else None, skew_ms)
+            results.append(health.detector.is_heard(name, now_ms) if reports_to_all else node.phase.forwards)
+    return ServerCount(sum(results) if results else None, is_complete, skew_ms)

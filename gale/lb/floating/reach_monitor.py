@@ -116,7 +116,7 @@ class ReachMonitor(Feature):
             return None
         if source and not result.problem:
             self._controller.health.blocked_paths.note_answer(source)
-        return result.was_answered
+        return not result.problem
 
     def _report(self) -> None:
         """Exchange reports with the others, and update the ranking's facts and the conditions."""
@@ -149,7 +149,11 @@ class ReachMonitor(Feature):
     def status(self, status: LocalStatus) -> LocalStatus:
         held = self._floating.leases() if self._uses_public_link else ()
         now_ms = self._clock.monotonic_ms()
-        return replace(status, evidence={name: self._own.addresses.evidence(name, now_ms) for name in held})
+        return replace(
+            status,
+            evidence={name: self._own.addresses.evidence(name, now_ms) for name in held},
+            servers_lost="" if self._own.addresses.source_works else status.servers_lost,
+        )
 
     def close(self) -> None:
         super().close()

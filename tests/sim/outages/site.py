@@ -36,7 +36,7 @@ BUSY_S, RARE_S = 0.2, 11.0  # the time between two clients
 class Site:
     """A Site runs one case, on the real Raft or on the ideal log."""
 
-    def __init__(self, case: Case, real_raft: bool = False, seed: int = 0) -> None:
+    def __init__(self, case: Case, real_raft: bool = False, seed: int = 0, check: dict | None = None) -> None:
         self.case = case
         self.rng = rng = random.Random(f"{seed} {case}")
         self.world, self.trace, self.paths = World(), Trace(), Paths()
@@ -50,7 +50,9 @@ class Site:
         self.members = tuple(f"10.0.0.{number + 1}:9090" for number in range(case.size))
         addresses = rng.sample(self.members, case.size)
         nodes = {} if case.agents else {"nodes": list(SERVERS)}
-        service = read_service({"name": "web", "port": 80, "addresses": [ADDRESS], **nodes})
+        service = read_service(
+            {"name": "web", "port": 80, "addresses": [ADDRESS], **nodes, **({"check": check} if check else {})}
+        )
         floating = FloatingAddress((ADDRESS,), (SOURCE,), prefer=addresses[0].partition(":")[0])
         self.shared = SharedConfig(HealthPolicy(), (service,), (floating,))
         self.lbs = {role: LoadBalancer(self, role, address) for role, address in zip(ROLES, addresses, strict=False)}

@@ -132,3 +132,17 @@ def test_an_address_that_works_nowhere_returns_and_later_finds_a_repaired_standb
         site.inject(Fault(Kind.ADDRESS_FILTERED, HOLDER))
         site.wait(RETRY_MS / 2_000 + RECOVERY_S)
         assert site.usable_servers()
+
+
+@thorough
+@pytest.mark.parametrize("interval", ["500ms", "3s"])
+def test_a_holder_that_loses_all_servers_removes_none_whatever_the_pace_of_their_checks(interval):
+    site = Site(
+        CASES["2-listed-busy:holder.no_servers"], check={"tcp": 80, "interval": interval, "timeout": "400ms", "fall": 2}
+    )
+    with site.running():
+        site.inject(*site.case.faults)
+        for _ in range(150):
+            site.wait(0.1)
+            assert site.lbs[STANDBY].servers_in_use() == set(SERVERS)
+        assert site.usable_servers() == set(SERVERS)
