@@ -51,6 +51,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Remove the address from that machine.",
         "docs/reference/failover.md#address-conflicts",
     ),
+    "address failed": ProblemKind(
+        "A floating address has left this load balancer because it did not work there. Later, this becomes a warning.",
+        "Let that machine's ports use the floating addresses. Then restart its gale-lb, or move the address there.",
+        "docs/reference/failover.md#choosing-a-holder",
+        is_harmless=True,
+    ),
     "answers": ProblemKind(
         "A service's new flows get no answer from its members.",
         "Follow a client's packets to a member and back, beginning with the cause in the message.",

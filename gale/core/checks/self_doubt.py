@@ -62,7 +62,7 @@ class SelfDoubt:
     ) -> None:
         """Update `reason`.
 
-        `has_contact` says that some check has passed recently, and `some_fail` that there is a vote against some server.
+        `has_contact` says that some check has passed recently, and `some_fail` that it votes against some server.
         """
         has_errors = any(not target.is_data_path for target in self.local_errors)
         if has_errors or lacks_command:

@@ -1,6 +1,6 @@
 """Words what a load balancer has found out about its links and its floating addresses, as conditions."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from gale.core.checks.self_doubt import SERVER_REACH
@@ -17,6 +17,7 @@ PUBLIC_ADDRESS = Condition("public address", log_changes=False)
 SOURCE_ADDRESS = Condition("source address", log_changes=False)
 PROBES_IGNORED = Condition("probes ignored", severity=Severity.WARNING)
 UNTESTED = Condition("link check", log_changes=False)
+ADDRESS_FAILED = Condition("address failed")
 NAMED_MAX = 3
 
 
@@ -55,6 +56,24 @@ def link_condition(
 def untested_condition(error: str) -> Condition:
     """Return the problem that this error keeps a holder from testing its addresses."""
     return UNTESTED.because("the probes that test its floating addresses cannot run" if error else "", error)
+
+
+def failed_here_condition(state: ClusterState, own: Reach, peers: Sequence[Reach], held: Container[str]) -> Condition:
+    """Return the condition that addresses which have left would fail here again, unless they fail everywhere."""
+    failures = {
+        name: failure
+        for failure in own.failures
+        if (name := state.shared.floating[failure.number].name) not in held
+        if not all(peer.failure_of(failure.number) for peer in peers)
+    }
+    if not failures:
+        return ADDRESS_FAILED
+    is_old = all(failure.is_old for failure in failures.values())
+    of_source = next(iter(failures.values())).of_source
+    return replace(ADDRESS_FAILED, severity=Severity.WARNING if is_old else Severity.PROBLEM).because(
+        f"the floating address {join_some(list(failures), NAMED_MAX)} did not work here, so a failover may fail too",
+        "no server answered its source" if of_source else "no neighbour answered it",
+    )
 
 
 def servers_condition(own: Reach, peers: Sequence[Reach]) -> Condition:

@@ -136,13 +136,16 @@ class ReachMonitor(Feature):
         before, known.by_name = known.by_name, {**by_name, controller.address: own} if state.shared.floating else {}
         known.silent_rounds = 0 if peers else witnesses.silent_rounds
         expected = witnesses.known if witnesses.last_answering else ()
+        controller.conditions.report(  # Only the controller's conditions can make this load balancer ineligible.
+            reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact)
+        )
         for condition in (
-            reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact),
+            reach_conditions.failed_here_condition(state, own, peers, self._floating.leases()),
             reach_conditions.servers_condition(own, peers),
             *reach_conditions.address_conditions(state, self._own.addresses.sides, peers),
             reach_conditions.untested_condition(self._local_error),
         ):
-            controller.conditions.report(condition)
+            self._conditions.report(condition)
         if controller.leads and known.by_name != before:
             controller.hurry()
 

@@ -95,7 +95,12 @@ def test_all_is_well_again_after_the_repair(case):
             site.wait(1)
             assert usable <= site.usable_servers(), "the repair itself takes a server away"
         assert site.usable_servers() == set(SERVERS)
-        assert not any(verdict.problems for verdict in site.verdicts().values())
+        remembered = site.holders[-1][1] != HOLDER and case.faults[0].kind in (
+            Kind.ADDRESS_FILTERED,
+            Kind.SOURCE_FILTERED,
+        )
+        codes = {problem.code for verdict in site.verdicts().values() for problem in verdict.problems}
+        assert codes == ({"address failed"} if remembered else set())
 
 
 @pytest.mark.parametrize("size", [pytest.param(2, marks=thorough), pytest.param(3, marks=pytest.mark.release)])
