@@ -99,7 +99,7 @@ class AddressChecks:
         self.sides: dict[Side, SideCheck] = {}
         self._assignments: dict[str, int] = {}
         self._failed: dict[str, _Remembered] = {}
-        self._failing_elsewhere = set[tuple[str, str]]()  # pairs of an address and its holder
+        self._failing_elsewhere = set[tuple[str, str, bool]]()  # an address, its holder, and `Failure.of_source`
         self._handshakes: Mapping[tuple[str, int], int] | None = None
         self._served_ms: dict[str, int] = {}
 
@@ -137,16 +137,16 @@ class AddressChecks:
                 self._failed[side.name] = _Remembered(side, self._assignments[side.name], first_ms, now_ms)
             elif known and known.side == side and (check.answering or check.is_disproved):
                 del self._failed[side.name]
-        # If the address has failed on its next holder too and recovers there, the cause was not this machine.
+        # If the address has failed alike on another holder and recovers there, the cause was not this machine.
         before, self._failing_elsewhere = self._failing_elsewhere, set()
         for number, address in enumerate(state.shared.floating):
             floating = state.floating[address.name]
             if reach := peers.get(floating.holder):
-                failure = reach.failure_of(number)
+                failure, known = reach.failure_of(number), self._failed.get(address.name)
                 if failure and failure.assignment == floating.index:
-                    self._failing_elsewhere.add((address.name, floating.holder))
-                elif not failure and (address.name, floating.holder) in before:
-                    self._failed.pop(address.name, None)
+                    self._failing_elsewhere.add((address.name, floating.holder, failure.of_source))
+                elif known and not failure and (address.name, floating.holder, known.side.is_source) in before:
+                    del self._failed[address.name]
         configured = set(_sides(state, self._failed))
         self._failed = {name: known for name, known in self._failed.items() if known.side in configured}
 

@@ -107,7 +107,7 @@ class Referee:
         blames_server = any("the node's firewall" in text for text in texts.values())
         if blames_server and not site.paths.has(HOLDER, Kind.SERVER_FIREWALL, Kind.SERVERS_FIREWALL):
             self._break("status", "it blames an innocent server's firewall")
-        if self.broken and not all(verdict.problems for verdict in verdicts.values()):
+        if self.broken and not all(verdict.problems for verdict in verdicts.values()) and not site.warnings():
             self._break("status", "it reports no doubt")
 
     def _break(self, rule: str, how: str) -> None:

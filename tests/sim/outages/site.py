@@ -88,6 +88,7 @@ class Site:
             self.wait(self.rng.uniform(7, 8.7))
             assert self.forwarder() is self.lbs[HOLDER], "the site does not start"
             assert self.usable_servers() == set(SERVERS), "the servers do not join"
+            assert not self.warnings(), "a healthy site has warnings"
             yield
 
     def wait(self, seconds: float) -> None:
@@ -163,6 +164,10 @@ class Site:
         lb = self.forwarder()
         in_use = lb.servers_in_use() if lb else ()
         return {s for s in in_use if self.paths.server(lb.role, s, True) and self.neighbour_entries.get(s) is lb}
+
+    def warnings(self) -> list[str]:
+        running = (lb for lb in self.lbs.values() if lb.is_running)
+        return [warning for lb in running for warning in lb.loop.ask(lb.controller.local_status).warnings]
 
     def verdicts(self) -> dict[str, Verdict]:
         """Return what `gale-ctl status` says on each load balancer that runs."""

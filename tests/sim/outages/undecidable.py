@@ -1,6 +1,6 @@
 """Lists the combinations in which the load balancers cannot know enough to keep every rule, each with its reason.
 
-All of them need two faults. A doubt excuses only the rules that it names. The status must still report a problem.
+All of them need two faults. A doubt excuses only the rules that it names. The status must still report the doubt.
 """
 
 from collections.abc import Callable
