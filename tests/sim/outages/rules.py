@@ -21,6 +21,7 @@ from tests.sim.outages.undecidable import Doubt, doubts_about
 SAMPLE_S = 0.1
 RECOVERY_S, STABLE_S = 15.0, 8.0
 GAPS_S = 0.0, 0.0, 2.0, RECOVERY_S  # The second fault follows the first after one of these times.
+NOTICED_S = 5.0  # The status has this long to follow a change.
 REMOVAL_S = TIMEOUT_S + 0.3
 
 
@@ -59,6 +60,7 @@ class Referee:
         self._site = site
         self._usable = None  # the servers that clients could use at the last sample
         self._has_left = False
+        self._changed_s = 0.0  # when an outage last began or ended
 
     def watch(self, seconds: float) -> None:
         """Let time pass after a fault."""
@@ -69,7 +71,10 @@ class Referee:
             protected = protected & self._usable
         for _ in range(round(seconds / SAMPLE_S)):
             site.wait(SAMPLE_S)
+            was_served = bool(self._usable)
             self._usable, after_s = site.usable_servers(), site.world.now_s - began_s
+            if was_served != bool(self._usable):
+                self._changed_s = site.world.now_s
             if lost := protected - self._usable:
                 self._break("undisturbed", f"clients lose {', '.join(sorted(lost))}")
             if after_s > RECOVERY_S and possible and not self._usable:
@@ -95,7 +100,9 @@ class Referee:
         texts = {role: " ".join([v.text, *(problem.text for problem in v.problems)]) for role, v in verdicts.items()}
         for role, text in texts.items():
             site.trace.add(f"STATUS of the {role}: {text}", site.world.now_s)
-        if self._usable:
+        if site.world.now_s - self._changed_s < NOTICED_S:
+            self._break("stable", "an outage has just begun or ended")
+        elif self._usable:
             if verdicts[site.forwarder().role].impact is Impact.NOT_SERVED:
                 self._break("status", "the holder claims an outage while clients are served")
         elif any(verdict.impact is Impact.NONE for verdict in verdicts.values()):
