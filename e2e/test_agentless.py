@@ -78,6 +78,7 @@ def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, 
         faults.end_packet_loss()
 
 
+@pytest.mark.release("CI gives these commands for agents")
 def test_listed_nodes_can_be_drained_banned_and_weighted(lab: Lab) -> None:
     ctl = Ctl.of(lab)
     edit(lab, lambda text: text.replace("checks_before_routing = 1", "checks_before_routing = 3"))

@@ -144,6 +144,7 @@ def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
         connection.close()
 
 
+@pytest.mark.release("CI tests each of these features by itself")
 def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab) -> None:
     """Two of the servers stop listening, while their checks on another port still pass."""
     ctl = Ctl.of(lab)

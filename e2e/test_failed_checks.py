@@ -52,6 +52,7 @@ def is_reset(client: socket.socket) -> bool:
     return False
 
 
+@pytest.mark.release("CI changes members in the packet tests")
 def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
     old, new = table("moving", 7100, 7101, "node-1"), table("moving", 7100, 7102, OTHER, "check = { tcp = true }")
     first = str(lab.topology.instance("node-1").private)

@@ -41,7 +41,7 @@ def test_the_commands_for_l2_are_enough(lab: Lab) -> None:
     await_served_by(lab, endpoint, *nodes)
 
 
-@pytest.mark.thorough("a node fails and returns")
+@pytest.mark.release("CI tests agents and active checks separately")
 @pytest.mark.lab(CLUSTER)
 def test_a_node_with_gale_node_and_an_active_check_must_pass_both(lab: Lab) -> None:
     def node() -> dict[str, str]:

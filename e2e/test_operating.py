@@ -127,6 +127,7 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     }
 
 
+@pytest.mark.release("CI tests these commands in tests/rpc")
 def test_flows_are_counted_listed_and_killed(lab: Lab) -> None:
     """Both sides close at about the same time, so their FINs cross on two processors. No flow may stay open."""
     ctl = Ctl.of(lab)

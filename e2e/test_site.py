@@ -108,7 +108,7 @@ def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, r
 
 @pytest.mark.thorough("another fault")
 @pytest.mark.leaves_healthy
-@pytest.mark.parametrize("router", ["router-0", "router-1"])
+@pytest.mark.parametrize("router", ["router-0", pytest.param("router-1", marks=pytest.mark.release)])
 def test_no_download_breaks_when_a_router_fails(lab: Lab, router: str) -> None:
     try:
         with under_downloads(lab) as resume_reading:

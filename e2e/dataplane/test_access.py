@@ -66,7 +66,7 @@ def restart(lab: Lab) -> None:
     start(lab, "lb-0")
 
 
-@pytest.mark.thorough("restarts gale-lb")
+@pytest.mark.release("CI tests bans and restarts separately")
 def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
     until_answered(lab, ALL)
     endpoint = clients.endpoint_of(lab, "l4", 4).partition(":")[0], CLIENTS_PORT

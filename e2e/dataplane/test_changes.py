@@ -15,7 +15,7 @@ from tests.support import clients, helpers
 from tests.support.clients import MATRIX, endpoint_of
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.labs import VIRTUAL
+from tests.support.labs import SINGLE, VIRTUAL
 from tests.support.reconfigure import reconfigured
 from tests.support.startup import start
 from tests.support.waiting import until
@@ -31,6 +31,9 @@ def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
 
 
 @pytest.mark.thorough("keeps flows open in every mode")
+@pytest.mark.parametrize(
+    (), [pytest.param(id="one", marks=pytest.mark.lab(SINGLE)), pytest.param(id="three", marks=pytest.mark.release)]
+)
 def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults: HostFaults) -> None:
     """The node's machine is cut off and sends nothing, so the resets must come from the load balancers."""
     with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:

@@ -59,7 +59,7 @@ def test_forwarding_continues_and_commits_resume_quickly(lab: Lab, results: Resu
     )
 
 
-@pytest.mark.thorough("kills the leader")
+@pytest.mark.release("CI checks linearizability in the simulation")
 def test_a_retried_command_is_applied_once(lab: Lab, results: Results, long: bool) -> None:
     """Six operators keep sending commands during the kills, and their history must be linearizable.
 

@@ -125,7 +125,7 @@ def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
     return StaleLeader(stepped_down_s, elected_s, caught_up_s, stale, len(refused.done()))
 
 
-@pytest.mark.thorough("cuts the leader off")
+@pytest.mark.release("CI isolates leaders in the simulation")
 def test_an_isolated_leader_steps_down_and_serves_no_stale_reads(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:

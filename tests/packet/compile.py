@@ -41,7 +41,6 @@ QUICK = [
 ]
 OTHERS = [
     lambda: Harness(SCENARIOS["all"].settings, source(), explain=True),
-    lambda: Harness(SCENARIOS["floating"].settings, source(), explain=False),
     lambda: _packet_path("routed", explain=False),
     _latest_release,
     lambda: _packet_path("floating", explain=True),

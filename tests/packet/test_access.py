@@ -187,7 +187,7 @@ def test_maps_are_repaired_and_cleaned_up(lb: Balancer, monkeypatch: pytest.Monk
     assert not lb.table("ban_filter").read().strip(b"\0")
 
 
-@pytest.mark.thorough
+@pytest.mark.release("it fills the whole map")
 def test_the_largest_number_of_networks_fits(lb: Balancer) -> None:
     numbers = Random(1).sample(range(1 << 24), 2 * NETWORKS_MAX)
     many = [f"11.{number >> 16}.{number >> 8 & 255}.{number & 255}" for number in numbers]

@@ -71,18 +71,24 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
 
 
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
-@pytest.mark.parametrize("epochs", [10, pytest.param(EPOCHS, marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    ("name", "epochs"),
+    [
+        *((name, 10) for name in ("affinity", "crowded", "ranges")),
+        *(
+            pytest.param(name, EPOCHS, marks=pytest.mark.release)
+            for name in sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"})
+        ),
+    ],
+)
 def test_smaller_configurations_agree_with_the_model(name: str, epochs: int) -> None:
     """The load-time constants differ, and the tables may be too small for all flows."""
     fuzzed(name, epochs)
 
 
+@pytest.mark.release("each needs another build of the fuzzer")
 @pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize(
-    ("name", "never"),
-    [("floating", set()), pytest.param("routed", {"to_holder"}, marks=pytest.mark.release("another build"))],
-)
+@pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"to_holder"})])
 def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never

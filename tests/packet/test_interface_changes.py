@@ -71,7 +71,7 @@ def is_complete(dataplane: DataplaneManager) -> Callable[[], bool]:
     return lambda: dataplane.inspection.attachments.keys() == {"public", "private"} and dataplane.settled
 
 
-@pytest.mark.parametrize("interface", ["public", "private"])
+@pytest.mark.parametrize("interface", ["public", pytest.param("private", marks=pytest.mark.release)])
 def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, interface: str) -> None:
     async def scenario(dataplane: DataplaneManager) -> None:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
@@ -91,6 +91,7 @@ def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, 
     live(net, scenario)
 
 
+@pytest.mark.release("CI recreates an interface")
 def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
     """gale uses the interface that has the name now, and removes its programs from the renamed one."""
 

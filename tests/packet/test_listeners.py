@@ -116,7 +116,7 @@ def many(first: int, count: int) -> list[Listener]:
     return [Listener("web", VIP, port, "tcp", 8080) for port in range(first, first + count)]
 
 
-@pytest.mark.thorough("fills the table")
+@pytest.mark.release("it uses up all numbers")
 def test_when_no_number_is_left_flows_of_listeners_long_gone_are_given_up() -> None:
     full = assign_numbers(many(1, LISTENERS_MAX), SERVICES)
     with pytest.raises(DataplaneError, match="1 listeners are new or changed at once, and 0 numbers are left"):

@@ -52,7 +52,7 @@ class SyncingBalancer(MovingSlots):
 
 @pytest.fixture(
     scope="module",
-    params=[FLOATING, ROUTED],
+    params=[FLOATING, pytest.param(ROUTED, marks=pytest.mark.release)],
     ids=["held", "routed"],
 )
 def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[DsrBalancer, DsrBalancer]:

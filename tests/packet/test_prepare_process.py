@@ -226,6 +226,7 @@ def test_killed_and_undone(net: Net, start: Callable[..., Agent], mode: str) -> 
         assert undo(net).returncode == 0, "nothing to undo is no error"
 
 
+@pytest.mark.release("CI kills the preparation in test_prepare.py")
 def test_killed_and_started_again(net: Net, start: Callable[..., Agent]) -> None:
     """The successor changes nothing, serves at once, and finally undoes its predecessor's changes."""
     before = net.machine()
@@ -286,6 +287,7 @@ def test_l4_needs_no_rights(net: Net, start: Callable[..., Agent], tmp_path: Pat
     assert "setting changed" not in agent.log.read_text()
 
 
+@pytest.mark.release("CI tests the same report for missing rights")
 def test_without_bcc_it_says_so_and_tries_again(net: Net, start: Callable[..., Agent], tmp_path: Path) -> None:
     (tmp_path / "bcc.py").write_text('raise ImportError("hidden by a test")\n')
     with load_balancer(net, "l3") as gate:

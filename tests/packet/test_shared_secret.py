@@ -50,7 +50,7 @@ def ports(dataplane: BpfDataplane) -> set[tuple[bytes, int, int]]:
     return {(bytes(leaf.client), leaf.client_port, leaf.source_port) for leaf in entries}
 
 
-@pytest.mark.thorough("ten seconds")
+@pytest.mark.release("CI adopts the secret while gale-lb runs")
 def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None:
     with ExitStack() as stack:
         first = started(net, OWN)

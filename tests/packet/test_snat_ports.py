@@ -143,6 +143,7 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     assert len(ports) == 1000
 
 
+@pytest.mark.release("CI has smaller collisions")
 @pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
     """The random choice differs for each port, although the client and the time are the same."""

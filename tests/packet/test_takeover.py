@@ -63,6 +63,7 @@ def find_previous(net: Network) -> PreviousInstance:
 # Restarts
 
 
+@pytest.mark.release("CI kills a start at every step")
 def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     """Flows and listener numbers survive a restart.
 
@@ -194,7 +195,9 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
     dataplane.close()
 
 
-@pytest.mark.parametrize("in_place", [False, True], ids=["from the file", "from the log"])
+@pytest.mark.parametrize(
+    "in_place", [pytest.param(False, marks=pytest.mark.release), True], ids=["from the file", "from the log"]
+)
 def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, in_place: bool) -> None:
     """The previous programs know of neither the new mode nor the moved slots, so they pin no connections."""
     near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")
@@ -270,6 +273,7 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
     first.close()
 
 
+@pytest.mark.release("CI migrates tables in test_table_migration.py")
 def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
     connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
@@ -381,6 +385,7 @@ def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
     assert programs_on(net) == before
 
 
+@pytest.mark.release("CI removes them in test_attachment_monitor.py")
 def test_programs_and_pins_that_others_remove_are_restored(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, IPV4)
     connections = OpenConnections(net, stack)
