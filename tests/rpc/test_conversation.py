@@ -206,7 +206,8 @@ async def test_the_status_has_the_documented_fields() -> None:
         await eventually(lambda: box.phase() is Phase.ROUTING)
         status = await fetch_cluster_status(box.api, 3)
     lists = {"load_balancers", "nodes", "degraded", "unheld", "voters"}
-    assert set(status) == {"leader", "term", "quorum", "generation", "applied_index", *lists}
+    texts = {"leader", "asked", "recover_on", "not_recoverable"}
+    assert set(status) == {"term", "quorum", "generation", "applied_index", *texts, *lists}
     assert (status["leader"], status["quorum"], status["generation"]) == (ADDRESS, True, 2)
     local, remote = status["load_balancers"]
     assert local == {
@@ -231,6 +232,9 @@ async def test_the_status_has_the_documented_fields() -> None:
         "host_name": "",
         "not_ready_reasons": [],
         "addresses": [],
+        "holds": [],
+        "unanswered": {},
+        "servers_lost": "",
     }
     assert (remote["address"], remote["role"]) == (other, "unreachable")
     assert "is gale-lb running there?" in remote["reason"]

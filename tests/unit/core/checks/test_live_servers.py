@@ -28,7 +28,7 @@ def answer(rig: Rig, a: Result, b: Result) -> None:
 
 
 def problems(rig: Rig) -> list[str]:
-    return [condition.code for condition in rig.lb.health.conditions() if condition]
+    return [condition.code for condition in rig.lb.health.conditions(rig.lb.state) if condition]
 
 
 @pytest.mark.parametrize("later", [REPLICA, pytest.param(SILENT, marks=LONG)], ids=["demoted", "hung"])
