@@ -187,8 +187,10 @@ def _obstacles(
     configs: Collection[LoadBalancerConfig], offers: Iterable[OfferedService], peers: Collection[str], host: Host
 ) -> tuple[str, ...]:
     reasons = [address_obstacle(offer, address, peers, host) for offer in offers for address in offer.addresses]
+    # An obstacle fails the node in the whole cluster, so a missing route to only some load balancers is none.
+    has_route = any(peer in host.routes_to for peer in peers)
     for config in configs:
-        if config.direct and not any(peer in host.routes_to for peer in config.addresses):
+        if config.direct and not (config.addresses and has_route):
             reasons.append(f"no route to {' and '.join(config.addresses) or 'a load balancer that sent no address'}")
     if not host.loopback_up and any(config.direct for config in configs):
         reasons.append(f"{LOOPBACK} is down: ip link set {LOOPBACK} up")

@@ -229,6 +229,11 @@ def test_a_load_balancer_without_a_route_is_an_obstacle() -> None:
     assert needs([config], HOST).obstacles == ("no route to 10.9.9.9",)
 
 
+def test_a_missing_route_is_no_obstacle_while_another_load_balancer_has_one() -> None:
+    config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), ("10.9.9.9",))
+    assert not needs([config], HOST, peers=(LB,)).obstacles
+
+
 def test_loopback_must_be_up() -> None:
     assert needs([L2], replace(HOST, loopback_up=False)).obstacles == ("lo is down: ip link set lo up",)
 
