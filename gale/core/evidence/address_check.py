@@ -97,6 +97,7 @@ class AddressChecks:
 
     def __init__(self) -> None:
         self.sides: dict[Side, SideCheck] = {}
+        self._disproved: dict[Side, bool] = {}  # This outlasts a move, or the same probes would cause the next one.
         self._assignments: dict[str, int] = {}
         self._failed: dict[str, _Remembered] = {}
         self._failing_elsewhere = set[tuple[str, str, bool]]()  # an address, its holder, and `Failure.of_source`
@@ -107,8 +108,11 @@ class AddressChecks:
         """Follow the addresses that are held here, and return the sides to probe in this round."""
         before, self._assignments = self._assignments, {name: state.floating[name].index for name in held}
         kept = {name for name, _ in before.items() & self._assignments.items()}
+        self._disproved.update((side, check.is_disproved) for side, check in self.sides.items())
         self.sides = {
-            side: self.sides[side] if side.name in kept and side in self.sides else SideCheck()
+            side: self.sides[side]
+            if side.name in kept and side in self.sides
+            else SideCheck(is_disproved=self._disproved.get(side, False))
             for side in _sides(state, held)
         }
         self._served_ms = {name: at_ms for name, at_ms in self._served_ms.items() if name in kept}

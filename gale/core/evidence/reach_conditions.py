@@ -103,7 +103,7 @@ def address_conditions(
             if any(failure and failure.of_source for failure in failures):
                 cause = "it has failed on another load balancer too, so the network or the servers' firewalls block it"
             yield kind.because(f"servers answer this machine's own address, but not the floating source {ips}", cause)
-    ignored = sorted({side.ip for side, check in sides.items() if check.is_disproved})
+    ignored = sorted({side.ip for side, check in sides.items() if check.is_disproved and check.failures})
     message = f"probes from {join_some(ignored, NAMED_MAX)} get no answer, although some clients are served"
     yield PROBES_IGNORED.because(
         message if ignored else "", "gale cannot tell whether the address works for all of them"
