@@ -56,7 +56,7 @@ _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgres
 STEPS = {
     **_tests("unit", "tests/unit tests/rpc tests/raft", apt="ansible chromium haproxy prometheus"),
     **_tests("sim-seeds", "tests/sim", "-n2", parts=2),
-    **_tests("sim-outages", "tests/sim/outages", "-n2", parts=3),
+    **_tests("sim-outages", "tests/sim/outages", "-n2", parts=4),
     **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),
     **_tests("packet-long", "tests/packet", "-n2"),
     **_tests("packet-fuzzer", "tests/packet/test_fuzz.py", "-n2", parts=2),
