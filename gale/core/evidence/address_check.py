@@ -4,9 +4,12 @@ The holder probes a neighbour from each public address, and a server from each s
 it tries several, and sends each a control probe from the machine's own address. An address fails only if controls are
 answered while it is not. If both go unanswered, the fault lies with the link or with those who were asked.
 
-A client that completes a handshake outweighs every probe. Probes that it has proved wrong are ignored until one passes.
+A client that completes a handshake outweighs the probes of a public address. Those are then ignored until one passes,
+or until clients stay away for much longer than they ever have. A handshake says nothing about the source, because gale
+itself completes those of spliced connections.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -14,13 +17,14 @@ from typing import NamedTuple
 from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
 from gale.core.evidence.witnesses import in_turn
-from gale.core.floating.reach import ROUNDS, Failure, Reach, Witness
+from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Failure, Reach, Witness
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState, Phase
 
 RETRY_MS = 300_000
 """If an address works nowhere, a load balancer gets another attempt this long after its last failure."""
-CLIENT_EVIDENCE_MS = 60_000
+CLIENT_EVIDENCE_MS = 15_000
+UNUSUAL_PAUSE = 4  # A pause between clients is suspicious if it is so many times longer than any before.
 CHECKS_PER_ROUND = 8  # With more addresses than that, those that work take turns.
 SERVERS_MAX = 64  # A search considers so many servers.
 
@@ -50,6 +54,7 @@ class SideCheck:
     ignoring: Target | None = None  # It answered only the control.
     failures: int = 0  # the rounds in a row in which that happened
     is_disproved: bool = False
+    has_clients: bool = False
     turn: int = 0
     skipped: int = 0  # the rounds in a row in which its probes could not run
     probed_ms: int = 0
@@ -58,6 +63,11 @@ class SideCheck:
     def fails(self) -> bool:
         """Return whether the address has failed. The first round of a failure has no control, and is not counted."""
         return self.failures >= ROUNDS - 1 and not self.is_disproved
+
+    @property
+    def is_suspect(self) -> bool:
+        """Return whether its probes fail and no recent client speaks for it, even if that is too little for a move."""
+        return self.fails or (self.failures >= ROUNDS and not self.has_clients)
 
     def to_probe(self, choices: Sequence[Target]) -> list[Target]:
         """Return this round's targets. They need control probes unless one is `answering`."""
@@ -85,6 +95,25 @@ class SideCheck:
         self.is_disproved &= not self.answering
 
 
+@dataclass(slots=True)
+class _Arrivals:
+    """_Arrivals measures the pauses between the clients of one address, in rounds during which it is held here."""
+
+    pause: int = 0
+    first_wait: int = 0  # This stands in for `longest` until there has been a second client.
+    longest: int = 0
+
+    def add_round(self, has_client: bool) -> None:
+        self.pause += 1
+        if has_client:
+            self.longest = max(self.longest, self.pause) if self.first_wait else 0
+            self.first_wait, self.pause = self.first_wait or self.pause, 0
+
+    @property
+    def have_stopped(self) -> bool:
+        return self.pause > UNUSUAL_PAUSE * (self.longest or self.first_wait)
+
+
 class _Remembered(NamedTuple):
     side: Side
     assignment: int
@@ -103,6 +132,7 @@ class AddressChecks:
         self._failing_elsewhere = set[tuple[str, str, bool]]()  # an address, its holder, and `Failure.of_source`
         self._handshakes: Mapping[tuple[str, int], int] | None = None
         self._served_ms: dict[str, int] = {}
+        self._arrivals = defaultdict[Side, _Arrivals](_Arrivals)
 
     def due(self, state: ClusterState, held: Collection[str]) -> list[Side]:
         """Follow the addresses that are held here, and return the sides to probe in this round."""
@@ -128,8 +158,12 @@ class AddressChecks:
         served = {key for key, count in handshakes.items() if before is not None and count != before.get(key, 0)}
         self._served_ms.update((name, now_ms) for name, _ in served)
         for side, check in self.sides.items():
-            if (side.name, ip_version(side.ip)) in served and check.failures > 1:
-                check.is_disproved = True
+            if not side.is_source:
+                arrivals = self._arrivals[side]
+                arrivals.add_round((side.name, ip_version(side.ip)) in served)
+                check.is_disproved |= check.failures > 1 and not arrivals.pause
+                check.is_disproved &= not arrivals.have_stopped
+                check.has_clients = arrivals.pause * PROBE_ROUND_MS < CLIENT_EVIDENCE_MS
         return bool(served)
 
     def review(self, state: ClusterState, peers: Mapping[str, Reach], now_ms: int) -> None:

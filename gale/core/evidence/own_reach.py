@@ -36,7 +36,8 @@ class OwnReach:
         serves_clients = self.addresses.note_clients(handshakes, now_ms)
         if serves_clients and not public:
             public, self.witnesses.silent_rounds = None, 0
-        if not reached and (serves_clients or self.addresses.source_works):
+        # Handshakes say nothing about servers, because gale itself completes those of spliced connections.
+        if not reached and self.addresses.source_works:
             reached = None
         rounds = max(ROUNDS, servers.skew_ms // PROBE_ROUND_MS + 3)
         self._public.add(public)

@@ -88,7 +88,9 @@ def address_conditions(
 ) -> Iterator[Condition]:
     """Yield the conditions of the addresses that are held here. One without a message does not hold."""
     for kind in (PUBLIC_ADDRESS, SOURCE_ADDRESS):
-        failing = [side for side, check in sides.items() if check.fails and side.is_source == (kind is SOURCE_ADDRESS)]
+        failing = [
+            side for side, check in sides.items() if check.is_suspect and side.is_source == (kind is SOURCE_ADDRESS)
+        ]
         target = sides[failing[0]].ignoring if failing else None
         ips = join_some([side.ip for side in failing], NAMED_MAX)
         if target is None:

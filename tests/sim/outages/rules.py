@@ -100,8 +100,8 @@ class Referee:
         texts = {role: " ".join([v.text, *(problem.text for problem in v.problems)]) for role, v in verdicts.items()}
         for role, text in texts.items():
             site.trace.add(f"STATUS of the {role}: {text}", site.world.now_s)
-        if site.world.now_s - self._changed_s < NOTICED_S:
-            self._break("stable", "an outage has just begun or ended")
+        if site.world.now_s - max(self._changed_s, site.holders[-1][0] if self._usable else 0) < NOTICED_S:
+            self._break("stable", "the address or the outage has just changed")
         elif self._usable:
             if verdicts[site.forwarder().role].impact is Impact.NOT_SERVED:
                 self._break("status", "the holder claims an outage while clients are served")

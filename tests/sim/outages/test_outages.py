@@ -151,3 +151,20 @@ def test_a_holder_that_loses_all_servers_removes_none_whatever_the_pace_of_their
             site.wait(0.1)
             assert site.lbs[STANDBY].servers_in_use() == set(SERVERS)
         assert site.usable_servers() == set(SERVERS)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(0, marks=thorough), *(pytest.param(n, marks=pytest.mark.release) for n in (1, 2, 3))]
+)
+@pytest.mark.parametrize(("cut", "holders"), [(HOLDER, [HOLDER, STANDBY]), (STANDBY, [HOLDER])])
+def test_the_return_of_the_quorum_leaves_the_address_where_it_is(cut, holders, seed):
+    site = Site(CASES[f"2-agents-busy:{cut}.private_link"], real_raft=True, seed=seed)
+    with site.running():
+        site.inject(*site.case.faults)
+        site.wait(RECOVERY_S)
+        site.repair()
+        for _ in range(60):
+            site.wait(0.1)
+            assert site.usable_servers()
+        assert [role for _, role in site.holders] == holders
+        assert all(lb.loop.ask(lb.consensus.status).quorum for lb in site.lbs.values())
