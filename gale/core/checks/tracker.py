@@ -436,6 +436,8 @@ class HealthTracker:
         elif path_status == DOWN:
             self.detector.check_failed(info.id, reason, now_ms, final=False)
         awaits_probe = stays_out(state, self._me, self.plan, self.tallies, (info.id, MACHINE))
+        if healthy and awaits_probe:  # A vote that lingered would readmit the node when the address arrives here.
+            self.detector.check_failed(info.id, reason, now_ms, final=True)
         healthy = healthy and not path_status and not awaits_probe
         if info.agentless:
             if healthy:

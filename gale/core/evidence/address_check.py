@@ -100,18 +100,18 @@ class _Arrivals:
     """_Arrivals measures the pauses between the clients of one address, in rounds during which it is held here."""
 
     pause: int = 0
-    first_wait: int = 0  # This stands in for `longest` until there has been a second client.
-    longest: int = 0
+    had_client: bool = False
+    longest: int = 0  # It is 0 until there has been a second client.
 
     def add_round(self, has_client: bool) -> None:
         self.pause += 1
         if has_client:
-            self.longest = max(self.longest, self.pause) if self.first_wait else 0
-            self.first_wait, self.pause = self.first_wait or self.pause, 0
+            self.longest = max(self.longest, self.pause) if self.had_client else 0
+            self.had_client, self.pause = True, 0
 
     @property
     def have_stopped(self) -> bool:
-        return self.pause > UNUSUAL_PAUSE * (self.longest or self.first_wait)
+        return self.pause > UNUSUAL_PAUSE * self.longest > 0
 
 
 class _Remembered(NamedTuple):

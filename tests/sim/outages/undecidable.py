@@ -67,7 +67,10 @@ def untested_standby(case: Case, paths: Paths) -> bool:
 
 
 def false_evidence(case: Case, paths: Paths) -> bool:
-    """The address fails its probes everywhere, and no client comes in time to show where it works. It returns."""
+    """The address fails its probes everywhere, and no client comes in time to show where it works.
+
+    It returns to its first holder, even from a standby on which it did work.
+    """
     return paths.has(HOLDER, Kind.ROUTER_IGNORES) and paths.has(HOLDER, Kind.ADDRESS_FILTERED) and not case.busy
 
 
@@ -81,7 +84,7 @@ DOUBTS = (
     Doubt(("undisturbed",), needless_move_without_quorum),
     Doubt(("recovery",), no_probes),
     Doubt(("recovery",), standby_looks_cut_off),
-    Doubt(("recovery",), false_evidence),
+    Doubt(("undisturbed", "recovery"), false_evidence),
     Doubt(("undisturbed",), untested_standby),
     Doubt(("undisturbed", "recovery"), all_checks_fail),
     Doubt(("undisturbed",), outvoted_holder),
