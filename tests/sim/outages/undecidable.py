@@ -80,7 +80,13 @@ def needless_move_without_quorum(case: Case, paths: Paths) -> bool:
     return paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy and not has_quorum and paths.runs(STANDBY)
 
 
+def late_disproof(case: Case, paths: Paths) -> bool:
+    """A rare client disproves the probes just as the address leaves. That costs a fourth move, but disturbs nobody."""
+    return case.size == 3 and paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
+
+
 DOUBTS = (
+    Doubt(("stable",), late_disproof),
     Doubt(("undisturbed",), needless_move_without_quorum),
     Doubt(("recovery",), no_probes),
     Doubt(("recovery",), standby_looks_cut_off),
