@@ -99,9 +99,9 @@ async def test_link_reports_reach_every_peer_and_expire(tmp_path: Path) -> None:
         listener = cluster.running[third].leases
 
         def reports_arrive() -> bool:
-            cluster.running[first].leases.report_link([second, third], True)
-            cluster.running[second].leases.report_link([first, third], False)
-            return listener.link_reports() == {first: True, second: False}
+            cluster.running[first].leases.report_link([second, third], True, b"reach")
+            cluster.running[second].leases.report_link([first, third], False, b"")
+            return listener.link_reports() == {first: b"reach", second: b""}
 
         await eventually(reports_arrive)
         await eventually(lambda: not listener.link_reports())
