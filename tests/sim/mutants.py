@@ -356,7 +356,8 @@ def hasty_leader() -> Patches:
 
 
 def late_assignment() -> Patches:
-    """Let an assignment take effect in any term."""
+    """Let an assignment take effect in any term. A leader that is cut off proposes it, as those before 0.7.0 do."""
+    yield mock.patch("gale.raft.leases.LEASE_MS", float("inf"))
 
     def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
         return gale.core.floating.assignment.assign(draft, command, command.term)
