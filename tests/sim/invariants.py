@@ -150,7 +150,8 @@ class InvariantChecker:
                     raise Violation(f"{proposal.origin} takes effect twice, at index {index} again: {proposal.command}")
                 self._origins.add(proposal.origin)
                 self.effective[proposal.command] += 1
-                self.first.setdefault(proposal.command, (index, now_s))
+                if isinstance(outcome, Applied):
+                    self.first.setdefault(proposal.command, (index, now_s))
 
     def _same_entry(self, machine: Machine, replica: Replica, index: int) -> None:
         journal = replica.journal
