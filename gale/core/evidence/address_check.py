@@ -181,7 +181,7 @@ class AddressChecks:
             floating = state.floating[address.name]
             if reach := peers.get(floating.holder):
                 failure, known = reach.failure_of(number), self._failed.get(address.name)
-                if failure and failure.assignment == floating.index:
+                if failure and not failure.is_old:
                     self._failing_elsewhere.add((address.name, floating.holder, failure.of_source))
                 elif known and not failure and (address.name, floating.holder, known.side.is_source) in before:
                     del self._failed[address.name]

@@ -73,7 +73,7 @@ def test_every_fault_on_the_real_raft(batch):
             "recovery",
         ),
         ("floating.reach.Reach.failure_of", lambda *_: None, "2-agents-rare:holder.source_filtered", "recovery"),
-        ("evidence.address_check.SideCheck.fails", False, "2-agents-rare:address_unusable", "status"),
+        ("evidence.address_check.SideCheck.is_suspect", False, "2-agents-rare:address_unusable", "status"),
     ],
 )
 def test_the_rules_notice_a_missing_mechanism(target, mutant, name, rule):
