@@ -120,7 +120,7 @@ class LocalStatus:
     # For each address held here that is not routed, this says what shows that it works, or is empty if nothing does.
     evidence: Mapping[str, str] = field(default_factory=dict)
     # For each floating address that would not work on this load balancer right now, this says why.
-    unfit: Mapping[str, str] = field(default_factory=dict)
+    ineligible: Mapping[str, str] = field(default_factory=dict)
     answered_elsewhere: tuple[str, ...] = ()  # It has no quorum, and hears another machine answer for these addresses.
     servers_lost: str = ""  # It has no quorum, and misses the "checks" or "heartbeats" of all healthy nodes.
 

@@ -45,7 +45,7 @@ def counted_voters(draft: StateBuilder, passing: Container[str], checking: Colle
 
 
 def tie_breakers(draft: StateBuilder, services: Iterable[Service], voters: Set[str]) -> Set[str]:
-    """Return the voters that forward the clients of these services. If none of them does, each one might soon."""
+    """Return the holders of these services' addresses, or all voters if some address has no holder among them."""
     if not weighs_votes(draft):
         return frozenset()
     holders = holders_of(draft.shared, draft.floating, services)

@@ -5,7 +5,7 @@ members' checks and reports the results that have changed, and the majority deci
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 
@@ -213,19 +213,22 @@ def evaluate_members(draft: StateBuilder, node: Node, results: Mapping[str, Vote
     draft.put(replace(node, results=counted, slow_start=steps, slow_since_ms={**node.slow_since_ms, **since}))
 
 
-def _majority(draft: StateBuilder, votes: Votes, services: Iterable[str]) -> str:
+def _majority(draft: StateBuilder, votes: Votes, services: Collection[str]) -> str:
     """Count the votes on one check of these services. As with nodes, the forwarding load balancers decide a tie."""
     voters = counted_voters(draft, [voter for voter, result in votes.by.items() if result != DOWN], draft.voters)
     counts = Counter(result for voter, result in votes.by.items() if voter in voters)
     if counts[BLOCKED]:
         return DOWN
 
-    def wins(*results: str) -> bool:
-        lead = 2 * sum(counts[result] for result in results) - len(voters)
-        if lead or not counts[results[0]]:
-            return lead > 0 and counts[results[0]] > 0
+    def wins(result: str, *supporting: str) -> bool:
+        """Return whether a result is elected. Votes for the `supporting` results count for it too."""
+        if not counts[result]:
+            return False
+        in_favour = result, *supporting
+        if lead := 2 * sum(counts[vote] for vote in in_favour) - len(voters):
+            return lead > 0
         deciding = tie_breakers(draft, (draft.shared.by_name[name] for name in services), voters)
-        return all(votes.by.get(voter) in results for voter in deciding) if deciding else UP not in results
+        return all(votes.by.get(voter) in in_favour for voter in deciding) if deciding else result != UP
 
     return UP if wins(UP) else DOWN if wins(DOWN) else DRAIN if wins(DRAIN, DOWN) else votes.result
 

@@ -236,7 +236,7 @@ async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
 ) -> None:
     (address,) = free_addresses(1)
     async with api(holder, address), receiver(address) as other:
-        status = replace(other.operator.local_status(), unfit={PUBLIC: "it reaches no server"})
+        status = replace(other.operator.local_status(), ineligible={PUBLIC: "it reaches no server"})
         monkeypatch.setattr(other.operator, "local_status", lambda: status)
         with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \(it reaches no server\)"):
             await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)

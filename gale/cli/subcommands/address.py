@@ -72,7 +72,8 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
     """Move a floating address to another load balancer.
 
     Open connections continue. The address stays on LOAD_BALANCER until that one fails or is drained, whatever `prefer`
-    says in the configuration. The command is refused if the address would not work there.
+    says in the configuration. Only a holder can test an address, so one that does not work there leaves again some
+    seconds after this command has succeeded. The command is refused if the address would not work there.
 
     \b
     Example:
@@ -89,8 +90,9 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
 async def drain(session: Session, load_balancer: str, why: str) -> CommandResult:
     """Move a load balancer's floating addresses to the others.
 
-    Use this before maintenance. Open connections continue, and the load balancer gets no floating address until you run
-    `cluster undrain`. LOAD_BALANCER is its name or IP address, as `gale-ctl status` shows them.
+    Use this before maintenance. Open connections continue. Until you run `cluster undrain`, the load balancer holds an
+    address only if no other one can serve it. So an address that turns out not to work on its new holder can return
+    some seconds later. LOAD_BALANCER is its name or IP address, as `gale-ctl status` shows them.
 
     Exit code 1 means that no other load balancer can take one of the addresses.
 

@@ -35,9 +35,7 @@ class SelfDoubt:
         self._heartbeat_ms = now_ms
 
     def record(self, target: CheckTarget, outcome: ProbeOutcome) -> None:
-        self.local_errors.pop(target, None)
-        self._answered.pop(target, None)
-        self.unanswered.discard(target)
+        self.forget([target])
         if outcome.problem and not outcome.has_run:
             self.local_errors[target] = outcome.problem
         elif outcome.has_run and not target.is_data_path:
@@ -48,7 +46,9 @@ class SelfDoubt:
 
     def forget(self, targets: Iterable[CheckTarget]) -> None:
         for target in targets:
-            self.record(target, ProbeOutcome("", False, 0, has_run=False))
+            self.local_errors.pop(target, None)
+            self._answered.pop(target, None)
+            self.unanswered.discard(target)
 
     def update(
         self,

@@ -85,6 +85,10 @@ class CheckTally:
         return tally
 
     @property
+    def has_result(self) -> bool:
+        return bool(self.passed or self.failed or self.verdict)
+
+    @property
     def counts_as_passing(self) -> bool:
         """Return whether the check still counts in favour of its node."""
         return self.verdict != DOWN if self.fall else not self.failing
@@ -171,7 +175,7 @@ class Tallies(dict[CheckTarget, CheckTally]):
         if not outcome.has_run:
             tally.passed_ms = min(now_ms, tally.passed_ms + round(1_000 * interval_s))
             return interval_s
-        if not (tally.passed or tally.failed or tally.verdict):
+        if not tally.has_result:
             tally.passed_ms = outcome.started_ms
         tally.count(outcome.problem, outcome.drain, policy, now_ms)
         if target.is_data_path and not tally.failing:

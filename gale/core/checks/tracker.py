@@ -510,8 +510,8 @@ class HealthTracker:
         report, refusals = screen_report(state, observed)
         self.refusals.update(observed, refusals)
         known = state.load_balancers.get(self._me)
-        has_new_doubt = known and known.doubt != report.doubt and self.doubt.needs_own_report(known.doubt)
-        return report if report.observations or (has_new_doubt and weighs_votes(state)) else None
+        has_new_doubt = known and self.doubt.needs_own_report(known.doubt) and weighs_votes(state)
+        return report if report.observations or has_new_doubt else None
 
     def _doubt(self, state: ClusterState) -> str:
         return self.doubt.reason if self.doubt.reason and weighs_votes(state) else ""

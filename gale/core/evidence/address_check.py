@@ -18,6 +18,7 @@ from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
 from gale.core.evidence.witnesses import in_turn
 from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Failure, Reach, Witness
+from gale.core.host_port import host_of
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState, Phase
 
@@ -53,9 +54,9 @@ class SideCheck:
     answering: Target | None = None  # It answered the last probe.
     ignoring: Target | None = None  # It answered only the control.
     failures: int = 0  # the rounds in a row in which that happened
-    is_disproved: bool = False
-    has_clients: bool = False
-    turn: int = 0
+    is_disproved: bool = False  # A client was served while the probes failed, so they are ignored.
+    has_clients: bool = False  # The pause since the last client is shorter than CLIENT_EVIDENCE_MS.
+    turn: int = 0  # This counts the searches, so that each one tries other targets.
     skipped: int = 0  # the rounds in a row in which its probes could not run
     probed_ms: int = 0
 
@@ -115,6 +116,8 @@ class _Arrivals:
 
 
 class _Remembered(NamedTuple):
+    """This says when an address has failed here first and last, and during which assignment it did so last."""
+
     side: Side
     assignment: int
     first_ms: int
@@ -223,7 +226,7 @@ def servers_to_probe(state: ClusterState, side: Side) -> list[CheckTarget]:
     Servers on the load balancers' own machines are left out, because a local one proves nothing about the network.
     """
     shared, version = state.shared, ip_version(side.ip)
-    own = {name.rpartition(":")[0] for name in state.load_balancers}
+    own = {host_of(name) for name in state.load_balancers}
     found: dict[CheckTarget, bool] = {}
     for service in shared.services:
         is_nat = service.mode == "l4" and "tcp" in service.protocols

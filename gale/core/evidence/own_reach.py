@@ -39,6 +39,8 @@ class OwnReach:
         # Handshakes say nothing about servers, because gale itself completes those of spliced connections.
         if not reached and self.addresses.source_works:
             reached = None
+        # The window must outlast the skew between load balancers, so that the death of a server moves no address.
+        # Missing only some servers is less urgent than missing all, and has to last longer.
         rounds = max(ROUNDS, servers.skew_ms // PROBE_ROUND_MS + 3)
         self._public.add(public)
         self._any_server.add(reached and 1, rounds)

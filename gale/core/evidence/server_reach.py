@@ -23,7 +23,7 @@ def count_servers(health: HealthTracker, state: ClusterState, now_ms: int) -> Se
     for target in health.plan.subjects:
         if not target.is_data_path:
             tally = health.tallies[target]
-            if (tally.passed or tally.failed or tally.verdict) and not (errors and target in errors):
+            if tally.has_result and not (errors and target in errors):
                 results.append(not tally.failed)
             else:
                 is_complete = False

@@ -9,14 +9,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from gale.core.floating.reach import NEIGHBOUR, NOBODY, ROUNDS, ROUTER, Reach, Witness
+from gale.core.services.service import ip_version
 
 T = TypeVar("T")
 SEARCHED = 2  # A search tries so many further witnesses in each round.
 
 
-def in_turn(choices: Sequence[T], turn: int, count: int = SEARCHED) -> list[T]:
+def in_turn(choices: Sequence[T], turn: int) -> list[T]:
     """Return a few of the choices, and the following ones at the next turn."""
-    return [choices[(turn * count + offset) % len(choices)] for offset in range(min(count, len(choices)))]
+    return [choices[(turn * SEARCHED + offset) % len(choices)] for offset in range(min(SEARCHED, len(choices)))]
 
 
 class PublicWitnesses:
@@ -57,7 +58,7 @@ class PublicWitnesses:
 
         It may well answer ARP for an address that it filters, or routes to another machine.
         """
-        fitting = [witness for witness in self.known if (":" in witness.address) == (":" in ip)]
+        fitting = [witness for witness in self.known if ip_version(witness.address) == ip_version(ip)]
         best = self.answering or Witness("")
         alike = [
             witness for witness in fitting if (witness.is_router, witness.by_ping) == (best.is_router, best.by_ping)

@@ -29,7 +29,7 @@ _REPEATED_MAX = 32
 
 @dataclass(frozen=True, slots=True)
 class LinkReport:
-    """A LinkReport carries the sender's encoded Reach over the private network. Version 0.6.0 has only the rest."""
+    """A LinkReport carries the sender's encoded Reach over the private network. Version 0.6.0 sends no Reach."""
 
     sent_ms: int
     has_contact: bool

@@ -42,7 +42,7 @@ def _address_status(state: ClusterState, address: FloatingAddress, answers: Answ
         routed=address.routed,
         candidacy={lb: _candidacy(name, answer) for lb, answer in answers.items()},
         evidence=answering[sender].evidence.get(name) if answering else None,
-        unfit={lb: report.unfit[name] for lb, report in reports.items() if name in report.unfit},
+        ineligible={lb: report.ineligible[name] for lb, report in reports.items() if name in report.ineligible},
     )
     conflicts = {ip: mac for report in reports.values() for ip, mac in report.conflicts.items()}
     status.conflicts.update({ip: conflicts[ip] for ip in addresses_of(status) if ip in conflicts})

@@ -1074,7 +1074,7 @@ class LocalStatus(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class UnfitEntry(_message.Message):
+    class IneligibleEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -1146,7 +1146,7 @@ class LocalStatus(_message.Message):
     NOT_READY_REASONS_FIELD_NUMBER: _builtins.int
     CANDIDACY_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
-    UNFIT_FIELD_NUMBER: _builtins.int
+    INELIGIBLE_FIELD_NUMBER: _builtins.int
     ANSWERED_ELSEWHERE_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
     SERVERS_LOST_FIELD_NUMBER: _builtins.int
@@ -1247,7 +1247,7 @@ class LocalStatus(_message.Message):
         """
 
     @_builtins.property
-    def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+    def ineligible(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For each floating address that would not work on this load balancer right now, this says why."""
 
     @_builtins.property
@@ -1294,14 +1294,14 @@ class LocalStatus(_message.Message):
         not_ready_reasons: _abc.Iterable[_builtins.str] | None = ...,
         candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         evidence: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ineligible: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         answered_elsewhere: _abc.Iterable[_builtins.str] | None = ...,
         unanswered: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         servers_lost: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "servers_lost", b"servers_lost", "term", b"term", "unanswered", b"unanswered", "unfit", b"unfit", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "servers_lost", b"servers_lost", "term", b"term", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

@@ -380,7 +380,7 @@ class AddressStatus(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class UnfitEntry(_message.Message):
+    class IneligibleEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -416,7 +416,7 @@ class AddressStatus(_message.Message):
     ANSWERING_FIELD_NUMBER: _builtins.int
     CANDIDACY_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
-    UNFIT_FIELD_NUMBER: _builtins.int
+    INELIGIBLE_FIELD_NUMBER: _builtins.int
     ANSWERED_ELSEWHERE_FIELD_NUMBER: _builtins.int
     ROUTED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
@@ -477,7 +477,7 @@ class AddressStatus(_message.Message):
         """For each load balancer, this is the reason for its place in the ranking of holders."""
 
     @_builtins.property
-    def unfit(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+    def ineligible(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For each load balancer on which the address would not work right now, this says why."""
 
     def __init__(
@@ -500,13 +500,13 @@ class AddressStatus(_message.Message):
         answering: _abc.Iterable[_builtins.str] | None = ...,
         candidacy: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         evidence: _builtins.str | None = ...,
-        unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ineligible: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         answered_elsewhere: _builtins.bool = ...,
         routed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "evidence", b"evidence", "lease_ms", b"lease_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "answering", b"answering", "behind", b"behind", "candidacy", b"candidacy", "cause", b"cause", "conflicts", b"conflicts", "evidence", b"evidence", "holder", b"holder", "in_use", b"in_use", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "routed", b"routed", "since", b"since", "source", b"source", "to", b"to", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evidence", b"_evidence", "_lease_ms", b"_lease_ms", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "answering", b"answering", "behind", b"behind", "candidacy", b"candidacy", "cause", b"cause", "conflicts", b"conflicts", "evidence", b"evidence", "holder", b"holder", "in_use", b"in_use", "ineligible", b"ineligible", "lease_ms", b"lease_ms", "prefer", b"prefer", "public", b"public", "ranges", b"ranges", "replication", b"replication", "routed", b"routed", "since", b"since", "source", b"source", "to", b"to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__evidence: _TypeAlias = _typing.Literal["evidence"]  # noqa: Y015
     _WhichOneofArgType__evidence: _TypeAlias = _typing.Literal["_evidence", b"_evidence"]  # noqa: Y015

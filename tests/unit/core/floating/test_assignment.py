@@ -394,4 +394,4 @@ def test_the_best_candidate_replaces_a_dead_holder_even_if_all_are_impaired() ->
     log.put(DrainLoadBalancer(0, C, True))
     assert log.decide(ready)[1] == C
     assert log.decide(replace(ready, eligible_ms={}))[1] == B
-    assert log.decide(replace(ready, eligible_ms={}, deaf={B})) is None
+    assert log.decide(replace(ready, eligible_ms={}, without_grants={B})) is None
