@@ -29,7 +29,7 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
-from gale_lab.topology import PREFIX_LENGTHS, Segment, address
+from gale_lab.topology import API_PORT, PREFIX_LENGTHS, Segment, address
 from gale_lab.view import host
 from tests.support import released
 from tests.support.ctl import PROGRAM, Ctl
@@ -37,8 +37,9 @@ from tests.support.ctl import PROGRAM, Ctl
 WAIT_S = 180.0
 ASK_S = 20.0
 ROUND_TRIP_S = 0.05
+MIRROR_PORT = 9091  # The kernel's messages come from the port beside Raft's.
 LEARNING_S = 60
-CLIENT_HOSTS = range(201, 209)
+CLIENT_HOSTS = range(201, 217)
 CLIENT_SETTINGS = ["net.ipv4.ip_local_port_range=20000 22999"]
 """The client's addresses share few ports, so that they compete for the same source ports as on a busy service."""
 TCP_SETTINGS = [
@@ -199,6 +200,21 @@ class Cluster:
         ]
         self.run(machine, ["ip", "-batch", "-"], "".join(routes))
 
+    def drop_replication(self, name: str, percent: int) -> None:
+        """Let the switch drop this share of a load balancer's kernel messages and stream, but not Raft. This blocks."""
+        peers = ", ".join(map(self.private_address, self.lbs))
+        packets = f"ip saddr {self.private_address(name)} ip daddr {{ {peers} }}"
+        rules = [
+            "add table bridge replication",
+            "add chain bridge replication loss { type filter hook forward priority 0; }",
+            "flush chain bridge replication loss",
+        ]
+        for port in (f"udp sport {MIRROR_PORT}", f"tcp sport {API_PORT}") if percent else ():
+            rules.append(
+                f"add rule bridge replication loss {packets} {port} numgen random mod 100 <= {percent - 1} drop"
+            )
+        self.run("switch", ["nft", "--file", "-"], "\n".join(rules) + "\n")
+
     def private_address(self, name: str) -> str:
         return str(self.topology.instance(name).private)
 
@@ -221,6 +237,19 @@ class Cluster:
     async def move(self, floating: str, to: str) -> None:
         """Move an address. Raises GaleError if the cluster refuses."""
         await self.ask("MoveAddress", pb.MoveAddressRequest(address=floating, to=self.private_address(to)))
+
+    async def set_drained(self, name: str, on: bool) -> None:
+        """Drain or undrain a load balancer through its own API, and try again while the cluster refuses."""
+        request = pb.DrainLoadBalancerRequest(load_balancer=self.private_address(name), on=on)
+
+        async def refusal() -> GaleError | None:
+            try:
+                await self.ask("DrainLoadBalancer", request, name)
+            except GaleError as error:
+                return error
+            return None
+
+        await until(refusal)
 
     async def leader(self) -> str:
         """Return the name of the Raft leader, or an empty string during an election."""
@@ -249,6 +278,14 @@ class Cluster:
                 if (await self.ask("GetLocalStatus", pb.GetLocalStatusRequest(), name))["quorum"]:
                     continue
             return f"{name} does not answer, or has no quorum"
+        return None
+
+    async def unready_members(self) -> str | None:
+        """Return None once every load balancer reports ready, which is what an operator would wait for."""
+        for name in self.lbs:
+            page = await asyncio.to_thread(self.lab.run, name, ["curl", "-sS", "http://127.0.0.1:5556/readyz"])
+            if not page.stdout.startswith("ready"):
+                return f"{name} is not ready: {page.stdout}{page.stderr}"
         return None
 
     async def missing_standbys(self) -> str | None:

@@ -24,7 +24,10 @@ POLL_S = 0.01
 STANDBY_FAULT_S = 12.0  # This is long enough for health checks and checks of the public link to fail, and to act.
 STANDBY_RETURN_S = 2.0
 STANDBY_FAULT_BEGINS, STANDBY_FAULT_ENDS = "a standby's fault begins:", "the standby has recovered:"
-POWER_OFF, KILL, UPGRADED = "power off", "kill", "upgraded"
+POWER_OFF, KILL, PAUSE, CUT_PRIVATE = FAILURES = ("power off", "kill", "pause", "cut private")
+UPGRADED = "upgraded"
+GAP_BEGINS, GAP_ENDS = "replication begins to be lost from", "the failover without replication is over for"
+OFF_FOR_S = READY_FOR_S = (0.0, 0.5, 2.0, 5.0, 12.0)
 NODE_OFF, NODE_BACK, SLOTS_MOVED = "node off", "node back", "slots moved"
 LOSS_BEGINS, LOSS_ENDS = "packet loss begins", "packet loss ends"
 LOSS = "table bridge chaos { chain loss { type filter hook forward priority 0; numgen random mod 100 < 3 drop; }; }"
@@ -87,6 +90,21 @@ class Injector:
     async def lose_power(self, name: str) -> None:
         async with self.failure_of(name):
             await self.cut_power(POWER_OFF, name)
+
+    async def stall(self, name: str) -> None:
+        async with self.failure_of(name):
+            await self.do(PAUSE, name, self.cluster.faults.pause)
+
+    @asynccontextmanager
+    async def gap_in_replication(self, name: str) -> AsyncIterator[None]:
+        """Lose half of a holder's replication and then all of it, until the block has made that holder fail."""
+        self.note(GAP_BEGINS, name)
+        for percent in (50, 100):
+            await asyncio.to_thread(self.cluster.drop_replication, name, percent)
+            await asyncio.sleep(self.random.uniform(0.3, 0.7) * self.linger_s)
+        yield
+        self.note(GAP_ENDS, name)
+        await asyncio.to_thread(self.cluster.drop_replication, name, 0)
 
     async def cut_link(self, name: str, interface: str) -> None:
         async with self.failure_of(name):
@@ -151,13 +169,22 @@ class Injector:
         await self.lose_power(name := self.holder())
         await self.recover(name, self.cluster.power_on)
 
-    async def power_twice(self) -> None:
+    async def power_twice(self, off_for_s: float = 0) -> None:
         """The holder loses power, and so does its successor within a second of taking over."""
         await self.lose_power(first := self.holder())
         await asyncio.sleep(self.random.uniform(0, 0.5))
         if (second := self.holder()) != first:
             await self.lose_power(second)
+        await asyncio.sleep(off_for_s)
         await asyncio.gather(*(self.recover(name, self.cluster.power_on) for name in {first, second}))
+
+    async def power_in_turn(self) -> None:
+        """Two holders lose power in a row, and so does the survivor some time after both are ready again."""
+        await self.power_twice(self.random.choice(OFF_FOR_S))
+        await until(self.cluster.unready_members)
+        self.note("all load balancers are ready")
+        await asyncio.sleep(self.random.choice(READY_FOR_S))
+        await self.power()
 
     async def kill(self) -> None:
         """The holder's gale-lb is killed, while its kernel keeps forwarding."""
@@ -168,8 +195,7 @@ class Injector:
 
     async def pause(self) -> None:
         """The holder's gale-lb stalls, and wakes up after the takeover."""
-        async with self.failure_of(name := self.holder()):
-            await self.do("pause", name, self.cluster.faults.pause)
+        await self.stall(name := self.holder())
         await self.recover(name, self.cluster.faults.resume)
 
     async def restart(self) -> None:
@@ -283,6 +309,47 @@ class Injector:
         self.note(UPGRADED, name)
         await self.recover(name, self.cluster.start)
 
+    # The faults that lose replication
+
+    async def gap_then_power(self) -> None:
+        """Some and then all of the holder's replication is lost, and then it loses power."""
+        async with self.gap_in_replication(name := self.holder()):
+            await self.lose_power(name)
+        await self.recover(name, self.cluster.power_on)
+
+    async def gap_then_pause(self) -> None:
+        """Some and then all of the holder's replication is lost, and then its gale-lb stalls."""
+        async with self.gap_in_replication(name := self.holder()):
+            await self.stall(name)
+        await self.recover(name, self.cluster.faults.resume)
+
+    async def gap_then_return(self) -> None:
+        """After a move, the new holder's replication is lost. It loses power, and the former holder takes over."""
+        former = self.holder()
+        await self.move()
+        if self.holder() == former:
+            return
+        others = set(self.cluster.lbs) - {former, self.holder()}
+        for other in others:
+            await self.cluster.set_drained(other, True)
+        await self.gap_then_power()
+        for other in others:
+            await self.cluster.set_drained(other, False)
+
+    async def drain_in_gap(self) -> None:
+        """An operator drains the holder while all its replication is lost. The move must wait, and harm nothing."""
+        await asyncio.to_thread(self.cluster.drop_replication, name := self.holder(), 100)
+        self.note("replication is blocked from", name)
+        await asyncio.sleep(self.random.uniform(0.1, 0.4))
+        self.note("drain", name)
+        drain = asyncio.create_task(self.cluster.set_drained(name, True))
+        await asyncio.sleep(self.random.uniform(0.3, 0.8) * self.linger_s)
+        await asyncio.to_thread(self.cluster.drop_replication, name, 0)
+        self.note("replication passes again from", name)
+        await drain
+        await self.wait_for_handover(name)
+        await self.cluster.set_drained(name, False)
+
     # The faults that hit only a standby
 
     async def standby_no_route(self) -> None:
@@ -332,6 +399,7 @@ FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
     for fault in (
         Injector.power,
         Injector.power_twice,
+        Injector.power_in_turn,
         Injector.kill,
         Injector.pause,
         Injector.restart,
@@ -344,6 +412,10 @@ FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
         Injector.edit,
         Injector.node_death,
         Injector.loss,
+        Injector.gap_then_power,
+        Injector.gap_then_pause,
+        Injector.gap_then_return,
+        Injector.drain_in_gap,
         Injector.standby_no_route,
         Injector.standby_unanswered,
         Injector.standby_cut_public,
@@ -359,4 +431,6 @@ STANDBY_FAULTS = tuple(name for name in FAULTS if name.startswith("standby_"))
 
 def is_possible(fault: str, setup: Setup) -> bool:
     """Return whether a setup can have a fault. BGP has no standby, and a pair cannot lose two machines."""
-    return not (setup.bgp and fault in STANDBY_FAULTS) and not (setup.pair and fault == "power_twice")
+    if setup.bgp and fault in (*STANDBY_FAULTS, "gap_then_return"):
+        return False
+    return not (setup.pair and fault in ("power_twice", "power_in_turn"))

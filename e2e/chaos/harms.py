@@ -10,7 +10,11 @@ from enum import StrEnum
 from typing import Any
 
 from e2e.chaos.cluster import LEARNING_S
+from e2e.chaos.datagrams import ONLY_SERVER_SENDS
 from e2e.chaos.faults import (
+    FAILURES,
+    GAP_BEGINS,
+    GAP_ENDS,
     KILL,
     LOSS_BEGINS,
     LOSS_ENDS,
@@ -28,9 +32,12 @@ Entry = Mapping[str, Any]
 """An Entry is a flow or a record of the connection log, as the API lists it."""
 NO_RECORD = "it has no record"
 TOO_FEW_BYTES = "its record has too few bytes"
+UNREPLICATED = "it opened while replication was being lost, and then its load balancer failed"
 LOG_WRITTEN_WITHIN_S = 5.0
 LOG_SYNCED_WITHIN_S = 30.0
 STREAMED_WITHIN_S = 2.0  # gale-lb itself replicates a change within this time, even on a busy machine.
+UDP_YOUNG_S = 2.0  # A UDP flow is replicated once it has lasted for about a second.
+NOTICED_WITHIN_S = 0.2  # The test's own event loop may record something this much later than it happened.
 SYN_TIMEOUT_S = 1.0
 FAILOVER_S = 4.0  # The address moves within this time, even if two load balancers die.
 
@@ -40,12 +47,17 @@ class Kind(StrEnum):
     RESET = "reset"
     INTERRUPTED = "interrupted"
     LEFT_OPEN = "left open at the server"
+    REOPENED = "reopened UDP flow"
     REPEATED = "repeated request"
     FOREIGN = "foreign packets"
+    INTRUDING = "foreign at the server"
     WRONG_BYTES = "wrong bytes"
     WRONG_PROXY_HEADER = "wrong PROXY header"
     LEAKED_FLOW = "leaked flow"
     WRONG_LOG = "wrong log record"
+
+
+NEVER_EXCUSED = (Kind.FOREIGN, Kind.INTRUDING, Kind.REPEATED, Kind.WRONG_BYTES, Kind.WRONG_PROXY_HEADER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +79,11 @@ def connection_harms(connection: Connection) -> Iterator[Harm]:
     outcomes = {end.outcome for end in (client, *servers)}
     if connection.misdelivered_to:
         yield Harm(Kind.FOREIGN, connection, detail=f"its data was sent to {connection.misdelivered_to}")
-    if len(servers) > 1 or connection.repeated_datagrams:
+    if connection.intruded_into:
+        yield Harm(Kind.INTRUDING, connection, detail=f"its data arrived in the connections {connection.intruded_into}")
+    if len(servers) > 1:
+        yield Harm(Kind.REPEATED if connection.service.protocol == "tcp" else Kind.REOPENED, connection)
+    if connection.repeated_datagrams:
         yield Harm(Kind.REPEATED, connection)
     if any(server.proxy_source not in (None, client.local) for server in servers):
         yield Harm(Kind.WRONG_PROXY_HEADER, connection)
@@ -165,8 +181,13 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
     """Return why a harm is allowed, or None if it is not. Wrong, repeated and foreign data are never allowed."""
     connection = harm.connection
     ends = [connection.client, *connection.servers] if connection else [harm.server] if harm.server else []
-    if not ends:
+    if not ends or harm.kind in NEVER_EXCUSED:
         return None
+    if connection and connection.service.protocol == "udp":
+        return _excuse_for_udp(harm.kind, connection, timeline)
+    may_be_unknown = harm.kind in (Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN, Kind.WRONG_LOG)
+    if may_be_unknown and ends[0].service.mode == "l4" and any(_is_in_gap(end.established, timeline) for end in ends):
+        return UNREPLICATED
     opened, ended = ends[0].opened, max(end.ended for end in ends)
     if connection and _node_died(connection, timeline):
         if harm.kind is Kind.RESET:
@@ -189,6 +210,32 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
     if harm.kind in (Kind.LEAKED_FLOW, Kind.WRONG_LOG) and _release_took_part(opened, ended, timeline):
         return "the previous release does not replicate closes in time"
     return None
+
+
+def _excuse_for_udp(kind: Kind, connection: Connection, timeline: Timeline) -> str | None:
+    """Return why a UDP flow may be lost. A client that sends then opens a new one, and only one that listens hangs."""
+    if not connection.servers or (
+        kind is not Kind.REOPENED and (kind, connection.kind) != (Kind.HUNG, ONLY_SERVER_SENDS)
+    ):
+        return None
+    began = connection.servers[0].opened
+    if _node_died(connection, timeline):
+        return "its node died"
+    if _is_in_gap(began, timeline, UDP_YOUNG_S):
+        return UNREPLICATED
+    for move in timeline.between(began - NOTICED_WITHIN_S, NEVER, MOVED):
+        failures = timeline.between(move.at - FAILOVER_S, move.at, *FAILURES)
+        if began >= min((e.at for e in failures if e.subject == move.previous), default=move.at) - UDP_YOUNG_S:
+            return "the UDP flow was too young to be replicated"
+    if _release_took_part(began, connection.ended, timeline):
+        return "the previous release does not replicate all UDP flows"
+    return None
+
+
+def _is_in_gap(at: float, timeline: Timeline, delay_s: float = 0) -> bool:
+    """Return whether something that is replicated within `delay_s` fell into a gap that ended with a failover."""
+    begins, ends = (timeline.between(0, NEVER, what) for what in (GAP_BEGINS, GAP_ENDS))
+    return any(begin.at - delay_s <= at <= end.at + NOTICED_WITHIN_S for begin, end in zip(begins, ends, strict=True))
 
 
 def _second_record_may_be_lost(opened: float, ended: float, timeline: Timeline) -> bool:
@@ -224,7 +271,9 @@ def _pin_may_be_lost(end: End, timeline: Timeline) -> bool:
     slot_moves = [timeline.start, *(event.at for event in timeline.between(0, NEVER, SLOTS_MOVED))]
     is_learning = any(at - STREAMED_WITHIN_S <= end.opened <= at + LEARNING_S for at in slot_moves)
     is_young = bool(timeline.between(end.opened, end.opened + STREAMED_WITHIN_S, MOVED))
-    return end.service.mode != "l4" and is_learning and is_young
+    return (
+        end.service.mode != "l4" and is_learning and (is_young or _is_in_gap(end.opened, timeline, STREAMED_WITHIN_S))
+    )
 
 
 def _release_took_part(start: float, end: float, timeline: Timeline) -> bool:
@@ -238,8 +287,6 @@ def _release_took_part(start: float, end: float, timeline: Timeline) -> bool:
 
 def _node_died(connection: Connection, timeline: Timeline) -> bool:
     """Return whether a connection's node died. If no server got its request, any node that was off may be its node."""
-    if connection.service.protocol == "udp":
-        return False
     client = connection.client
     deaths, returns = (timeline.between(0, NEVER, what) for what in (NODE_OFF, NODE_BACK))
     for off, back in zip(deaths, returns, strict=False):

@@ -1,21 +1,34 @@
-"""Watches the network during a chaos run: who holds the addresses, and whose data arrives at each client."""
+"""Watches the network during a chaos run: who holds the addresses, and whose data arrives at each client and server."""
 
 import asyncio
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from e2e.chaos.records import MOVED, Address, Connection, Timeline
+from e2e.chaos.records import MOVED, OPEN, Address, Connection, Timeline
 from e2e.chaos.streams import socket_in, tagged_number
 from gale_lab import netns
 
 POLL_S = 0.01
 ETH_P_ALL = 0x0300  # This is in network byte order.
+ETH_P_IP, ETH_P_IPV6 = 0x0800, 0x86DD
 SO_RCVBUFFORCE = 33
 SOL_PACKET, PACKET_IGNORE_OUTGOING = 263, 23
 CAPTURED_BYTES = 256  # This covers the headers and at least one tag.
 TCP, UDP = 6, 17
+SYN = 0x02
+
+
+class Packet(NamedTuple):
+    """A Packet is a captured TCP or UDP packet. `number` is that of the connection whose data it has."""
+
+    source: Address
+    destination: Address
+    is_syn: bool
+    number: int | None
 
 
 async def follow_holders(
@@ -41,36 +54,64 @@ async def find_foreign_packets(namespace: str, connections: Mapping[int, Connect
 
     The sockets cannot show this, because TCP silently discards a segment whose sequence number does not fit.
     """
+    await _capture(namespace, partial(_check_at_client, connections))
+
+
+async def find_intruding_packets(namespace: str, connections: Mapping[int, Connection]) -> None:
+    """Record every packet that brings a client's data into another client's open connection at this node."""
+    await _capture(namespace, partial(_check_at_server, connections, {}))
+
+
+def _check_at_client(connections: Mapping[int, Connection], packet: Packet) -> None:
+    if packet.number is None or not (connection := connections.get(packet.number)):
+        return
+    if packet.destination not in (connection.client.local, *connection.misdelivered_to):
+        connection.misdelivered_to += (packet.destination,)
+
+
+def _check_at_server(
+    connections: Mapping[int, Connection], owners: dict[tuple[Address, Address], Connection], packet: Packet
+) -> None:
+    """`owners` has the connection whose data came first between two endpoints, since their latest SYN."""
+    endpoints = packet.source, packet.destination
+    if packet.is_syn:
+        owners.pop(endpoints, None)
+    if packet.number is None or not (connection := connections.get(packet.number)):
+        return
+    owner = owners.get(endpoints, connection)
+    ends = owner.servers if owner.service.protocol == "tcp" else [owner.client]
+    if owner.client.local == connection.client.local or all(end.outcome != OPEN for end in ends):
+        owners[endpoints] = connection
+    elif owner.number not in connection.intruded_into:
+        connection.intruded_into += (owner.number,)
+
+
+async def _capture(namespace: str, check: Callable[[Packet], None]) -> None:
+    """Check the packets that arrive for a machine. Those that the switch floods on their way to another are skipped."""
     with socket_in(namespace, socket.AF_PACKET, socket.SOCK_DGRAM, ETH_P_ALL) as capture:
         capture.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)
         capture.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
         while True:
             with suppress(BlockingIOError):
                 while True:
-                    _check_packet(capture.recv(CAPTURED_BYTES), connections)
+                    data, (_, ethertype, recipient, *_) = capture.recvfrom(CAPTURED_BYTES)
+                    if recipient != socket.PACKET_OTHERHOST and (packet := _parse(ethertype, data)):
+                        check(packet)
             await asyncio.sleep(POLL_S)
 
 
-def _check_packet(packet: bytes, connections: Mapping[int, Connection]) -> None:
-    number = tagged_number(packet)
-    if number is None or number not in connections:
-        return
-    connection = connections[number]
-    source, destination = _endpoints(packet)
-    # The switch may flood a packet that is on its way to a node, but that one does not come from the service.
-    if source == connection.client.remote[0] and destination not in (
-        connection.client.local,
-        *connection.misdelivered_to,
-    ):
-        connection.misdelivered_to += (destination,)
-
-
-def _endpoints(packet: bytes) -> tuple[str, Address]:
-    """Return the source address of a TCP or UDP packet, and its destination. The source of any other is empty."""
-    if packet[0] >> 4 == 4:
-        family, protocol, source, destination, header = socket.AF_INET, packet[9], packet[12:16], packet[16:20], 20
+def _parse(ethertype: int, data: bytes) -> Packet | None:
+    if ethertype == ETH_P_IP:
+        family, protocol, source, destination, segment = socket.AF_INET, data[9], data[12:16], data[16:20], data[20:]
+    elif ethertype == ETH_P_IPV6:
+        family, protocol, source, destination, segment = socket.AF_INET6, data[6], data[8:24], data[24:40], data[40:]
     else:
-        family, protocol, source, destination, header = socket.AF_INET6, packet[6], packet[8:24], packet[24:40], 40
-    port = int.from_bytes(packet[header + 2 : header + 4])
-    sender = socket.inet_ntop(family, source) if protocol in (TCP, UDP) else ""
-    return sender, (socket.inet_ntop(family, destination), port)
+        return None
+    if protocol not in (TCP, UDP):
+        return None
+    return Packet(
+        (socket.inet_ntop(family, source), int.from_bytes(segment[:2])),
+        (socket.inet_ntop(family, destination), int.from_bytes(segment[2:4])),
+        protocol == TCP and bool(int.from_bytes(segment[13:14]) & SYN),
+        tagged_number(segment),
+    )

@@ -44,7 +44,7 @@ class End:
 
 @dataclass(slots=True)
 class Connection:
-    """A Connection has one client. It has several servers only if its request was repeated."""
+    """A Connection has one client. It has several servers only if its request was repeated or its flow lost."""
 
     number: int
     kind: str
@@ -53,6 +53,8 @@ class Connection:
     servers: list[End] = field(default_factory=list)
     # Packets with this connection's data have arrived at these other client addresses.
     misdelivered_to: tuple[Address, ...] = ()
+    # At a server, its data has arrived in the open connections of other clients, which have these numbers.
+    intruded_into: tuple[int, ...] = ()
     repeated_datagrams: int = 0
     repeated_syns: int = 0
 

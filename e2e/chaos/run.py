@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from random import Random
 
@@ -16,9 +16,9 @@ from google.protobuf.message import Message
 from e2e.chaos import harms
 from e2e.chaos.cluster import Cluster, until
 from e2e.chaos.faults import FAULTS, Injector, is_possible
-from e2e.chaos.harms import Entry, Harm
-from e2e.chaos.observers import find_foreign_packets
-from e2e.chaos.records import LAST_OPENED, OK, Connection
+from e2e.chaos.harms import Entry, Harm, Kind
+from e2e.chaos.observers import find_foreign_packets, find_intruding_packets
+from e2e.chaos.records import LAST_OPENED, NEVER, OK, Connection
 from e2e.chaos.report import Result
 from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans, Workload
 from gale.errors import GaleError, LabError
@@ -32,7 +32,8 @@ class Schedule:
     """A Schedule says what happens in a run. The seed fixes the order of faults and connections, but not their timing.
 
     Faults begin until `seconds` have passed, `gap_s` apart on average. With 0 seconds, each fault happens once.
-    Afterwards, connections get `settle_s` to finish, and flows get as long again to end.
+    `linger_s` scales how long each lasts. Afterwards, connections get `settle_s` to finish, and flows get as long
+    again to end.
     """
 
     seed: int = 1
@@ -40,6 +41,7 @@ class Schedule:
     faults: Sequence[str] = tuple(FAULTS)
     rate: float = 60.0
     gap_s: float = 2.0
+    linger_s: float = 3.0
     settle_s: float = 60.0
     plans: Plans = field(default_factory=lambda: PLANS)
 
@@ -47,7 +49,7 @@ class Schedule:
 async def run(cluster: Cluster, schedule: Schedule, folder: Path) -> Result:
     """Build the cluster and test it. `folder` gets the report and the programs' logs."""
     async with serving(cluster, folder) as workload:
-        injector = Injector(cluster, workload, Random(schedule.seed))
+        injector = Injector(cluster, workload, Random(schedule.seed), schedule.linger_s)
         async with opening_connections(cluster, workload, schedule):
             await cause_faults(injector, schedule)
         result = await examine(injector, schedule.settle_s)
@@ -70,6 +72,8 @@ async def serving(cluster: Cluster, folder: Path) -> AsyncIterator[Workload]:
         observers.append(
             asyncio.create_task(find_foreign_packets(cluster.topology.client.namespace, workload.connections))
         )
+        for node in cluster.topology.node_instances:
+            observers.append(asyncio.create_task(find_intruding_packets(node.namespace, workload.connections)))
         cluster.timeline.begin()
         yield workload
     finally:
@@ -143,10 +147,17 @@ def shuffled_rounds(schedule: Schedule) -> Iterator[str]:
 
 
 async def judge_connections(injector: Injector, settle_s: float) -> Result:
-    """Wait for the connections to end, and judge what both ends saw."""
+    """Wait for the connections to end, except those that are allowed to hang, and judge what both ends saw."""
     timeline, workload = injector.cluster.timeline, injector.workload
     timeline.note(LAST_OPENED)
-    await _wait_until_closed(workload, settle_s)
+
+    async def unfinished() -> bool:
+        still_open = (c for c in workload.connections.values() if c.ended == NEVER)
+        found = chain(*map(harms.connection_harms, still_open), harms.server_harms(workload.unidentified.values()))
+        return any(harm.kind in (Kind.HUNG, Kind.LEFT_OPEN) and not harms.excuse(harm, timeline) for harm in found)
+
+    with suppress(LabError):
+        await until(unfinished, settle_s)
     connections = [c for c in workload.connections.values() if c.client.opened >= timeline.start]
     result = Result(timeline, connections, findings=injector.findings)
     for connection in connections:
@@ -167,6 +178,10 @@ async def examine(injector: Injector, settle_s: float) -> Result:
         await until(cluster.complaints, settle_s)
     except LabError as error:
         injector.find(f"the status still complains {error}")
+    # The connections that were allowed to hang have been through further moves by now.
+    known = {(harm.kind, id(harm.connection)) for harm in result.harms}
+    latest = chain(*map(harms.connection_harms, result.connections))
+    result.add(h for h in latest if h.kind in harms.NEVER_EXCUSED and (h.kind, id(h.connection)) not in known)
     result.events = (await cluster.ask("GetEvents", pb.GetEventsRequest(most=1_000)))["events"]
     return result
 

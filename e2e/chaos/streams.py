@@ -56,6 +56,10 @@ def content(number: int, step: int, size: int) -> bytes:
     return bytes(data)
 
 
+def first_to_close(number: int) -> str:
+    return "client" if number % 2 else "server"
+
+
 class Stream:
     """A Stream is the socket of one end, and records in `end` what happens to it."""
 
@@ -125,6 +129,5 @@ class Stream:
             else:
                 self.socket.shutdown(socket.SHUT_WR)
         self.end.step += 1
-        closes_first = "client" if connection.number % 2 else "server"
-        if role != closes_first:
+        if role != first_to_close(connection.number):
             await self.expect_close()

@@ -31,7 +31,7 @@ needs_bird = pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is no
 
 @pytest.mark.thorough("a lab of its own")
 def test_no_brief_connection_is_harmed() -> None:
-    assert_unharmed("floating", "power pause move", BRIEF_PLANS)
+    assert_unharmed("floating", "power gap_then_pause drain_in_gap", BRIEF_PLANS, linger_s=1)
 
 
 @pytest.mark.release
@@ -50,9 +50,25 @@ def test_no_connection_is_harmed(setup: str, faults: str) -> None:
     assert_unharmed(setup, faults, PLANS)
 
 
-def assert_unharmed(setup: str, faults: str, plans: Plans) -> None:
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("setup", "faults"),
+    [
+        ("floating", "gap_then_power gap_then_pause gap_then_return drain_in_gap"),
+        ("floating", "power_in_turn power_in_turn power_in_turn"),
+        ("pair+tc+distant", "gap_then_power gap_then_return drain_in_gap"),
+        pytest.param("bgp", "gap_then_power gap_then_pause", marks=needs_bird),
+    ],
+)
+def test_missed_replication_misdirects_no_data(setup: str, faults: str) -> None:
+    assert_unharmed(setup, faults, PLANS)
+
+
+def assert_unharmed(setup: str, faults: str, plans: Plans, linger_s: float = 3) -> None:
     cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), SERVICES, Timeline())
-    schedule = Schedule(seed=1, seconds=0, faults=faults.split(), gap_s=1, settle_s=SETTLE_S, plans=plans)
+    schedule = Schedule(
+        seed=1, seconds=0, faults=faults.split(), gap_s=1, linger_s=linger_s, settle_s=SETTLE_S, plans=plans
+    )
     result = asyncio.run(run(cluster, schedule, FOLDER / f"test-{setup}"))
     assert result.passed, "\n\n".join([result.summary(), result.details(most=3), result.history()])
     assert result.timeline.moves >= len(schedule.faults) - 1

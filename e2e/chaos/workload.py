@@ -9,14 +9,16 @@ import socket
 import ssl
 import struct
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any
 
+from e2e.chaos import datagrams
 from e2e.chaos.records import NODE_DIED, OPEN, Address, Connection, End, Step
 from e2e.chaos.services import SERVER_NAME, Service
-from e2e.chaos.streams import TAG_BYTES, Stream, WrongBytesError, content, socket_in, tag, tagged_number
+from e2e.chaos.streams import TAG_BYTES, Stream, WrongBytesError, first_to_close, socket_in, tag
 
 Plans = Mapping[str, Callable[[Random], list[Step]]]
 REQUEST, ANSWER = Step("client", 0, 200), Step("server", 0, 2_000)
@@ -38,9 +40,8 @@ IP_BIND_ADDRESS_NO_PORT = 24
 TOTAL_RETRANSMISSIONS = struct.Struct("=100xI")  # This reads tcpi_total_retrans of struct tcp_info.
 OPEN_ENDS_MAX = 8_000  # Beyond this, new connections wait, so that a long outage cannot use up the descriptors.
 BURST_MAX = 10  # The open connections get their turn after this many new ones, even if more are due.
-UDP_ANSWERS = 5
-UDP_LOSSES_MAX = 20
-"""UDP may lose datagrams while an address moves. A flow fails if this many in a row, one a second, get no answer."""
+SHARED_PORTS = range(23_000, 32_000)
+PORTS_AT_ONCE = 2
 
 
 def client_hello() -> bytes:
@@ -67,10 +68,11 @@ class Workload:
         self._sources = sources
         self._tasks: dict[asyncio.Task[None], End | None] = {}
         self._listeners = 0
-        self._datagrams: set[bytes] = set()
+        self._shared_uses: Counter[Address] = Counter()
         self._errors: list[BaseException] = []
         self.connections: dict[int, Connection] = {}
         self.unidentified: dict[int, End] = {}
+        self._datagram_servers = datagrams.DatagramServers(self.connections)
 
     @property
     def open_ends(self) -> int:
@@ -83,14 +85,27 @@ class Workload:
                     for version in self._targets:
                         self._listen(node, service, version, port)
 
-    def open(self, service: Service, kind: str, plan: Sequence[Step], version: int, random: Random) -> Connection:
+    def open(
+        self, service: Service, kind: str, plan: Sequence[Step], version: int, random: Random, shares_port: bool = False
+    ) -> Connection:
         """Start one connection."""
         remote = (self._targets[version], service.port + (kind == "greeting"))
         client = End(service, "client", time.time(), remote=remote)
         connection = Connection(len(self.connections), kind, tuple(plan), client)
         self.connections[connection.number] = connection
-        self._spawn(self._run_client(connection, random.choice(self._sources[version])), client)
+        source = self._shared_source(remote, version) if shares_port else (random.choice(self._sources[version]), 0)
+        self._spawn(self._run_client(connection, source), client)
         return connection
+
+    def _shared_source(self, remote: Address, version: int) -> Address:
+        """Return the next client address and port. All addresses use the same few ports before the next ones begin.
+
+        gale keeps a client's port if it can, so each SNAT port passes from one client to another within seconds.
+        """
+        turn, port = divmod(self._shared_uses[remote], PORTS_AT_ONCE)
+        group, host = divmod(turn, len(self._sources[version]))
+        self._shared_uses[remote] += 1
+        return self._sources[version][host], SHARED_PORTS[(group * PORTS_AT_ONCE + port) % len(SHARED_PORTS)]
 
     async def open_continuously(self, services: Sequence[Service], plans: Plans, rate: float, random: Random) -> None:
         """Open `rate` random connections a second, until this is cancelled."""
@@ -99,9 +114,11 @@ class Workload:
             while self.open_ends > OPEN_ENDS_MAX:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             service = random.choice(services)
-            kind = random.choice(list(plans)) if service.protocol == "tcp" else "datagrams"
+            kind = random.choice(list(plans) if service.protocol == "tcp" else datagrams.UDP_KINDS)
             plan = plans[kind](random) if service.protocol == "tcp" else []
-            self.open(service, kind, plan, random.choice(list(self._targets)), random)
+            # If the server closed first, gale would keep the port from other clients for a minute.
+            shares_port = service.protocol == "udp" or first_to_close(len(self.connections)) == "client"
+            self.open(service, kind, plan, random.choice(list(self._targets)), random, shares_port)
             due = max(due + 1 / rate, time.monotonic() - 0.1)  # After a stall, it does not catch up in a burst.
             if (pause_s := due - time.monotonic()) > 0 or len(self.connections) % BURST_MAX == 0:
                 await asyncio.sleep(pause_s)
@@ -138,19 +155,20 @@ class Workload:
 
     # Clients
 
-    async def _run_client(self, connection: Connection, source: str) -> None:
+    async def _run_client(self, connection: Connection, source: Address) -> None:
         end, service = connection.client, connection.service
         stream = Stream(self._socket("client", service, connection.version), end)
         with stream.recording_outcome():
             stream.socket.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-            stream.socket.bind((source, 0))
+            stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            stream.socket.bind(source)
             with suppress(BlockingIOError):  # This chooses the port, which is then known even if nobody answers.
                 stream.socket.connect(end.remote)
             end.local = stream.socket.getsockname()[:2]
             await asyncio.get_running_loop().sock_connect(stream.socket, end.remote)
             end.established = time.time()
             if service.protocol == "udp":
-                await self._exchange_datagrams(stream, connection)
+                await datagrams.run_client(stream, connection)
                 return
             info = stream.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TOTAL_RETRANSMISSIONS.size)
             (connection.repeated_syns,) = TOTAL_RETRANSMISSIONS.unpack(info)
@@ -159,27 +177,6 @@ class Workload:
             if connection.kind == "greeting":
                 await stream.expect(GREETING)
             await stream.follow_plan("client", connection)
-
-    async def _exchange_datagrams(self, stream: Stream, connection: Connection) -> None:
-        """Send different datagrams until enough of them have been echoed."""
-        sent = []
-        answers = losses = 0
-        while answers < UDP_ANSWERS:
-            stream.end.step += 1
-            sent.append(content(connection.number, stream.end.step, 50))
-            await stream.send(sent[-1])
-            try:
-                async with asyncio.timeout(1):
-                    answer = await stream.receive(100)
-            except TimeoutError:
-                losses += 1
-                if losses == UDP_LOSSES_MAX:
-                    raise
-                continue
-            if answer not in sent:
-                raise WrongBytesError
-            answers, losses = answers + 1, 0
-            await asyncio.sleep(0.5)
 
     # Servers
 
@@ -194,7 +191,7 @@ class Workload:
             sock.listen(4096)
             self._spawn(self._accept(sock, node, service))
         else:
-            self._spawn(self._echo_datagrams(sock))
+            self._spawn(self._datagram_servers.serve(sock, node))
 
     async def _accept(self, listener: socket.socket, node: str, service: Service) -> None:
         with listener:
@@ -220,16 +217,6 @@ class Workload:
                 raise WrongBytesError
             connection.servers.append(self.unidentified.pop(id(end)))
             await stream.follow_plan("server", connection)
-
-    async def _echo_datagrams(self, sock: socket.socket) -> None:
-        with sock:
-            while True:
-                datagram, peer = await asyncio.get_running_loop().sock_recvfrom(sock, 100)
-                if datagram in self._datagrams and (number := tagged_number(datagram)) in self.connections:
-                    self.connections[number].repeated_datagrams += 1
-                self._datagrams.add(datagram)
-                with suppress(OSError):
-                    sock.sendto(datagram, peer)
 
 
 async def read_proxy_header(stream: Stream) -> Address:

@@ -82,6 +82,7 @@ STEPS = {
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} haproxy postgresql redis-server"),
     **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
+    **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),
     **_tests("chaos-standby", "e2e/chaos/test_standby_faults.py", parts=2),
     **_tests("upgrade-traffic", "e2e/dataplane/test_upgrade.py"),
     **_tests("upgrade-procedure", "e2e/dataplane/test_upgrade_procedure.py", apt="bird2 wireguard-go", parts=2),
