@@ -34,6 +34,7 @@ class Operations:
         self.hand_over = self._consensus.hand_over
         self.recover = self._consensus.recover
         self.stream_flows = floating.exchange.stream
+        self.confirm_flows = floating.confirmations.wait
         self.open_connections = OpenConnectionCounter(lambda: self.flows, lambda: self.state).get
 
     @property

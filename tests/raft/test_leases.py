@@ -10,6 +10,7 @@ import pytest
 
 from gale.clock import SystemClock
 from gale.core.commands import SECRET_BYTES, ShareSecret
+from gale.core.floating.confirmation import Confirmation
 from gale.core.floating.lease import LEASE_MS
 from gale.core.shared_config import FloatingAddress
 from gale.errors import ConsensusError
@@ -38,7 +39,7 @@ async def give_away(cluster: Trio) -> None:
     while True:
         for consensus in list(cluster.running.values()):
             consensus.leases.set_eligibility("", supports_leader=True)
-            if command := consensus.leases.next_assignment(CLOCK.wall_ms(), {}):
+            if command := consensus.leases.next_assignment(CLOCK.wall_ms(), {}, lambda move: Confirmation.GIVEN):
                 with suppress(ConsensusError):
                     await consensus.propose(command)
         assert len(holders(cluster)) < 2

@@ -30,6 +30,7 @@ from gale.node.prepare.undo_log import UndoFile
 from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
+from gale.rpc.flow_client import fetch_replication
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.management.wireguard import WireGuardControl
 from gale.rpc.node_service import NodeApi
@@ -94,7 +95,9 @@ async def load_balancer(
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     controller = Controller(announce, consensus, dataplane, SystemClock())
-    floating = FloatingAddresses(controller, flow_source=flow_source)
+    floating = FloatingAddresses(
+        controller, flow_source=flow_source, replication_source=lambda api: fetch_replication(Server(api))
+    )
     controller.features += [floating, RouteAnnouncements(controller, floating)]
     changes = Configurator(controller, Reserved())
     controller.features += [changes] if configures else []

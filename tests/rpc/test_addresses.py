@@ -61,7 +61,7 @@ async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> N
 async def test_a_move_to_a_load_balancer_that_does_not_answer_is_refused(
     box: Box, monkeypatch: pytest.MonkeyPatch, alive: bool
 ) -> None:
-    monkeypatch.setattr(addresses, "FLOWS_S", 0.1)
+    monkeypatch.setattr(addresses, "CONFIRMATION_TIMEOUT_S", 0.1)
     await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, FLOATING, False, False))
     state = box.consensus.state
     other = replace(state.load_balancers[OTHER], alive=alive)

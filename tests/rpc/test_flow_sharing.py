@@ -22,6 +22,7 @@ from gale.rpc.flow_client import follow_flows
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen
+from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
@@ -174,7 +175,7 @@ async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_
         assert received | flows(message) == holder.dataplane.sharing.own
 
 
-async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders_flows(
+async def test_a_load_balancer_is_ready_once_it_has_the_holders_flows(
     holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
@@ -183,9 +184,9 @@ async def test_a_load_balancer_is_eligible_for_addresses_once_it_has_the_holders
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), receiver(address) as other:
-        leases = other.consensus.leases
-        await eventually(lambda: leases.ineligible_reason == f"it has not received all flows from {ADDRESS} yet")
-        await eventually(lambda: not leases.ineligible_reason)
+        status = other.controller.local_status
+        await eventually(lambda: status().not_ready_reasons == (f"it has not received all flows from {ADDRESS} yet",))
+        await eventually(lambda: not status().not_ready_reasons)
         assert other.dataplane.sharing.adopted == holder.dataplane.sharing.own
 
 
@@ -276,6 +277,7 @@ async def test_an_older_load_balancer_sends_no_flows_and_nobody_waits_for_it() -
         receiver(address) as other,
     ):
         await eventually(lambda: other.consensus.leases.ineligible_reason == "")
+        await eventually(lambda: not other.controller.local_status().not_ready_reasons)
         assert not other.dataplane.sharing.adopted
 
 
@@ -325,3 +327,27 @@ async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box
             assert not late.adopted
             late.known = known
             await eventually(lambda: late.adopted == {1, 2})
+
+
+async def test_a_new_stream_does_not_use_the_connection_of_one_that_has_stalled(holder: Box) -> None:
+    """After a network outage, TCP may need many more seconds to revive the old connection."""
+    copying, writers = [], []
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answers, requests = await asyncio.open_connection(*holder.api.address.split(":"))
+        writers.extend((writer, requests))
+        copying.extend(map(asyncio.create_task, (copy_stream(reader, requests), copy_stream(answers, writer))))
+
+    listener = await asyncio.start_server(relay, "127.0.0.1", 0)
+    server = Server(f"127.0.0.1:{listener.sockets[0].getsockname()[1]}")
+    old, new = follow_flows(server, OTHER), follow_flows(server, OTHER)
+    async with asyncio.timeout(WAIT_S), aclosing(old), aclosing(new):
+        await anext(old)
+        writers[0].transport.pause_reading()
+        await anext(new)
+        listener.close()
+        for writer in writers:
+            writer.transport.abort()
+        with pytest.raises(RemoteError, match="the connection broke"):
+            _ = [message async for message in new]
+        await asyncio.gather(*copying, return_exceptions=True)

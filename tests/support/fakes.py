@@ -290,7 +290,7 @@ class MemoryLeases:
     def until_ms(self, assignment: int) -> int:
         return self.ends_ms.get(assignment, 0)
 
-    def next_assignment(self, time_ms: int, reaches: object) -> Assign | None:
+    def next_assignment(self, time_ms: int, reaches: object, confirm: object) -> Assign | None:
         command, self.next = self.next, None
         return command
 

@@ -94,7 +94,8 @@ async def drain(session: Session, load_balancer: str, why: str) -> CommandResult
     address only if no other one can serve it. So an address that turns out not to work on its new holder can return
     some seconds later. LOAD_BALANCER is its name or IP address, as `gale-ctl status` shows them.
 
-    Exit code 1 means that no other load balancer can take one of the addresses.
+    Exit code 1 means that no other load balancer can take one of the addresses, or has confirmed that it has the flows.
+    The drain stays in force, and the address moves as soon as that changes.
 
     \b
     Example:
@@ -132,7 +133,7 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
     def lines() -> Iterable[str]:
         yield f"load balancer {answer['load_balancer']}: {'drained' if answer['drained'] else 'may hold addresses'}"
         for kept in answer["addresses"]:
-            yield f"it still holds {kept}: no other load balancer can take it"
+            yield f"it still holds {kept}: no other load balancer can take it with its flows: see gale-ctl address list"
 
     return CommandResult(answer, lines, failed=bool(answer["addresses"]))
 

@@ -6,5 +6,6 @@ Without a quorum there are no leases, and without_quorum.py lets a load balancer
 for. In both cases the best candidate wins (ranking.py), judged by what each load balancer reports to reach (reach.py).
 
 A new holder has to inform its neighbours by ARP or neighbour discovery, which announcements.py schedules. It also needs
-the flows of the previous holder, and flow_sharing.py decides how long to wait for them.
+the flows of the previous holder (flow_sharing.py). A planned move waits for those (confirmation.py), and so does a
+standby's readiness (standby_readiness.py).
 """

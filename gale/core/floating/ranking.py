@@ -86,7 +86,7 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
         )
 
     reaches = [candidate.reach for candidate in candidates]
-    return sorted((_judge(candidate, reaches) for candidate in candidates), key=order)
+    return sorted((judge(candidate, reaches) for candidate in candidates), key=order)
 
 
 class Shortfalls(NamedTuple):
@@ -108,7 +108,8 @@ class Shortfalls(NamedTuple):
         return cls(public, any_server, servers, peers)
 
 
-def _judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
+def judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
+    """Find the worst impairment of a candidate. `reaches` has the reports of all candidates."""
     lacks, failure = Shortfalls.of(candidate.reach, reaches), candidate.failure
     recent = failure if failure and not failure.is_old else None
     findings = (

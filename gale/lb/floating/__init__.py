@@ -5,5 +5,6 @@ floating.py writes the end of each lease into the kernel, so that a dead or stal
 `announce = "route"`, routes.py decides whether routers send clients here.
 
 A holder streams its flows to all other load balancers, so that any of them can continue the connections.
-flow_sharing.py coordinates one FlowSender with a FlowReceiver for each peer. The rules are in gale/core/floating.
+flow_sharing.py coordinates one FlowSender with a FlowReceiver for each peer. Before a planned move, confirmations.py
+asks the target whether it has the flows. The rules are in gale/core/floating.
 """

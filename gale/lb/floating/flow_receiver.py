@@ -11,7 +11,7 @@ from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowMirror, FlowSource
 from gale.core.backoff import backoff_s
 from gale.core.conditions import Condition, Severity
-from gale.core.floating.flow_sharing import NEVER_MS, SILENT_MS, PeerClock, SyncProgress
+from gale.core.floating.flow_sharing import NEVER_MS, SILENT_MS, PeerClock
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
 from gale.runner import describe_error, in_slices
 from gale.types import SHARED_PINNED_SIZE, FlowSyncMessage, MirrorToken, Replication, SharedFlows
@@ -22,6 +22,8 @@ RECEIVE_TIMEOUT_S = 3.0  # A connection is closed after this long without a mess
 RETRY_MAX_S = 1.0  # This is the longest pause before the next attempt to connect.
 QUIET_TRIES = 4  # Failures are logged only after this many attempts, because a peer may simply be restarting.
 STALL_MS = 500  # A message that takes longer shows that the whole path was down, and not only the kernel's messages.
+CURRENT_MS = 2_000  # Copies are out of date when they lag further behind. Peers send at least once a second.
+OBSERVE_MS = 200  # If a peer's kernel has had nothing to send for this long, no message of it is awaited.
 SETTLE_MS = 6_000
 """A new holder has only half-open copies of the youngest connections, and sends none of those. Within this time, it has
 probed them twice (gale/dataplane/flows/inherited.py), and has sent the ones that are open."""
@@ -78,12 +80,12 @@ class FlowReceiver:
         self._clock = clock
         # This is the time of the last message or of the start. It is None after a failure.
         self._last_message_ms: int | None = clock.monotonic_ms()
-        self._complete = False
         # By the local clock, everything that the peer had sent or had scanned at these times has arrived.
         self._sent_ms = self._scanned_ms = clock.monotonic_ms() - NEVER_MS
         self._sends_flows = True
         self._serials: range | None = None  # The peer's previous message reported these messages of its kernel.
         self._lost = 0
+        self._awaits_mirror = True  # Nothing on this connection has shown yet that the kernel's messages arrive.
         self._stalled_ms = self._sent_ms  # A message last arrived more than STALL_MS late at this time.
         self._blocked_with: Assignments = frozenset()  # The peer had these when its kernel's messages went missing.
         self.conditions = ConditionTracker()
@@ -92,12 +94,15 @@ class FlowReceiver:
     def close(self) -> None:
         self._task.cancel()
 
-    def progress(self) -> SyncProgress:
-        """Return whether all of the peer's flows have arrived, are still arriving, or the peer is silent."""
-        if self._complete:
-            return SyncProgress.COMPLETE
-        silent = self._last_message_ms is None or self._clock.monotonic_ms() - self._last_message_ms > SILENT_MS
-        return SyncProgress.SILENT if silent else SyncProgress.IN_PROGRESS
+    def lacking(self) -> str:
+        """Return what is missing to continue all of the peer's connections here, or an empty string."""
+        if not self._sends_flows:
+            return ""
+        if self._clock.monotonic_ms() - self._sent_ms > CURRENT_MS:
+            return f"it has not received all flows from {self._address} yet"
+        if self._awaits_mirror or self.conditions.text_of(MIRROR_BLOCKED):
+            return f"it does not receive new connections from the kernel of {self._address} yet"
+        return ""
 
     def replication(self) -> Replication | None:
         """Return how current the copies of the peer's flows are, or None if its version sends none."""
@@ -139,6 +144,14 @@ class FlowReceiver:
             self.conditions.clear(MIRROR_BLOCKED)
         self._serials = range(serial + 1 if self._serials is None else self._serials.stop, serial + 1)
 
+    def _is_mirror_shown(self, message: FlowSyncMessage, connected_ms: int) -> bool:
+        """Return whether the peer's kernel sends to this machine, and what it has just reported has arrived."""
+        if self._mirror is None or message.sent_ms is None:  # Versions before 0.6.0 have only the stream.
+            return True
+        if self._serials:
+            return self._mirror.has_received(self._address, self._serials)
+        return self._serials is not None and self._clock.monotonic_ms() - connected_ms >= OBSERVE_MS
+
     async def _run(self) -> None:
         """Receive flows until cancelled, and reconnect with an exponential back-off."""
         attempt = 0
@@ -155,7 +168,7 @@ class FlowReceiver:
 
     async def _receive(self) -> str:
         """Receive flows over one connection, and return why it has ended."""
-        begin_ms = self._clock.monotonic_ms()
+        begin_ms = connected_ms = self._clock.monotonic_ms()
         held = self._held()
         complete, is_first, peer_clock = False, True, PeerClock()
         settled_ms = math.inf
@@ -171,9 +184,10 @@ class FlowReceiver:
                     self._sends_flows = True
                     if is_first:  # Changes were missed, so a standby that has stayed connected is the better holder.
                         self._sent_ms = self._scanned_ms = self._last_message_ms - NEVER_MS
-                        is_first = False
+                        is_first, connected_ms, self._awaits_mirror = False, self._last_message_ms, True
                     self._note_times(message, peer_clock)
                     self._check_mirror(message.mirrored)
+                    self._awaits_mirror = self._awaits_mirror and not self._is_mirror_shown(message, connected_ms)
                     if message.complete and not complete:
                         settled_ms = self._last_message_ms + SETTLE_MS
                     elif complete and not message.complete:
@@ -182,10 +196,9 @@ class FlowReceiver:
                         settled_ms = math.inf
                         await self._on_complete(held & self._held(), (self._last_message_ms - begin_ms) / 1_000)
                     complete = message.complete
-                    self._complete |= complete
                     self.conditions.clear(NOT_RECEIVING)
         except UnknownCallError:
-            self._complete, self._sends_flows = True, False  # There is nothing to wait for.
+            self._sends_flows = False  # There is nothing to wait for.
             return "it runs an older version, which does not send flows"
         except TimeoutError:
             return f"it was silent for {RECEIVE_TIMEOUT_S:g} s"

@@ -2,11 +2,14 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
-from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
-from gale.core.conditions import not_ready_reasons
+from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release, SetAlive
+from gale.core.conditions import not_ready_reasons, warning_texts
+from gale.core.floating.confirmation import OVERDUE_MS, STOPS_UNCONFIRMED, Confirmation, Move
+from gale.core.floating.standby_readiness import WAIT_MS
 from gale.core.floating.without_quorum import (
     ASK_MS,
     SILENT_MS,
@@ -16,11 +19,12 @@ from gale.core.floating.without_quorum import (
 )
 from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress, SharedConfig
-from gale.errors import DataplaneError
+from gale.errors import DataplaneError, RemoteError
 from gale.lb.controller import Controller
+from gale.lb.floating.confirmations import FORGET_MS, FlowConfirmations
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.reconciler import INTERFACE_FAULT
-from gale.types import MirrorToken
+from gale.types import MirrorToken, Replication
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
 from tests.support.timeouts import WAIT_S
 
@@ -279,3 +283,70 @@ async def test_a_standalone_load_balancer_leaves_its_addresses_to_the_kernel_wit
     await box.consensus.propose(Assign(0, TWO.name, box.index(TWO), ME, 0, True, "it is new"))
     box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
     assert await stopped(box) == {1: UNTIL_REPLACED_MS}
+
+
+async def test_a_target_confirms_only_with_the_flows_from_before_the_move_and_without_a_backlog() -> None:
+    box, source = await Box().begin(), AsyncMock()
+    confirmations, move = FlowConfirmations(box.controller, dict, source), Move(TWO.name, ME, OTHER)
+    assert confirmations.of_move(move) is Confirmation.GIVEN, "version 0.3 cannot confirm anything"
+    await box.consensus.propose(replace(announce(OTHER), version="0.6.0"))
+
+    async def answer(lag_ms: int, delay_ms: int) -> Confirmation:
+        box.clock.now_ms += 500
+        source.return_value = {ME: Replication(lag_ms, delay_ms, mirrored=True)}
+        confirmations.step()
+        confirmations.of_move(move)
+        await asyncio.sleep(0)
+        return confirmations.of_move(move)
+
+    for waited_ms in range(0, OVERDUE_MS, 500):
+        assert await answer(10, waited_ms + 10) is Confirmation.AWAITED
+    assert await answer(1_500, 1_500) is Confirmation.OVERDUE
+    source.side_effect = RemoteError("no connection")
+    assert await answer(0, 0) is Confirmation.OVERDUE
+    assert f"{OTHER} has not confirmed" in warning_texts(confirmations.conditions)[0]
+    source.side_effect = None
+    assert await answer(10, 100) is Confirmation.GIVEN
+    assert confirmations.of_move(move) is Confirmation.AWAITED, "the next move needs a new confirmation"
+    box.clock.now_ms += FORGET_MS
+    confirmations.step()
+    assert (confirmations.is_waiting, list(confirmations.conditions)) == (False, [])
+
+
+async def test_a_stop_goes_ahead_without_a_confirmation_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("CONFIRMATION_TIMEOUT_S", "HAND_OVER_S"):
+        monkeypatch.setattr(f"gale.lb.floating.floating.{name}", 0.01)
+    box = await Box().begin()
+    await box.floating.leave()
+    await box.turn()
+    assert box.leases.ineligible_reason == STOPS_UNCONFIRMED
+
+
+@pytest.mark.parametrize("way_out", ["time", "no quorum", "dead holder", "own address"])
+async def test_a_standby_without_the_flows_is_unready_but_never_when_needed_or_for_ever(way_out: str) -> None:
+    async def silence(api, token):
+        yield await asyncio.Future()
+
+    box = Box()
+    box.floating = FloatingAddresses(box.controller, flow_source=silence)
+    box.dataplane.sharing, box.dataplane.awaits_secret = MemorySharing(), True
+    await box.begin()
+    assert "the cluster's secret" in not_ready_reasons(box.floating.conditions())[0]
+    box.dataplane.awaits_secret = False
+    await box.consensus.propose(Assign(0, ONE.name, box.index(ONE), OTHER, 0, True, "it is new"))
+    await box.turn()
+    assert not_ready_reasons(box.floating.conditions()) == (f"it has not received all flows from {OTHER} yet",)
+    assert not box.leases.ineligible_reason
+    if way_out == "time":
+        box.clock.now_ms += WAIT_MS
+    elif way_out == "no quorum":
+        box.consensus.quorum = False
+    elif way_out == "dead holder":
+        await box.consensus.propose(SetAlive(0, OTHER, False))
+    else:
+        box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
+    await box.turn()
+    await box.turn()
+    assert not not_ready_reasons(box.floating.conditions())
+    assert bool(warning_texts(box.floating.conditions())) == (way_out == "time")
+    box.floating.close()

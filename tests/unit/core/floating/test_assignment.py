@@ -21,9 +21,11 @@ from gale.core.commands import (
     ShareSecret,
 )
 from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness, next_assignment
+from gale.core.floating.confirmation import STOPS, STOPS_UNCONFIRMED, Confirmation
 from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.roster import LEAVING, VOTER, Roster, RosterEntry
 from gale.core.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.state import ClusterState, Floating
 
@@ -40,6 +42,7 @@ class Log:
 
     def __init__(self, shared: SharedConfig = SHARED) -> None:
         self.state, self.index = ClusterState(), 1
+        self.confirmations = dict.fromkeys(ALL, Confirmation.GIVEN)
         for address in ALL:
             self.put(announce(address, shared, leads=address == A))
         self.state = replace(self.state, secret=SECRET)
@@ -55,7 +58,14 @@ class Log:
         assert isinstance(self.put(Assign(0, address.name, was, to, TERM, True, "it is new")), Applied)
 
     def decide(self, readiness: LoadBalancerReadiness, *reaches: Reach) -> tuple[str, str, bool, str] | None:
-        command = next_assignment(self.state, readiness, {reach.load_balancer: reach for reach in reaches}, TERM, 9)
+        command = next_assignment(
+            self.state,
+            readiness,
+            {reach.load_balancer: reach for reach in reaches},
+            TERM,
+            9,
+            lambda move: self.confirmations[move.target],
+        )
         return command and (command.address, command.to, command.ended, command.cause)
 
 
@@ -346,22 +356,37 @@ def test_a_load_balancer_that_has_just_returned_is_the_last_choice() -> None:
     assert log.decide(LoadBalancerReadiness(returned))[1] == C
 
 
-def test_a_planned_move_waits_until_a_load_balancer_has_the_flows() -> None:
-    log = one_address()
-    lagging = LoadBalancerReadiness(eligible(*ALL), flows_lag_ms={B: 5_000, C: 1_500})
-    log.put(DrainLoadBalancer(0, A, True))
-    assert log.decide(lagging) is None
-    assert log.decide(replace(lagging, flows_lag_ms={B: 5_000}))[1] == C
-    broken = replace(lagging, eligible_ms=eligible(B, C), ineligible={A: "eth1 has no carrier"})
-    assert log.decide(broken)[1] == C, "a holder that cannot serve does not wait"
-
-
-def test_an_address_returns_only_when_its_preferred_load_balancer_has_the_flows() -> None:
-    log = Log(SharedConfig(floating=(replace(ONE, prefer="10.0.0.2"),)))
+@pytest.mark.parametrize("cause", ["drain", "remove", "stop", "prefer", "fewer servers"])
+def test_a_move_that_can_wait_needs_the_confirmation_of_its_target(cause: str) -> None:
+    log = Log(SharedConfig(floating=(replace(ONE, prefer="10.0.0.2" if cause == "prefer" else ""),)))
     log.give(ONE, A)
-    settled = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS))
-    assert log.decide(replace(settled, flows_lag_ms={B: 5_000})) is None
-    assert log.decide(settled)[1] == B
+    ready, reaches = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS)), []
+    if cause == "drain":
+        log.put(DrainLoadBalancer(0, A, True))
+    elif cause == "remove":
+        roster = Roster()
+        for name in ALL:
+            roster = roster.with_entry(RosterEntry(name, name, LEAVING if name == A else VOTER))
+        log.state = replace(log.state, roster=roster)
+    elif cause == "stop":
+        ready = LoadBalancerReadiness(eligible(B, C), {A: STOPS})
+    elif cause == "fewer servers":
+        reaches = [Reach(A, servers=Span(1, 1)), Reach(B, servers=Span(2, 2))]
+
+    def target() -> str | None:
+        decision = log.decide(ready, *reaches)
+        return decision and decision[1]
+
+    assert target() == B
+    log.confirmations[B] = Confirmation.AWAITED
+    assert target() is None
+    log.confirmations[B] = Confirmation.OVERDUE
+    assert target() == (None if cause == "prefer" else C)
+    log.confirmations[C] = Confirmation.OVERDUE
+    assert target() is None
+    assert log.decide(ready, Reach(A, any_server=Span(0, 0)), Reach(B, any_server=Span(1, 1))), "it cannot serve"
+    for reason in ("eth1 has no carrier", STOPS_UNCONFIRMED):
+        assert log.decide(LoadBalancerReadiness(eligible(B, C), {A: reason}))
 
 
 def test_only_a_lasting_difference_between_load_balancers_moves_an_address() -> None:

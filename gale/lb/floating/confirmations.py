@@ -1,0 +1,124 @@
+"""Asks the targets of planned moves whether they have the holder's flows (core/floating/confirmation.py)."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from gale.conditions import ConditionTracker
+from gale.contracts import ReplicationSource
+from gale.core.conditions import Condition, Severity
+from gale.core.floating.confirmation import OVERDUE_MS, Confirmation, Move, ReceivedFlows, can_confirm
+from gale.errors import RemoteError
+from gale.lb.controller import Controller
+from gale.types import Replication
+
+ASK_MS, ASK_OVERDUE_MS = 100, 500  # A target is asked this often, at first and once it is overdue.
+FORGET_MS = 1_000  # A move is given up when the leader's decisions have not mentioned it for this long.
+MOVE_WAITS = Condition(
+    "move waits",
+    severity=Severity.WARNING,
+    event="a floating address cannot move yet",
+    cleared_event="a floating address no longer waits to move",
+    log_changes=False,
+)
+REMEDY = "check the API port between the load balancers, or stop gale-lb on the holder to move without the flows"
+
+
+@dataclass(slots=True)
+class _Target:
+    """A _Target has the last question to one load balancer, and its last answer."""
+
+    asked_ms: int = 0
+    question: asyncio.Task[None] | None = None
+    by_holder: Mapping[str, ReceivedFlows] = field(default_factory=dict)
+    error: str = ""
+
+
+class FlowConfirmations:
+    """FlowConfirmations is the one procedure by which the leader's moves and `address move` wait for the flows.
+
+    `own` returns what this load balancer has received, and `source` asks another one. Without `source`, no flows are
+    replicated, so there is nothing to confirm.
+    """
+
+    def __init__(
+        self, controller: Controller, own: Callable[[], Mapping[str, Replication]], source: ReplicationSource | None
+    ) -> None:
+        self._controller = controller
+        self._now_ms = controller.clock.monotonic_ms
+        self._own = own
+        self._source = source
+        self._targets: dict[str, _Target] = {}
+        self._moves: dict[Move, tuple[int, int]] = {}  # The leader wanted each move first and last at these times.
+        self.conditions = ConditionTracker()
+
+    @property
+    def is_waiting(self) -> bool:
+        return bool(self._moves)
+
+    def of_move(self, move: Move) -> Confirmation:
+        """Return whether the leader may make a move. It has to ask at every step while it wants the move."""
+        now_ms = self._now_ms()
+        wanted_ms, _ = self._moves.get(move, (now_ms, now_ms))
+        self._moves[move] = wanted_ms, now_ms
+        if self._has_confirmed(move, wanted_ms):
+            del self._moves[move]
+            return Confirmation.GIVEN
+        return Confirmation.OVERDUE if now_ms - wanted_ms >= OVERDUE_MS else Confirmation.AWAITED
+
+    async def wait(self, address: str, target: str) -> None:
+        """Return when `target` has confirmed the flows of an address. A dead holder has none to wait for."""
+        move, wanted_ms = None, 0
+        while floating := self._controller.state.floating.get(address):
+            if move is None or move.holder != floating.holder:
+                move, wanted_ms = Move(address, floating.holder, target), self._now_ms()
+            holder = self._controller.state.load_balancers.get(move.holder)
+            if not holder or not holder.alive or move.holder == target or self._has_confirmed(move, wanted_ms):
+                return
+            await asyncio.sleep(ASK_MS / 4_000)
+
+    def step(self) -> None:
+        """Forget the moves that the leader no longer wants, and warn about those that are overdue."""
+        now_ms = self._now_ms()
+        self._moves = {move: times for move, times in self._moves.items() if now_ms - times[1] < FORGET_MS}
+        overdue = (move for move, (first_ms, last_ms) in self._moves.items() if last_ms - first_ms >= OVERDUE_MS)
+        self.conditions.report_all(MOVE_WAITS, map(self._warning, overdue))
+
+    def close(self) -> None:
+        for target in self._targets.values():
+            if target.question:
+                target.question.cancel()
+
+    def _warning(self, move: Move) -> Condition:
+        message = f"{move.target} has not confirmed that it has the flows of {move.holder}"
+        return MOVE_WAITS.because(message, self._targets[move.target].error or REMEDY, subject=message)
+
+    def _has_confirmed(self, move: Move, wanted_ms: int) -> bool:
+        """Return whether the target's last answer allows a move. If it does not, ask again when that is due."""
+        state, now_ms = self._controller.state, self._now_ms()
+        if self._source is None or not can_confirm(state, move.target):
+            return True
+        target = self._targets.setdefault(move.target, _Target())
+        if (received := target.by_holder.get(move.holder)) and received.confirms(wanted_ms, now_ms):
+            return True
+        pause_ms = ASK_MS if now_ms - wanted_ms < OVERDUE_MS else ASK_OVERDUE_MS
+        if target.question is None or (target.question.done() and now_ms - target.asked_ms >= pause_ms):
+            target.asked_ms = now_ms
+            target.question = asyncio.create_task(self._ask(move.target, state.load_balancers[move.target].api))
+        return False
+
+    async def _ask(self, name: str, api: str) -> None:
+        """Record a target's answer. Its ages count from the question, so that a slow answer cannot claim too much."""
+        assert self._source
+        target = self._targets[name]
+        try:
+            answer = self._own() if name == self._controller.address else await self._source(api)
+        except RemoteError as error:
+            target.by_holder, target.error = {}, str(error)
+            return
+        target.error = ""
+        target.by_holder = {
+            holder: ReceivedFlows(target.asked_ms - copies.delay_ms, target.asked_ms - copies.lag_ms)
+            for holder, copies in answer.items()
+        }
+        self._controller.wake()
