@@ -12,6 +12,7 @@ import pytest
 import gale
 from gale.clock import SystemClock
 from gale.core.commands import Announce, Assign, Barrier, MoveAddress
+from gale.core.floating.flow_sharing import NEVER_MS
 from gale.errors import RemoteError
 from gale.lb.floating import flow_receiver, flow_sender
 from gale.net.identities import Role
@@ -325,6 +326,10 @@ async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box
         async with api(holder, address):
             await eventually(lambda: other.controller.local_status().sharing.received >= 2)
             assert not late.adopted
+            other.dataplane.loading = True
+            other.controller.wake()
+            await other.controller.stepped()
+            assert other.controller.local_status().sharing.replication[ADDRESS].delay_ms == NEVER_MS
             late.known = known
             await eventually(lambda: late.adopted == {1, 2})
 
