@@ -164,7 +164,8 @@ async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_
     holder.dataplane.sharing.open(*range(100))
     await eventually(lambda: holder.controller.local_status().leases)
     index = holder.consensus.state.floating[PUBLIC].index
-    holder.consensus.leases.ends_ms[index] = SystemClock().monotonic_ms()
+    holder.consensus.leases.ends_ms[index] = SystemClock().monotonic_ms() + 200
+    holder.consensus.leases.extended()  # A lease that is already over would not be written.
     await eventually(lambda: not holder.controller.local_status().leases)
     (address,) = free_addresses(1)
     async with api(holder, address), aclosing(follow_flows(Server(address), OTHER)) as messages:
