@@ -55,6 +55,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     assert "not applied yet" not in printed
     assert "service web is ready" in printed
     until(lambda: None if is_answered(lab, web) else first.log.read_text(), STARTS_WITHIN_S)
+    assert "the services have changed: new programs" not in first.log.read_text(), "the first service needs no swap"
     printed = first.ctl(f"service set closed --port 81 --node {servers[0]}")
     assert "service closed does not serve clients yet" in printed
     first.ctl("service remove closed")

@@ -93,8 +93,6 @@ class HandshakeCounters:
     def __init__(self, maps: Mapping[str, BpfMap], directory: Callable[[], Directory]) -> None:
         self._directory = directory
         self._maps = maps
-        self.capacity = maps["handshake_counters"].max_entries // len(KINDS)
-        """The programs have counters for this many service numbers."""
         self._previous: dict[int, Counter[str]] = {}
         self._fingerprints: dict[int, tuple[int, ...]] = {}  # hashes of each service's counters at the last two calls
 

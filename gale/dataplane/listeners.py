@@ -21,16 +21,7 @@ from types import MappingProxyType
 
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
-from gale.dataplane.settings import (
-    FEW_SERVICES,
-    MANY_SERVICES,
-    PROXY,
-    SPLICE,
-    DataplaneSettings,
-    Listener,
-    ListenerOption,
-    Splicing,
-)
+from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
@@ -41,6 +32,10 @@ NO_SERVICE = 0xFFFF
 STAMP_LAG_S = 2
 """A flow's last packet may be this much newer than its timestamp, because each of its two entries is refreshed only
 once a second."""
+
+
+class NoNumbersError(DataplaneError):
+    """Too few numbers are left for the new listeners."""
 
 
 def idle_jiffies(idle_timeout_s: int) -> int:
@@ -162,10 +157,15 @@ class Directory:
                     requirements.add((entry.address, "l3"))
         return frozenset(requirements)
 
-    def awaits_nodes(self, old: "Directory") -> bool:
-        """Tell whether a listener that has clients changes to a mode for which nodes must prepare first."""
+    def awaits_nodes(self, old: "Directory", prepared: Iterable[Listener]) -> bool:
+        """Tell whether a listener that has clients changes to a mode for which nodes must prepare first.
+
+        Nodes are ready for the listeners of `old`, and for those in `prepared`.
+        """
         changed = Directory({number: entry for number, entry in self.entries.items() if entry.previous})
         requirements = changed.node_requirements()
+        for listener in prepared:
+            requirements -= {(listener.key[0], "address"), (listener.key[0], listener.mode)}
         return bool(requirements) and not requirements <= old.node_requirements()
 
     @cached_property
@@ -226,10 +226,7 @@ class Directory:
     @cached_property
     def features(self) -> frozenset[str]:
         """Return what the programs must be loaded with for the flows of all entries: their modes and other features."""
-        options = {entry.options for entry in self.entries.values()}
-        features = self.modes | {SPLICE for entry in self.entries.values() if entry.splicing}
-        features |= {PROXY for option in options if option & ListenerOption.PROXY_PROTOCOL}
-        return features | {MANY_SERVICES} if len(self.services) > FEW_SERVICES else features
+        return self.modes | {SPLICE for entry in self.entries.values() if entry.splicing}
 
     @cached_property
     def access_digests(self) -> Mapping[int, int]:
@@ -338,11 +335,17 @@ def number_services(services: Mapping[str, Sequence[Listener]], old: Directory) 
 
 
 def with_changed_services(
-    old: Directory, settings: DataplaneSettings, changed: Collection[str], now: int, learning: int
+    old: Directory,
+    settings: DataplaneSettings,
+    changed: Collection[str],
+    now: int,
+    learning: int,
+    only: Container[Key] | None = None,
 ) -> Directory:
     """Return the directory after the services in `changed` were added, removed or changed.
 
     The entries of all other services stay the same objects, which tells directory_map.py that it need not write them.
+    If the changes are known to concern `only` some destinations, the same holds for the entries of all others.
     """
     changed, keys = _with_shared_ports(old, settings, changed)
     numbers = {old.numbers.get(name) for name in changed}
@@ -350,14 +353,34 @@ def with_changed_services(
         number: entry
         for number, entry in old.entries.items()
         if entry.service in numbers or (keys and entry.service == NO_SERVICE and not entry.named and entry.key in keys)
+        if only is None or entry.key in only
     }
     listeners = [listener for name in changed for listener in settings.by_service.get(name, ())]
+    if only is not None:
+        listeners = [listener for listener in listeners if listener.key in only]
+        keys = {key for key in keys if key in only}
     services = number_services(settings.by_service, old)
     wanted = _wanted(listeners, keys & settings.shared_keys, services, settings.floating_numbers)
     floating, last = settings.floating_numbers, settings.last_listener
     new = _numbered(wanted, services, Directory(affected), old.entries, now, learning, floating, last)
     others = {number: entry for number, entry in old.entries.items() if number not in affected}
     return replace(new, entries={**others, **new.entries}).with_dispatchers()
+
+
+def numbers_to_free(old: Directory, settings: DataplaneSettings, used: Container[int]) -> set[int]:
+    """Return the retired listeners that have to go, so that there are enough numbers for these settings.
+
+    `used` has the numbers that flows refer to, which go last. Raises DataplaneError if there cannot be enough.
+    """
+    services, floating = number_services(settings.by_service, old), settings.floating_numbers
+    new = assign_numbers(settings.listeners, services, old, used, floating=floating, last=settings.last_listener)
+    kept = {
+        number
+        for number, entry in new.entries.items()
+        if (before := old.entries.get(number)) and before.key == entry.key and before.is_compatible_with(entry)
+        if before.service != NO_SERVICE or before.served or not entry.served
+    }
+    return {number for number, entry in old.entries.items() if not entry.served and number not in kept} | new.reclaimed
 
 
 def _with_shared_ports(
@@ -567,7 +590,7 @@ def allocate(
     unavailable = {*matched, *unused, *predecessors, *served_before}
     removed = [number for number in numbers if number not in unavailable]
     if len(unused) + len(removed) < count:
-        raise DataplaneError(
+        raise NoNumbersError(
             f"{count} listeners are new or changed at once, and {len(unused) + len(removed)} numbers are left:"
             " make fewer changes at once"
         )

@@ -58,7 +58,7 @@ class Maintenance:
         self._machine_ports = MachinePorts(program.maps)
         self._machine_ports.renew()
         self._public_socket = AnnouncementSocket(settings.public_interface)
-        self._copies_routes = "l4" in maps.directory.modes
+        self._copies_routes = tables.has_l4
         self._client_routes = ClientRoutes(program.maps, public, lambda: maps.directory)
         self.public_links = PublicLinks(public, self._client_routes.gateways)
         self._headers = PendingHeaders(program.maps)
@@ -124,6 +124,11 @@ class Maintenance:
             self._retired_job.repeat(SWEEP_INTERVAL_S)
         for job in self._jobs:
             job.advance()
+
+    def abandon_retired_sweep(self) -> None:
+        """Make sure that a sweep in progress does not free numbers that are about to be reused."""
+        self._retired_job.stop()
+        self._retired_job.start()
 
     def _sweep_retired(self) -> Steps[None]:
         """Free the numbers of retired listeners, except while new programs are taking over those numbers."""

@@ -120,9 +120,11 @@ class Maps:
 
     def load_lists(self, settings: DataplaneSettings) -> None:
         """Write what is missing of the services' access lists. That must happen before listeners refer to them."""
-        for first, *_ in settings.by_service.values():
-            if first.access:
-                self.access.load(first.access)
+        # In the middle of a large change, the listeners of one service may have different lists.
+        for access in {
+            listener.access.digest: listener.access for listener in settings.listeners if listener.access
+        }.values():
+            self.access.load(access)
 
     def date_changes_to_now(self, numbered_at: int) -> None:
         """Restart the learning time of the listeners that have changed since `numbered_at`, when loading began."""

@@ -57,7 +57,7 @@ class NodeEntries:
         self.addresses: dict[int, tuple[str, str]] = {}
         self._ports: dict[int, int] = {}
         self._conditions = ConditionTracker()
-        self._tunnels = "l3" in self._maps.directory.modes
+        self._tunnels = "l3" in self._maps.directory.modes | settings.features
         self._errors = PathMtuListener(own if self._tunnels else (), self._is_tunnelled)
 
     def close(self) -> None:

@@ -38,11 +38,6 @@ class ServerNames:
         self._audit: Steps[None] | None = None
         self._repairs = 0
 
-    def count_writes(self, directory: Directory) -> int:
-        """Return how many entries have to be written or removed for a directory."""
-        added, removed = self._differences(_groups(directory))
-        return len(added) + len(removed)
-
     def add(self, directory: Directory) -> None:
         """Write the names of a directory whose named listeners are in the kernel. `remove_outdated` must follow.
 

@@ -4,7 +4,7 @@ A service that is valid for the cluster may still be impossible here, for exampl
 Such a service stays as it was on this machine, and the reason is reported. All other services change anyway.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 
 from gale.core.interface_checks import LayeredInterface, why_floating_source_unsupported, why_l2_unsupported
@@ -77,8 +77,7 @@ class ServiceResolver:
 
         The order of the addresses and their `prefer` mean nothing to the kernel.
         """
-        before = {replace(address, prefer="") for address in running.floating}
-        if {replace(address, prefer="") for address in wanted} == before:
+        if {replace(address, prefer="") for address in wanted} == running.floating_set:
             return running.floating
         try:
             require_unassigned(wanted, running.public_interface, running.private_interface)
@@ -91,7 +90,7 @@ class ServiceResolver:
         return wanted
 
 
-def without_reload(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: set[str]) -> DataplaneSettings:
+def without_reload(running: DataplaneSettings, wanted: DataplaneSettings, loaded_for: Set[str]) -> DataplaneSettings:
     """Return the running settings with those changes of services that need no new programs. Raises DataplaneError.
 
     `loaded_for` has the features that the running programs were loaded with.

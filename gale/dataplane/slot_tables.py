@@ -75,6 +75,12 @@ class SlotTables:
             self._pages.free(self._locations.pop(service))
             del self._rounds[service]
 
+    def copy_cleared(self, previous: "SlotTables") -> None:
+        """Copy the tables of removed services from the running programs, whose listeners still lead to them."""
+        for service in (previous._cleared & previous.tables.keys()) - self.tables.keys():
+            self.assign(service, previous.tables[service].owners, previous._rounds[service])
+            self.clear(service)
+
     def activate(self, service: str, number: int, former_name: str) -> None:
         """Connect a service's table to its number, before the directory that introduces the service is written.
 

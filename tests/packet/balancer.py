@@ -22,7 +22,7 @@ from gale.dataplane.flows.migration import index_program
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load, load_source
-from gale.dataplane.settings import MANY_SERVICES, PROXY, DataplaneSettings, Listener
+from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.headers import Action, verdicts
@@ -192,7 +192,7 @@ class Balancer:
         self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, with_dsr: bool = True
     ) -> None:
         """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
-        modes = (PROXY, MANY_SERVICES, *(("l2", "l3") if with_dsr else ()))
+        modes = ("l2", "l3") if with_dsr else ()
         self.program = load(settings, secrets=secrets or seeded_secrets(settings), modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings

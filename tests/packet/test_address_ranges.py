@@ -15,6 +15,7 @@ from gale.core.shared_config import FloatingAddress
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.announcer import active_addresses
+from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
@@ -49,7 +50,7 @@ def listeners(addresses: list[str]) -> tuple[Listener, ...]:
 
 def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
     with namespace(net.balancer):
-        assert dataplane.update_services(replace(dataplane._settings, listeners=listeners(addresses)))
+        assert dataplane.update_services(replace(dataplane._settings, listeners=listeners(addresses))) is Need.NOTHING
         assert dataplane.floating
         at_once(dataplane.floating._prepare())
 

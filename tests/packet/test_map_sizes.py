@@ -13,7 +13,8 @@ import pytest
 from gale.core.shared_config import SLOTS
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import program
-from gale.dataplane.settings import FEW_SERVICES, Listener, ListenerOption
+from gale.dataplane.replacing.state import Need
+from gale.dataplane.settings import Listener, ListenerOption
 from gale.dataplane.slot_pages import PAGE, QUARANTINED
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet import needs
@@ -46,10 +47,10 @@ def test_python_sizes_the_maps_by_the_constants_of_the_headers(header: str, name
     assert re.findall(rf"#define {name} (\d+)", (BPF_DIRECTORY / header).read_text()) == [str(getattr(program, name))]
 
 
-def test_the_shared_maps_of_a_default_load_balancer_take_at_most_130_megabytes() -> None:
+def test_the_shared_maps_of_a_default_load_balancer_take_at_most_150_megabytes() -> None:
     loaded = program.load(DEFAULT)
     infos = (Path(f"/proc/self/fdinfo/{table.fd}").read_text() for table in loaded.maps.values() if table.copies == 1)
-    assert 100e6 < sum(int(re.findall(r"memlock:\s+(\d+)", info)[0]) for info in infos) <= 130e6
+    assert 100e6 < sum(int(re.findall(r"memlock:\s+(\d+)", info)[0]) for info in infos) <= 150e6
 
 
 def test_slot_tables_continue_beyond_the_array() -> None:
@@ -84,28 +85,19 @@ def test_slot_tables_continue_beyond_the_array() -> None:
 
 @needs.NAMESPACES
 @needs.ETHTOOL
-def test_new_programs_have_room_for_the_proxy_protocol_and_for_many_services(net: Network, stack: ExitStack) -> None:
-    first = started(net, SETTINGS4)
+def test_programs_have_room_for_the_proxy_protocol_and_for_many_services(net: Network, stack: ExitStack) -> None:
+    dataplane = started(net, SETTINGS4)
+    stack.callback(dataplane.close)
     connections = OpenConnections(net, stack)
     proxied = Listener("proxied", PUBLIC, 81, "tcp", 81, options=ListenerOption.PROXY_PROTOCOL)
-    others = tuple(
-        Listener(f"other-{port}", PUBLIC, port, "tcp", port) for port in range(2000, 2000 + FEW_SERVICES - 1)
-    )
+    others = tuple(Listener(f"other-{port}", PUBLIC, port, "tcp", port) for port in range(2000, 3100))
     with namespace(net.balancer):
-        assert not first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, proxied)))
-        assert first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others[:-1])))
-        assert not first.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others)))
-    assert first.handshakes.take(others[-2].service) == {}
-
-    second = restarted(net, first, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *others, proxied)))
-    assert (entries(first, "handshakes"), entries(second, "handshakes")) == (1, program.HANDSHAKES)
-    assert second.handshakes.take("proxied") == {}
-
-    # Few services are left, but one has a high number. The removed one may have flows that need the PROXY maps.
-    third = restarted(net, second, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, others[-1])))
-    stack.callback(third.close)
-    assert {"handshakes", "pending_headers", "cookie_filter"} <= start_of(third).program.adopted
-    assert third.handshakes.take(others[-1].service) == {}
+        for added in (others[:600], (*others, proxied)):
+            assert (
+                dataplane.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added))) is Need.NOTHING
+            )
+    assert entries(dataplane, "handshakes") == program.HANDSHAKES
+    assert dataplane.handshakes.take("proxied") == {}
     connections.assert_alive()
 
 
@@ -130,4 +122,4 @@ def test_lru_maps_outgrow_what_many_processors_set_aside() -> None:
     with patch.object(program, "possible_cpus", lambda: 96):
         maps = program.load(SETTINGS).maps
     assert maps["unknown_names"].max_entries >= 256 + 96 * 128
-    assert maps["handshakes"].max_entries == 1
+    assert maps["strays"].max_entries == 1

@@ -1,95 +1,27 @@
 """Test adding, changing and removing services in running programs, while real connections stay open."""
 
 import asyncio
-import struct
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
 from gale.core.flow_rules import FlowRules
-from gale.core.plan import plan
 from gale.core.services.service import Service
-from gale.core.view import Addresses, View
 from gale.dataplane import manager
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
 from tests.packet import needs
-from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
-from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.live import WEB
+from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine
+from tests.packet.network import PUBLIC, PUBLIC6
 from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.support.timeouts import WAIT_S
 
 pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
-
-SITE, NAMES = Service("web", WEB, WEB_ON_NODES), Service("dns", DNS, DNS_ON_NODES, protocols=("udp",))
-MAIL = Service("mail", 25, 2525)
-NODES = {1: Addresses(NODE, NODE6), 2: Addresses(NODE, NODE6, 9002), 3: Addresses(NODE, NODE6, 9003)}
-
-
-class Machine:
-    """A Machine is a load balancer whose configuration file has the services SITE and NAMES."""
-
-    def __init__(self, net: Network, stack: ExitStack) -> None:
-        self.net, self.stack = net, stack
-
-    async def start(self, *services: Service) -> None:
-        self.plane = DataplaneManager(replace(SETTINGS4, public_addresses=(PUBLIC,)), lambda settings: settings)
-        self.stack.callback(self.plane.close)
-        self.commit(*services)
-        await until(self.plane, lambda: not self.plane.loading and not self.plane.inspection.nodes.unreachable)
-        self.plane.attach()
-
-    def commit(self, *services: Service, **owners: int) -> None:
-        slots = {service.name: struct.pack("=H", owners.get(service.name, 1)) * 4 for service in services}
-        for write in plan(self.plane.view, View(0, NODES, slots, services)):
-            self.plane.perform(write)
-
-    def connect(self, port: int, on_node: int) -> Callable[[], None]:
-        """Open a connection, and return a function that checks it by sending a word in each direction."""
-        with self.net.listen(on_node) as listening:
-            client = self.stack.enter_context(self.net.connect(port))
-            node = self.stack.enter_context(listening.accept()[0])
-        node.settimeout(WAIT_S)
-
-        def check_alive() -> None:
-            for sender, receiver in ((node, client), (client, node)):
-                sender.sendall(b"hello")
-                assert receiver.recv(100) == b"hello"
-
-        check_alive()
-        return check_alive
-
-    async def flows(self) -> dict[str, int]:
-        return {name: traffic.flows for name, traffic in (await self.plane.inspection.counters()).services.items()}
-
-    def sweep(self) -> None:
-        for _ in range(4):
-            list(self.plane.inspection.maintenance.retired.sweep())
-
-
-def on_a_machine(scenario: Callable[[Machine], Awaitable[None]]) -> Callable[[Network], None]:
-    """Turn a scenario into a test, which also checks that connections of SITE and NAMES survive it."""
-
-    async def run_scenario(net: Network) -> None:
-        with ExitStack() as stack:
-            machine = Machine(net, stack)
-            await machine.start(SITE, NAMES)
-            connections = OpenConnections(net, stack)
-            await scenario(machine)
-            connections.assert_alive()
-            assert machine.plane.verify() == ()
-
-    def test(net: Network) -> None:
-        with namespace(net.balancer):
-            asyncio.run(run_scenario(net))
-
-    return test
 
 
 @on_a_machine
@@ -171,6 +103,7 @@ async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: M
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}
 
 
+@pytest.mark.release("CI lets a service return in test_swaps.py")
 @on_a_machine
 async def test_a_service_that_returns_while_programs_without_it_load_is_served_throughout(machine: Machine) -> None:
     loading, may_finish = threading.Event(), threading.Event()

@@ -20,6 +20,7 @@ from gale.dataplane.host.setup import detach
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
+from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.dataplane.slot_moves import age
 from gale.errors import DataplaneError
@@ -208,7 +209,7 @@ def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, 
     first.close()
     with namespace(net.balancer):
         second = BpfDataplane(before if in_place else after)
-        assert second.update_services(after)
+        assert second.update_services(after) is Need.NOTHING
         second.perform(SetSlots("near", b"\2\0" * SLOTS))
         time.sleep(2 * before.learning_s)
         for _ in range(10):  # Each call runs one step of the background work.

@@ -25,6 +25,7 @@ from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.hairpin.pair import DetourPair, VethPair
 from gale.dataplane.programs.program import load_source
+from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener, ListenerOption
 from gale.linux.bpf.compiler import source
 from gale.linux.netlink.attach import attach_filter, attach_xdp
@@ -272,14 +273,14 @@ def test_a_new_access_list_stops_an_open_flow(site: Site, host: str) -> None:
         with namespace(net.balancer):
             start = start_of(dataplane)
             start.maps.access.load(access)
-            assert dataplane.update_services(replace(SETTINGS, listeners=denying))
+            assert dataplane.update_services(replace(SETTINGS, listeners=denying)) is Need.NOTHING
             try:
                 before = dataplane.verdicts()
                 client.sendall(b"second")
                 eventually(lambda: bool(verdicts_since(dataplane, before)))
                 assert "forwarded" not in verdicts_since(dataplane, before)
             finally:
-                assert dataplane.update_services(SETTINGS)
+                assert dataplane.update_services(SETTINGS) is Need.NOTHING
 
 
 def test_merged_segments_that_are_too_big_get_an_icmp_error(site: Site) -> None:

@@ -38,6 +38,7 @@ class HostSetup:
 
     def __init__(self, settings: DataplaneSettings, program: Program, pins: Pins, hook: PublicHook) -> None:
         self.settings = settings
+        self._floating = _floating_addresses(settings)
         self._hook = hook
         self._public = settings.public_interface
         self._private = settings.private_interface
@@ -47,11 +48,10 @@ class HostSetup:
 
     def _requirements(self, host: HostState, is_attached: bool = True) -> list[Requirement]:
         """Return what the programs need. The floating addresses wait for them, or the kernel would refuse clients."""
-        floating = _floating_addresses(self.settings)
         return [
-            *arp.requirements(self._public, bool(floating), host),
+            *arp.requirements(self._public, bool(self._floating), host),
             *self._listener_requirements(host),
-            *(floating if is_attached else ()),
+            *(self._floating if is_attached else ()),
         ]
 
     def _listener_requirements(self, host: HostState) -> list[Requirement]:
@@ -75,7 +75,7 @@ class HostSetup:
     def repair_routing(self) -> list[str]:
         """Work like `reconcile` if an address or a route is missing. This is cheaper while none is."""
         host = HostState(self._undo_log)
-        required: list[Requirement] = [*_floating_addresses(self.settings), *_local_route_mtus(self.settings, host)]
+        required: list[Requirement] = [*self._floating, *_local_route_mtus(self.settings, host)]
         return self.reconcile() if any(requirement.missing(host) for requirement in required) else []
 
     def update_listeners(self) -> None:

@@ -2,11 +2,12 @@
 
 The data plane manager holds one ReplacementState, and changes it only through the methods here.
 
-    IDLE ──> COMPILING ──> LOADING ──> SWAPPING
+    IDLE ──> PREPARING ──> LOADING ──> SWAPPING
      ^           │            │           │
      └───────────┴────────────┴───────────┘  it has finished or failed
 
-Programs that were never attached are replaced without SWAPPING, since nothing is forwarding yet.
+Programs that were never attached are replaced without SWAPPING, since nothing is forwarding yet. A change that
+takes time without needing new programs uses the first phases too.
 """
 
 from dataclasses import dataclass, replace
@@ -18,12 +19,26 @@ class Phase(Enum):
 
     IDLE = auto()
     """No replacement is running."""
-    COMPILING = auto()
-    """New programs are being compiled. Changes that the current programs can take are still applied to them."""
+    PREPARING = auto()
+    """A change waits for the compiler, for nodes or for its next portion. Other changes are still applied."""
     LOADING = auto()
-    """The new programs have copied the numbers of the listeners, so those must not change until the swap is over."""
+    """The listeners must not change, because new programs have copied their numbers, or numbers are being freed."""
     SWAPPING = auto()
     """The new programs are being attached. The current ones lose their place, which must not be repaired."""
+
+
+class Need(Enum):
+    """A Need says what a change of the services lacks before it can be written to the maps."""
+
+    NOTHING = auto()
+    """The change has been written."""
+    PROGRAMS = auto()
+    PORTIONS = auto()
+    """It is too large for one turn of the event loop."""
+    NUMBERS = auto()
+    """Retired listeners have to give up their numbers."""
+    NODES = auto()
+    """Nodes have to prepare for another mode of a listener that has clients."""
 
 
 class Backlog(IntEnum):

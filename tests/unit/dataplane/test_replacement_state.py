@@ -12,7 +12,7 @@ def test_a_change_of_the_machine_does_not_hide_a_pending_change_of_the_services(
 def test_the_first_attachment_waits_until_the_programs_match_the_log() -> None:
     behind = ReplacementState().behind(Backlog.SERVICES)
     assert behind.is_loading(is_attached=False)
-    assert behind.confirmed().entering(Phase.COMPILING).is_loading(is_attached=False)
+    assert behind.confirmed().entering(Phase.PREPARING).is_loading(is_attached=False)
     assert not behind.confirmed().is_loading(is_attached=False)
     assert not behind.caught_up().is_loading(is_attached=False)
 
