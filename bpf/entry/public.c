@@ -269,6 +269,11 @@ long public_full(struct xdp_md *ctx) {
     if (NEIGHBOUR_VERDICTS >> verdict & 1)
         verdict = CALL_ON(public_neighbour, ctx, &(enum verdict){verdict});
 #endif
+    if (leaves_cookie_to_tc(ctx, meta, verdict)) {
+        count(COOKIE_SENT);
+        return XDP_PASS;
+    }
+
     int action = finish_xdp(ctx, verdict, meta->tc_handover);
 
     if (likely(ctx->ingress_ifindex != HAIRPIN->far) || action != XDP_REDIRECT)

@@ -6,6 +6,7 @@
  *
  * The program runs late among gale's TC filters on the public interface, so forwarded packets never reach it. It runs
  * in TC because TC can send out of every kind of interface, which XDP cannot. The segment has already been counted.
+ * The same program sends the SYN/ACKs of cookie_mirror.c.
  */
 
 #ifndef WITH_EXPLAIN
@@ -100,8 +101,12 @@ enum verdict send_reset(struct call call) {
 int gale_reset(struct __sk_buff *skb) {
     pull_only_headers(skb);
 
-    const void *frame = FRAME(skb);
     struct packet_meta meta = {};
+
+    if (mirror_marked_cookie(skb, &meta))
+        return bpf_redirect(PUBLIC_IFINDEX, 0);
+
+    const void *frame = FRAME(skb);
 
     if (frame + ETH_ALEN > FRAME_END(skb) || !for_this_machine(frame) ||
         parse_link_layer(&meta, FRAME(skb), FRAME_END(skb)) != UNDECIDED ||

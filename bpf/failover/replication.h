@@ -69,7 +69,9 @@ struct mirror_message {
     __u32 first;          /* This is the sequence number of the client's first byte. */
     union address source; /* This is the SNAT address. */
     __be16 node_port;
-    __u8 zero[6];
+    /* With 1, there is only a client and its cookie (cookie_mirror.c). Version 0.6.0 counts that as unusable. */
+    __u8 is_cookie;
+    __u8 zero[5];
     struct flow_end ends[ENDS_PER_MESSAGE];
 
     __u64 signature; /* This is a keyed hash of all fields before it. */
@@ -77,6 +79,14 @@ struct mirror_message {
 };
 #define MIRROR_MAGIC 0x01ff656c6167ff01ULL
 _Static_assert(sizeof(struct mirror_message) == 184, "it must have no padding");
+
+/* This is a SYN cookie whose connection no node has accepted yet. */
+struct pending_cookie {
+    struct return_path path; /* This has only the time, the client, its route, the listener and `isn`. */
+    __u32 first;             /* This is the sequence number of the client's first byte. */
+    __u32 zero;
+};
+#define PENDING_COOKIES 8192
 
 #define MIRROR_PEERS 8
 #define MIRROR_WINDOW 1024 /* A message is refused once this many later ones have overtaken it. */
@@ -127,4 +137,5 @@ struct mirror_work {
     struct mirror_message message;
     struct import import;
     struct mirror_headers headers, saved;
+    struct pending_cookie cookie;
 };

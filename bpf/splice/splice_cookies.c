@@ -42,7 +42,7 @@ long siphash(struct cookie_message *message) {
 }
 
 static __always_inline __u32 current_epoch(void) {
-    return (bpf_ktime_get_boot_ns() + CLOCK_OFFSET) >> EPOCH_SHIFT;
+    return (bpf_ktime_get_boot_ns() + GLOBALS->clock_offset) >> EPOCH_SHIFT;
 }
 
 /* Return the epoch in which a cookie was made, if it is still valid. */
@@ -99,6 +99,9 @@ static __always_inline __u32 *spent_entry(__u64 hash) {
 /* Note that a node has accepted the connection whose first segment has this hash. */
 static __always_inline void spend_cookie(__u64 hash) {
     *spent_entry(hash) = hash >> 32;
+#if WITH_FLOATING
+    pending_cookies.delete(&hash);
+#endif
 }
 
 /* Return true if a node has accepted the connection whose first segment has this hash. */

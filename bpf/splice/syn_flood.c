@@ -94,6 +94,13 @@ static __always_inline bool wants_cookie(__u16 listener, bool must_answer) {
     return CALL(count_syn, &question);
 }
 
+/* Return true if a listener's service is under a flood. wants_cookie() must have brought its counters up to date. */
+static __always_inline bool is_flooded(const struct listener *listener) {
+    const struct flood *flood = flood_of(listener);
+
+    return flood->half_open > (__s32)flood->limit;
+}
+
 /* Return true if a cookie of this listener may still be valid. At other times nobody gets the chance to guess one. */
 static __always_inline bool accepts_cookies(const struct listener *listener) {
     __u32 last = flood_of(listener)->last_cookie;

@@ -16,8 +16,6 @@ from e2e.chaos.faults import (
     GAP_BEGINS,
     GAP_ENDS,
     KILL,
-    LOSS_BEGINS,
-    LOSS_ENDS,
     NODE_BACK,
     NODE_OFF,
     POWER_OFF,
@@ -194,8 +192,6 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
             return "its node died"
         if harm.kind is Kind.HUNG and connection.service.mode != "l4":
             return "its node died, and gale sends no resets in l2 and l3"
-    if connection and harm.kind is Kind.HUNG and _cookie_may_be_lost(connection, timeline):
-        return "the ACK with its SYN cookie was lost, and a client that waits for a greeting does not repeat it"
     if harm.kind in (Kind.RESET, Kind.LEFT_OPEN) and _pin_may_be_lost(ends[0], timeline):
         return "in l2 or l3, it opened just before a failover, while moved slots were learning"
     if harm.detail.startswith(NO_RECORD):
@@ -244,22 +240,6 @@ def _second_record_may_be_lost(opened: float, ended: float, timeline: Timeline) 
         power_off.subject == move.subject
         for move in timeline.between(opened, ended, MOVED)
         for power_off in timeline.between(move.at, ended + LOG_SYNCED_WITHIN_S, POWER_OFF)
-    )
-
-
-def _cookie_may_be_lost(connection: Connection, timeline: Timeline) -> bool:
-    """Return whether a client got a SYN cookie and then nothing, at a time when packets were being lost."""
-    client = connection.client
-    if (
-        not client.service.syn_cookies
-        or connection.kind != "greeting"
-        or client.received
-        or client.established == NEVER
-    ):
-        return False
-    losses = timeline.between(0, client.opened, LOSS_ENDS), timeline.between(0, client.established, LOSS_BEGINS)
-    return len(losses[0]) < len(losses[1]) or bool(
-        timeline.between(client.opened, client.established + FAILOVER_S, MOVED)
     )
 
 

@@ -13,13 +13,13 @@ import pytest
 
 from e2e.chaos import harms
 from e2e.chaos.cluster import Cluster, Setup
-from e2e.chaos.faults import NODE_BACK, NODE_OFF, POWER_OFF, Injector
+from e2e.chaos.faults import GAP_BEGINS, GAP_ENDS, NODE_BACK, NODE_OFF, POWER_OFF, Injector
 from e2e.chaos.harms import Harm, Kind
-from e2e.chaos.observers import find_foreign_packets
+from e2e.chaos.observers import SYN, find_foreign_packets, find_intruding_packets
 from e2e.chaos.records import MOVED, NODE_DIED, OK, OPEN, Connection, End, Event, Step, Timeline
 from e2e.chaos.run import Schedule, examine, judge_connections, opening_connections, serving
 from e2e.chaos.services import SERVICES
-from e2e.chaos.streams import TAG_BYTES, socket_in
+from e2e.chaos.streams import TAG_BYTES, socket_in, tag
 from e2e.chaos.workload import ANSWER, PLANS, PROXY_SIGNATURE, REQUEST, Workload
 from gale_lab import network
 from gale_lab.topology import Topology
@@ -122,6 +122,35 @@ async def test_a_faulty_relay_is_found_out(prefix: str, fault: str) -> None:
             await workload.close()
 
 
+async def test_data_in_another_clients_connection_is_found_at_the_server(prefix: str) -> None:
+    service, port = SERVICE["plain"], 5_000
+    connections = {
+        number: Connection(number, "", (), End(service, "client", 0, local=(CLIENT, number)), [End(service, "", 0)])
+        for number in range(3)
+    }
+    capture = asyncio.create_task(find_intruding_packets(f"{prefix}-node-0", connections))
+    await asyncio.sleep(0)
+    try:
+        with socket_in(f"{prefix}-lb-0", socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
+            for flags, data in ((0x10, tag(0)), (SYN, b""), (0x10, tag(1)), (0x10, tag(2))):
+                header = struct.pack("!HHIIBBHHH", port, service.port, 1, 1, 5 << 4, flags, 1_000, 0, 0)
+                raw.sendto(header + data, (NODE, 0))
+        await eventually(lambda: connections[2].intruded_into)
+    finally:
+        capture.cancel()
+    assert [connection.intruded_into for connection in connections.values()] == [(), (), (1,)]
+
+
+@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("established", [5, 11, 13])
+def test_a_gap_excuses_only_the_loss_of_what_opened_in_it(kind: Kind, established: float) -> None:
+    timeline = Timeline()
+    timeline.events = [Event(10, GAP_BEGINS, "lb-0"), Event(12, MOVED, "lb-1"), Event(12, GAP_ENDS, "lb-0")]
+    connection = Connection(1, "short", (REQUEST,), End(SERVICE["plain"], "client", 5, established=established))
+    is_loss = kind in (Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN, Kind.WRONG_LOG)
+    assert bool(harms.excuse(Harm(kind, connection), timeline)) == (is_loss and established == 11)
+
+
 async def test_faults_that_are_planted_in_a_real_cluster_are_found(tmp_path: Path) -> None:
     logged = SERVICE["logged"]
     cluster = Cluster(lab_prefix("gale-chaos"), Setup(), [logged], Timeline())
@@ -183,8 +212,7 @@ def test_a_dead_node_excuses_only_what_it_causes(
 @pytest.mark.parametrize(
     ("kind", "service", "opened", "is_excused"),
     [
-        (Kind.HUNG, "cookies", 29.9, True),
-        (Kind.HUNG, "cookies", 20, False),
+        (Kind.HUNG, "cookies", 29.9, False),
         (Kind.HUNG, "plain", 29.9, False),
         (Kind.RESET, "cookies", 29.9, False),
         (Kind.RESET, "direct", 29.9, True),
@@ -193,7 +221,7 @@ def test_a_dead_node_excuses_only_what_it_causes(
         (Kind.HUNG, "direct", 29.9, False),
     ],
 )
-def test_a_move_excuses_only_lost_cookies_and_pins(kind: Kind, service: str, opened: float, is_excused: bool) -> None:
+def test_a_move_excuses_only_lost_pins(kind: Kind, service: str, opened: float, is_excused: bool) -> None:
     timeline = Timeline()
     timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1"), Event(100, MOVED, "lb-2")]
     client = End(SERVICE[service], "client", opened, established=opened)

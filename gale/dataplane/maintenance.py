@@ -14,6 +14,7 @@ from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper, RetiredListeners
 from gale.dataplane.flows.live_tables import FlowTables
+from gale.dataplane.flows.pending_cookies import PendingCookies
 from gale.dataplane.flows.pending_headers import PendingHeaders
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.stalled_openings import StalledOpenings
@@ -22,6 +23,7 @@ from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.next_hops.public_links import PublicLinks
 from gale.dataplane.nodes import NodeEntries
 from gale.dataplane.own_ports import MachinePorts
+from gale.dataplane.programs.program import follow_clock
 from gale.errors import DataplaneError
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
 from gale.linux.netlink.interfaces import interface_index
@@ -50,6 +52,7 @@ class Maintenance:
         program, maps, settings = tables.program, tables.maps, tables.settings
         public = interface_index(settings.public_interface)
         private = interface_index(settings.private_interface)
+        self._program = program
         self._maps = maps
         self._nodes = nodes
         self._announcer = announcer
@@ -63,6 +66,7 @@ class Maintenance:
         self.public_links = PublicLinks(public, self._client_routes.gateways)
         self._headers = PendingHeaders(program.maps)
         self._openings = StalledOpenings(tables)
+        self._cookies = PendingCookies(tables)
         self._sweeper = PinnedConnectionSweeper(pinned, maps)
         self.retired = RetiredListeners(maps, program.maps)
         self._is_being_replaced = is_being_replaced
@@ -98,6 +102,7 @@ class Maintenance:
                 self._loop.remove_reader(descriptor)
             self._loop = None
         self._openings.close()
+        self._cookies.close()
         self._public_socket.close()
         self._local_macs.close()
         self._client_routes.close()
@@ -107,12 +112,14 @@ class Maintenance:
 
         It raises DataplaneError if a map cannot be written or the kernel does not answer.
         """
+        follow_clock(self._program)
         self._apply_events(self._nodes.tracker.read_events(), is_periodic=True)
         self._nodes.read_mtu_reports()
         self._nodes.tracker.sweep()
         self._machine_ports.renew()
         self._headers.repeat()
         self._openings.prompt()
+        self._cookies.prompt()
         self._advance_jobs()
 
     def _advance_jobs(self) -> None:

@@ -26,7 +26,6 @@ FORWARDING_LIMIT, OTHERS_LIMIT = 150_000, 250_000
 LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
 
 _ATTACHED_NOWHERE = re.compile(r"gale_(explain_\w+|export|import|expire|count_flows|kill|log|\w+_indexes|fingerprints)")
-_CLOCK_OFFSET_NS = 1_800_000_000 * 10**9  # The real offset differs at each load, so two loads would never be equal.
 _PUBLIC, _SOURCES = ("192.0.2.80", "2001:db8::80"), ("10.0.0.2", "fd00::2")
 _LISTENERS = tuple(
     Listener(mode, address, 80 + number, "tcp", 80, mode) for mode, number in MODES.items() for address in _PUBLIC
@@ -91,7 +90,7 @@ def load_all(name: str) -> Mapping[str, int]:
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))
     for beside in (explainers, index_program):
         beside(program).close()
-    return {**program.load_constants, "CLOCK_OFFSET": _CLOCK_OFFSET_NS}
+    return program.load_constants
 
 
 def _loads(compiled: Compiled, program: str, kind: str, load_constants: Mapping[str, int]) -> Iterator[Load]:

@@ -69,7 +69,11 @@ def synack(builder: FrameBuilder, port: int = SPORT, isn: int = 9, header_size: 
 
 @pytest.fixture(scope="module")
 def loaded_rig(bpf: None) -> Iterator[tuple[Rig, str]]:
-    holder, standby = SyncingBalancer(FLOATING), SyncingBalancer(OTHERS)
+    yield from connected(SyncingBalancer(FLOATING), SyncingBalancer(OTHERS))
+
+
+def connected(holder: SyncingBalancer, standby: SyncingBalancer) -> Iterator[tuple[Rig, str]]:
+    """Yield a rig, and the name of the namespace in which its messages are sent."""
     with namespaces("mirror") as (name,):
         for command in (
             "link add out type veth peer name far",

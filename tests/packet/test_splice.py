@@ -94,6 +94,8 @@ class SplicingBalancer(Balancer):
         before = self.counters()
         run = plain.run_program(program_fd, packet)
         (verdict,) = (name for name, count in self.counters().items() if count != before[name])
+        if verdict == "cookie_sent" and self.settings.floating and run.returned == actions[plain.Action.PASS]:
+            run, actions = plain.run_program(self.program.fds["gale_reset"], run.packet), plain.TC_ACTIONS
         assert run.returned == actions[plain.ACTIONS[verdict]]
         return Outcome(verdict, run.packet)
 

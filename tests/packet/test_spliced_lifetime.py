@@ -1,6 +1,7 @@
 """Test with real sockets that spliced connections survive restarts and failovers, or else are reset at both ends."""
 
 import asyncio
+import json
 import shutil
 import socket
 import struct
@@ -8,8 +9,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
+from scapy.layers.inet import IP, TCP
+from scapy.layers.l2 import Ether
 
 from gale.core.flow_rules import FlowRules
 from gale.core.plan import SetNode, SetSlots
@@ -17,6 +21,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.splices import has_spliced_flows, has_splices
 from gale.dataplane.settings import DataplaneSettings, Splicing
 from gale.errors import DataplaneError
+from gale.linux.bpf.test_run import run_program
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
 from tests.packet import needs
@@ -32,6 +37,7 @@ from tests.packet.live import (
     started,
 )
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
+from tests.packet.packets import ROUTER_MAC
 from tests.packet.restarts import restarted
 from tests.packet.sockets import assert_reset
 from tests.packet.spliced import client_hello, firewall
@@ -365,3 +371,16 @@ def test_no_spliced_flow_is_taken_without_its_splice(
                 second.sharing.adopt(replace(part, splices=splices))
     second.serve_address(0, FOR_EVER_MS)
     assert sent_by(second) == []
+
+
+def test_cookies_follow_a_step_of_the_clock(net: Network, stack: ExitStack) -> None:
+    """Other load balancers accept a cookie only if its epoch, whose lowest bit it shows, fits the time of day."""
+    with namespace(net.balancer):
+        dataplane = start(net, spliced(SETTINGS))
+        stack.callback(dataplane.close)
+        own_mac = json.loads(run("ip", "-n", net.balancer, "-json", "link", "show", "public"))[0]["address"]
+        syn = bytes(Ether(src=ROUTER_MAC, dst=own_mac) / IP(src="192.0.2.7", dst=PUBLIC) / TCP(dport=WEB))
+        for epoch in (50_000_000, 60_000_001):
+            with patch("time.time_ns", return_value=(epoch << 35) + 10**9):
+                dataplane.refresh_neighbours()
+            assert Ether(run_program(dataplane._program.public_fd, syn).packet)[TCP].seq >> 7 & 1 == epoch & 1

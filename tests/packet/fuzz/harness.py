@@ -241,7 +241,7 @@ class Harness:
         """Stop the programs' clocks at this time of day. The low 32 bits of the jiffies wrap 20 s after the start."""
         self.now_ns = now_ns
         ticks = (1 << 32) + 1 + (now_ns - START_NS - 20 * 10**9) * jiffies.per_second() // 10**9
-        boot_ns = (now_ns - self.program.load_constants["CLOCK_OFFSET"]) % (1 << 64)
+        boot_ns = (now_ns - self.program.maps["globals"].field("clock_offset").cast("q")[0]) % (1 << 64)
         struct.pack_into("=q2Q", self._clocks, 0, -1, ticks, boot_ns)
 
     def run(self, side: str, frame: bytes) -> Result:
