@@ -151,7 +151,11 @@
     /* Nothing, just after a reboot, when datagrams for the previous boot arrive. Otherwise, find out who sends        \
      * them. */                                                                                                        \
     VERDICT(MIRROR_REFUSED, DROP, "a message about a new connection is forged, repeated or from an unknown sender")    \
-    VERDICT(PROBE_ANSWERED, KEEP, "a neighbour has replied to gale-lb's probe of the public network")
+    VERDICT(PROBE_ANSWERED, KEEP, "a neighbour has replied to gale-lb's probe of the public network")                  \
+    /* Nothing, if it happens only around a failover. The node repeats the segment. */                                 \
+    VERDICT(CLIENT_PROBED, REPLY, "l4: a node's segment does not fit its flow's numbers, so the client gets a probe")  \
+    /* The client has to send again. If servers pause for longer than the service's `idle_timeout`, raise it. */       \
+    VERDICT(COPY_EXPIRED, DROP, "l4: a node's datagram is for an expired flow that another load balancer has opened")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

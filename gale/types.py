@@ -282,6 +282,7 @@ SHARED_FLOW_SIZE = 32
 SHARED_ROUTE_SIZE = 16
 SHARED_PINNED_SIZE = 64
 SHARED_COOKIE_SIZE = 16
+SHARED_PROGRESS_SIZE = 8
 SHARED_SPLICE_SIZE = 16
 
 
@@ -301,6 +302,8 @@ class SharedFlows:
     cookies: bytes = b""
     # Each entry of a spliced connection has a struct splice (bpf/splice/splice.h) of SHARED_SPLICE_SIZE bytes here.
     splices: bytes = b""
+    # These are the TCP numbers or UDP idle times of `entries`. Versions before 0.7.0 send none.
+    progress: bytes = b""
 
     @property
     def count(self) -> int:

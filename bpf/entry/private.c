@@ -53,6 +53,8 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
     if (is_superseded(meta))
         return WRONG_CONNECTION;
     verdict = splice_from_node(skb, meta);
+    if (verdict == UNDECIDED)
+        verdict = check_recipient(skb, meta);
     if (verdict != UNDECIDED)
         return verdict;
     if (is_retried(skb, meta))

@@ -313,6 +313,25 @@ static __always_inline __u32 floating_of(const struct listener *listener, __u32 
 #endif
 }
 
+/* Return true if this load balancer forwards the replies of a flow with this listener and SNAT address. */
+static __always_inline bool is_served_here(__u16 listener, __u32 source) {
+    __u32 number = floating_of(listener_at(listener), source);
+
+    return number == NOT_FLOATING || may_open(number, bpf_ktime_get_ns());
+}
+
+/* Return true if a floating address has arrived here within this many jiffies. */
+static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
+    const struct lease *lease = lease_of(number);
+
+    return lease && (bpf_ktime_get_ns() - lease->since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
+}
+
+/* Return true if a node's datagram without a flow is for a port that this load balancer could give to a new one. */
+static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
+    return is_in_own_share(source_port) && !is_own_address(source, 4) && floating_at(source);
+}
+
 #if WITH_ROUTED
 /*
  * Decide what to do with a packet that has no flow, in the routed build. OPENED means that it is treated as it would be
@@ -405,6 +424,10 @@ static __always_inline bool is_range_address(const union address *address) {
 static __always_inline enum verdict unmatched_reply_verdict(const union address *destination,
                                                             bool may_be_health_check) {
     return NOT_A_REPLY;
+}
+
+static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
+    return false;
 }
 
 static __always_inline enum verdict admit_floating(struct packet *packet, __u8 number, __u32 *source,

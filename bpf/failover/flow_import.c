@@ -8,13 +8,6 @@
  */
 #if WITH_FLOATING && !defined(WITH_EXPLAIN)
 
-/* Return true if this load balancer forwards the replies of a flow with this listener and SNAT address. */
-static __always_inline bool is_served_here(__u16 listener, __u32 source) {
-    __u32 number = floating_of(listener_at(listener), source);
-
-    return number == NOT_FLOATING || may_open(number, bpf_ktime_get_ns());
-}
-
 /* Return the entry of `splices` that belongs to a return path. Return NULL if these programs do not splice. */
 static __always_inline struct splice *splice_beside(const struct return_path *path) {
     __u32 index = index_of_path(path);
@@ -89,6 +82,21 @@ static __always_inline bool has_same_splice(__u64 word, const struct splice *loc
     return local->state == remote->state && local->cookie == remote->cookie && local->seq_delta == remote->seq_delta;
 }
 
+/* Return the timestamp for a copy. A UDP flow brings its idle time along (port_shares.h). */
+static __always_inline __u32 timestamp_of_copy(const struct import *import) {
+    __u64 idle_ms = import->copy.path.protocol == IPPROTO_UDP ? import->progress.idle_ms : 0;
+
+    return import->copy.now - idle_ms * JIFFIES_PER_S / 1000;
+}
+
+/* Give the copy of a TCP flow the holder's numbers. */
+static __always_inline void import_numbers(const struct import *import) {
+    struct sequences *known = sequences_of(&import->copy.path);
+
+    if (known)
+        *known = import->progress.numbers;
+}
+
 /* If a streamed flow is here already, establish it, refresh its timestamps and its return route, and return true. */
 long refresh_if_known(struct import *import) {
     struct return_path *path = import ? return_entry_of(&import->copy) : NULL;
@@ -113,9 +121,19 @@ long refresh_if_known(struct import *import) {
         __builtin_memcpy(path->vlan, copy->vlan, sizeof(path->vlan));
         path->tags = copy->tags;
     }
-    update_word(&path->word, word, ESTABLISHED, import->copy.now, JIFFIES_PER_S);
-    update_flow_word(&match.entry->word, match.word, ESTABLISHED | EXPORTED, import->copy.now, JIFFIES_PER_S);
-    forget_sequences(copy);
+
+    __u32 timestamp = timestamp_of_copy(import);
+
+    if ((__s32)word_age(word, timestamp) < 0)
+        timestamp = word;
+    /* The holder's own numbers are newer, unless it has had no packet of the flow yet. */
+    if (copy->protocol == IPPROTO_TCP &&
+        (!is_served_here(path->listener, FLOW_SOURCE(path)) || (!(word & CLAIMED) && is_in_doubt(path, word)))) {
+        change_flags(&path->word, word, UNPROVEN, CLAIMED);
+        import_numbers(import);
+    }
+    update_word(&path->word, word, ESTABLISHED, timestamp, 0);
+    update_flow_word(&match.entry->word, match.word, ESTABLISHED | EXPORTED, timestamp - JIFFIES_PER_S, 0);
     return true;
 }
 
@@ -210,6 +228,8 @@ static __always_inline bool may_replace(const struct return_path *path, __u64 wo
     if (!(word & USED))
         return true;
     if (is_served_here(path->listener, FLOW_SOURCE(path))) {
+        if (path->protocol == IPPROTO_UDP && is_in_own_share(path->source_port) && has_same_port(path, copy))
+            return rank == RANK(SAME_FLOW); /* Nobody else can have given this port to a client since. */
         if (word & ENDED)
             return true;
         if (!(word & ANSWERED)) /* The node does not answer, because it has the other connection at this port. */
@@ -252,16 +272,20 @@ long insert_copy(struct import *import) {
     __builtin_memcpy(path, &copy->path, __builtin_offsetof(struct return_path, word));
     if (splice)
         *splice = import->flow.splice;
-    forget_sequences(&copy->path);
+    import_numbers(import);
+
+    __u32 timestamp = timestamp_of_copy(import);
+
     if (!CALL(insert_new_flow, copy)) {
         unlock_entry(&path->word, 0);
         return false;
     }
     flags = unknown_to_verifier(flags | (import->mirrored ? 0 : ESTABLISHED));
-    if (flags)
-        update_flow(&copy->path, flags | (flags & ESTABLISHED ? EXPORTED : 0), 0, false);
-    flags |= USED | ANSWERED | (copy->path.protocol == IPPROTO_TCP ? COPIED : 0);
-    unlock_entry(&path->word, make_word(copy->now, copy->generation, flags));
+    /* The earlier timestamp keeps the client's first packet off the fast path. */
+    update_flow(&copy->path, flags | (flags & ESTABLISHED ? EXPORTED : 0) | (__u32)(timestamp - JIFFIES_PER_S),
+                WORD_TIMESTAMP, false);
+    flags |= USED | ANSWERED | (copy->path.protocol == IPPROTO_TCP ? COPIED | UNPROVEN : 0);
+    unlock_entry(&path->word, make_word(timestamp, copy->generation, flags));
     return true;
 }
 
@@ -282,6 +306,30 @@ static __always_inline bool import_flow(struct import *import, const bool mirror
     return CALL(insert_copy, import);
 }
 
+/* Take note of a client's packet that another load balancer has forwarded. */
+long import_report(struct import *import) {
+    struct return_path *path = import ? return_entry_of(&import->copy) : NULL;
+
+    if (!path)
+        return 0;
+
+    const struct return_path *copy = &import->copy.path;
+    __u64 word = read_word(&path->word);
+
+    if (!(word & USED) || !has_same_port(path, copy) ||
+        !is_for_client(path, &copy->client, copy->client_port, copy->listener))
+        return 0;
+    if (copy->protocol == IPPROTO_TCP) {
+        if (is_in_doubt(path, word))
+            store_claim(path, word, import->progress.numbers, false);
+    } else if (is_served_here(path->listener, FLOW_SOURCE(path)) &&
+               !is_expired(word, IPPROTO_UDP, path->listener, import->copy.now)) {
+        update_word(&path->word, word, 0, import->copy.now, JIFFIES_PER_S);
+        confirm_if_due(path, word);
+    }
+    return 0;
+}
+
 /* Mark a flow as ended, because another load balancer has seen its end. */
 long end_copy(struct return_path *path) {
     if (!path)
@@ -297,13 +345,6 @@ long end_copy(struct return_path *path) {
 
 #if WITH_FLOATING
 #define SHORTEST_ABSENCE TICKS(0.05) /* An address cannot move away and back in less time. */
-
-/* Return true if a floating address has arrived here within this many jiffies. */
-static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
-    const struct lease *lease = lease_of(number);
-
-    return lease && (bpf_ktime_get_ns() - lease->since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
-}
 
 /* Return true if a node's segment is a repeated SYN/ACK, to which gale would answer with the client's first bytes. */
 static __always_inline bool fetches_first_bytes(const struct packet_meta *meta, const struct reply_flow *reply) {

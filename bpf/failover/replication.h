@@ -11,7 +11,8 @@
  * 3. After a takeover, the first packets of a connection establish its copy. gale-lb probes both ends of the flows that
  *    stay silent, because they may have closed unnoticed (gale/dataplane/flows/inherited.py).
  *
- * flow_import.c inserts the copies from both sources.
+ * flow_import.c inserts the copies from both sources. Any message may be lost, so a copy may be outdated. tcp_proof.c
+ * and port_shares.h make sure that it then delivers nothing.
  */
 #pragma once
 #include "abi.h"
@@ -36,13 +37,25 @@ struct shared_flow {
     __u8 mac[6];
     __be16 vlan[2];
     __u8 tags;
-    __u8 unused;
-    __be32 isn; /* This is as in struct return_path, or 0 if it is unknown. It travels with the route. */
+    __u8 is_report; /* This is 1 if the sender is not the holder, and only reports a packet of the client. */
+    __be32 isn;     /* This is as in struct return_path, or 0 if it is unknown. It travels with the route. */
 
     /* Its state is SPLICE_OPEN for a spliced flow, and otherwise it is all zeroes. Messages carry it separately too. */
     struct splice splice;
 };
 _Static_assert(sizeof(struct shared_flow) == 32 + 16 + 16, "the size must match gale/types.py");
+
+/* This says how far a flow has got. Versions before 0.7.0 leave it all zeroes. */
+union progress {
+    struct sequences numbers; /* This is for TCP. */
+    __u64 idle_ms;            /* This is for UDP. */
+};
+
+/* This is a flow in gale-lb's stream. Messages carry its progress separately. */
+struct streamed_flow {
+    struct shared_flow flow;
+    union progress progress;
+};
 
 /* This identifies a TCP connection that has ended, by the key of its return path. */
 struct flow_end {
@@ -99,7 +112,7 @@ struct mirror_peer {
     __be32 source, address;
     __be16 source_port, port;
     __u8 macs[12];
-    __u32 zero;
+    __u32 zero; /* This is the index of the highest serial number in `seen`. */
 
     __u64 own_token; /* Messages from the peer must carry this. */
     __u64 received;  /* This counts the genuine ones. */
@@ -114,9 +127,17 @@ struct mirror {
     struct mirror_peer peers[MIRROR_PEERS];
 };
 
+/* These are the arguments of note_client_segment() and note_client_datagram(). */
+struct client_packet {
+    __u64 word;               /* The packet has found this state word in its return path. */
+    struct sequences numbers; /* A node's answer would have these. A SYN's data does not count. */
+    __u32 index, tcp_flags;
+};
+
 /* These are the arguments of the functions in flow_import.c. */
 struct import {
     struct shared_flow flow;
+    union progress progress;
     struct new_flow copy; /* describe_import() fills in the path, the time and the generation. */
     __u32 mirrored;       /* This is 1 if the flow comes from flow_mirror.c. */
     __u32 rival_listener; /* This is the result of listener_of_client(). */

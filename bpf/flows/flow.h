@@ -30,14 +30,14 @@
 #define FLOW_WAYS 14
 
 /*
- * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 8 flags, a
- * 15-bit version and the flag SPLICED.
+ * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 10 flags, a
+ * 13-bit version and the flag SPLICED.
  */
 #define WORD_TIMESTAMP 0xffffffffULL /* This is the mask of the timestamp. */
 #define WORD_GENERATION 32           /* This is the shift of the generation. */
 #define WORD_FLAGS 40                /* This is the shift of the flags. */
-#define WORD_VERSION (1ULL << 48)    /* Adding this increments the version. */
-#define VERSION_MASK (0x7fff * WORD_VERSION)
+#define WORD_VERSION (1ULL << 50)    /* Adding this increments the version. */
+#define VERSION_MASK (0x1fff * WORD_VERSION)
 
 /*
  * This flag says that the flow has an entry in `splices` (splice.h). Older releases used the bit for the version, so it
@@ -59,6 +59,13 @@
 #define NODE_FIRST (1ULL << (WORD_FLAGS + 7))  /* The node's FIN came before the client's. */
 
 /*
+ * These two flags are for the TCP flows of floating addresses (tcp_proof.c). Versions before 0.7.0 used their bits for
+ * the version, so the entries of a table that was taken over may have them by chance. That does no harm.
+ */
+#define UNPROVEN (1ULL << (WORD_FLAGS + 8)) /* The node may have another client's connection at this port. */
+#define CLAIMED (1ULL << (WORD_FLAGS + 9))  /* The client has replaced both numbers in `sequences` with its own. */
+
+/*
  * Entries of `flows` do not record FINs. There, the same bit means that the flow no longer needs to be guarded against
  * replayed SYN cookies.
  */
@@ -77,6 +84,7 @@
  */
 #define EXPORTED ANSWERED
 #define EXPORT_OUTDATED NODE_FIRST
+#define EXPORT_DUE UNPROVEN /* The flow is the same, but the others need its latest numbers or its idle time. */
 
 /*
  * In `returns`, NODE_FIRST without NODE_FIN marks a TCP connection that another load balancer has opened. Nobody knows
@@ -220,6 +228,11 @@ static __always_inline __u32 return_index(__u64 base, __be16 source_port) {
     __u32 step = ((__u32)(base >> 32) & RETURN_STEP_MASK) | 1;
 
     return ((__u32)base + bpf_ntohs(source_port) * step) & (RETURN_ENTRIES - 1);
+}
+
+/* Return the index of a return path, which is also that of its struct splice. */
+static __always_inline __u32 index_of_path(const struct return_path *path) {
+    return return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
 }
 
 /* Return true if an entry of `returns` has this key. */

@@ -13,8 +13,8 @@
  * - Any other RST changes nothing.
  * - A client's FIN counts if it lies at most 64 MiB ahead of what the node has acknowledged.
  *
- * The numbers are unknown after a restart or a failover, until the node sends again. Until then any RST ends the flow,
- * and the node can revive it.
+ * The numbers are out of date after a failover, until the node sends again (tcp_proof.c). Until then any RST ends the
+ * flow, and the node can revive it.
  */
 
 #define RESET_WINDOW (1 << 16)
@@ -22,31 +22,40 @@
 
 /* Return the entry of `sequences` that belongs to a return path. */
 static __always_inline struct sequences *sequences_of(const struct return_path *path) {
-    __u32 index = return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
+    __u32 index = index_of_path(path);
 
     return sequences.lookup(&index);
 }
 
 /* Return the numbers that a RST or FIN has to fit, or NULL if there are none. */
 static __always_inline const struct sequences *usable_sequences(const struct sequences *tcp_state, __u64 word) {
-    return word & ESTABLISHED && tcp_state && (tcp_state->awaited | tcp_state->next) ? tcp_state : NULL;
+    if (!(word & ESTABLISHED) || (WITH_FLOATING && word & UNPROVEN))
+        return NULL;
+    return tcp_state && (tcp_state->awaited | tcp_state->next) ? tcp_state : NULL;
 }
 
-/* Clear a flow's numbers. They are out of date if the node's segments may have gone to another load balancer. */
-static __always_inline void forget_sequences(const struct return_path *path) {
-    struct sequences *tcp_state = sequences_of(path);
-
-    if (tcp_state)
-        *tcp_state = (struct sequences){};
+/* Return the sequence number that follows a segment. */
+static __always_inline __u32 end_of_segment(const struct packet *packet, const struct tcphdr *tcp) {
+    return bpf_ntohl(tcp->seq) + packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
 }
 
-/* Store the numbers of a node's segment. */
-static __always_inline void record_sequences(struct sequences *tcp_state, const struct packet *packet,
-                                             const struct tcphdr *tcp) {
-    __u32 length = packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
+/* Store the numbers that the node may acknowledge in its answer to a new flow's SYN: with its data, or without. */
+static __always_inline void expect_synack(const struct packet *packet, const struct new_flow *new_flow) {
+    const struct tcphdr *tcp = packet->transport;
+    __u32 index = return_index(new_flow->base, new_flow->path.source_port);
+    struct sequences *tcp_state = sequences.lookup(&index);
 
-    if (tcp_state)
-        *tcp_state = (struct sequences){bpf_ntohl(tcp->ack_seq), bpf_ntohl(tcp->seq) + length};
+    if (tcp_state && (void *)(tcp + 1) <= packet->end)
+        *tcp_state = (struct sequences){end_of_segment(packet, tcp), bpf_ntohl(tcp->seq) + 1};
+}
+
+#define EXPORTED_BYTES (1 << 21) /* A flow is exported again whenever its client has sent this much more. */
+
+/* Return true if a node's segment has one of the two numbers that are expected, and no export is due. */
+static __always_inline bool continues_flow(const struct sequences *tcp_state, const struct tcphdr *tcp) {
+    __u32 changed = bpf_ntohl(tcp->ack_seq) ^ tcp_state->awaited;
+
+    return !changed || (bpf_ntohl(tcp->seq) == tcp_state->next && changed < EXPORTED_BYTES);
 }
 
 /* Return true if two sequence numbers are within RESET_WINDOW of each other. */
@@ -73,12 +82,13 @@ static __always_inline __u64 closing_flags_from_client(const struct tcphdr *tcp,
 
 /*
  * Return true if a node's RST fits its connection. A node that aborts a connection acknowledges what it has received,
- * and one that has lost the connection takes its sequence number from the client's ACK.
+ * and one that has lost the connection takes its sequence number from the client's ACK. In answer to gale-lb's probes,
+ * that is the node's first one.
  */
-static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *tcp_state,
-                                               __u64 word) {
+static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct return_path *path,
+                                               const struct sequences *tcp_state, __u64 word) {
     tcp_state = usable_sequences(tcp_state, word);
-    return !tcp_state || is_near(bpf_ntohl(tcp->seq), tcp_state->next) ||
+    return !tcp_state || (WITH_FLOATING && tcp->seq == path->isn) || is_near(bpf_ntohl(tcp->seq), tcp_state->next) ||
            (tcp->ack && is_near(bpf_ntohl(tcp->ack_seq), tcp_state->awaited));
 }
 

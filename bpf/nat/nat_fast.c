@@ -86,7 +86,7 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     __u32 now = new_flow->now;
 
     if (!is_vacant(flow, flow_word, now) || may_still_deliver(flow_word, now) ||
-        (word & USED &&
+        (word & (USED | WITH_FLOATING * ENDED) &&
          (!may_leave_stale_entry(path, word, now) || rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
         return false;
     if (!lock_entry(&path->word, word))
@@ -114,8 +114,11 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
     if (!counts)
         return UNDECIDED;
     counts->begun++;
-    if (packet->protocol == IPPROTO_TCP)
+    if (packet->protocol == IPPROTO_TCP) {
         sample_syn(counts, packet);
+        if (WITH_FLOATING)
+            expect_synack(packet, new_flow);
+    }
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);
     packet->nat_port = new_flow->path.source_port;
@@ -283,6 +286,8 @@ static __always_inline bool refresh_plain(struct xdp_md *ctx, const struct refre
     if (!path || (word & (ESTABLISHED | ENDED)) != ESTABLISHED || (word & BOTH_FINS) == BOTH_FINS ||
         is_expired(word, listener->protocol, flow->listener, now) || !same_version(match.word, read_word(&flow->word)))
         return false;
+    if (concerns_replication(listener, path, word, now))
+        return false;
     refresh_return_route(path, &packet, now);
     if (word_age(word, now) >= JIFFIES_PER_S)
         set_timestamp(&path->word, now);
@@ -361,6 +366,10 @@ long search_other_ways(struct flow_search *search) {
             __u64 fingerprint = path_fingerprint(&address, &listener->source, version);
             __be16 port =
                 listener->floating ? search->client_port : first_port(search->client_port, UPLINK->machine_ports);
+
+            if (uses_port_share(listener))
+                port = port_in_own_share(port_hash(&search->client, search->client_port, 0));
+
             __u32 index = return_index(return_base(fingerprint, target_port_of(node, listener), IPPROTO_UDP), port);
             const volatile struct return_path *path = returns.lookup(&index);
 

@@ -110,11 +110,6 @@ long was_killed_with_cookie(struct packet_meta *meta) {
     return false;
 }
 
-/* Return the index of a return path, which is also that of its struct splice. */
-static __always_inline __u32 index_of_path(const struct return_path *path) {
-    return return_index(return_base(path->node, path->node_port, path->protocol), path->source_port);
-}
-
 /* Describe a flow in the scratch space, by the index and the state word of its return path. */
 static __always_inline void note_flow(struct splice_work *work, const struct return_path *path, __u32 index,
                                       __u64 word) {

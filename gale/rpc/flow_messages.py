@@ -6,6 +6,7 @@ from gale.types import (
     SHARED_COOKIE_SIZE,
     SHARED_FLOW_SIZE,
     SHARED_PINNED_SIZE,
+    SHARED_PROGRESS_SIZE,
     SHARED_ROUTE_SIZE,
     SHARED_SPLICE_SIZE,
     FlowSyncMessage,
@@ -34,6 +35,7 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         ways=flows.ways,
         cookies=flows.cookies,
         splices=flows.splices,
+        progress=flows.progress,
         sent_ms=message.sent_ms,
         scanned_ms=message.scanned_ms,
         mirrored=message.mirrored,
@@ -50,13 +52,24 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
     ):
         if len(entries) % size:
             raise RemoteError(f"it sent {len(entries)} bytes: flows have {size} bytes each")
-    if len(batch.ways) not in (0, len(batch.entries) // SHARED_FLOW_SIZE * SHARED_ROUTE_SIZE):
-        raise RemoteError(f"it sent {len(batch.ways)} bytes of return routes: each flow has {SHARED_ROUTE_SIZE}")
+    for name, fields, size in (
+        ("return routes", batch.ways, SHARED_ROUTE_SIZE),
+        ("progress", batch.progress, SHARED_PROGRESS_SIZE),
+    ):
+        if len(fields) not in (0, len(batch.entries) // SHARED_FLOW_SIZE * size):
+            raise RemoteError(f"it sent {len(fields)} bytes of {name}: each flow has {size}")
     listeners = {
         number: (listener.address, listener.port, listener.protocol) for number, listener in batch.listeners.items()
     }
     flows = SharedFlows(
-        listeners, batch.entries, dict(batch.sources), batch.strays, batch.ways, batch.cookies, batch.splices
+        listeners,
+        batch.entries,
+        dict(batch.sources),
+        batch.strays,
+        batch.ways,
+        batch.cookies,
+        batch.splices,
+        batch.progress,
     )
     return FlowSyncMessage(
         flows,

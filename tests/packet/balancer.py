@@ -77,7 +77,7 @@ ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
 IN, OUT = (
     ("forwarded", "opened", "proxy_sent", "error_forwarded", "bridged", "tunnelled"),
-    ("returned", "error_returned", "retry_asked"),
+    ("returned", "error_returned", "retry_asked", "client_probed"),
 )
 
 VERIFIED = b"""
@@ -215,7 +215,7 @@ class Balancer:
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))
         self.table("answer_rate").clear()
-        clear_globals(self.program.maps, "takeover", "suspects", "address_arrived")
+        clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster")
         self.table("identification").update(0, 0)
         self.begin(self._first)
 
@@ -265,7 +265,7 @@ class Balancer:
             for who, after in self.traffic().items()
             if after != traffic_before[who]
         }
-        sent = run.packet if verdict in ("opened", "forwarded", "proxy_sent") else packet
+        sent = run.packet if verdict in ("opened", "forwarded", "proxy_sent", "client_probed") else packet
         assert list(counted.values()) == traffic_of(verdict, sent), f"traffic of {verdict}: {counted}"
         return Outcome(verdict, run.packet)
 

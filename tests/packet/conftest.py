@@ -12,6 +12,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from tests.packet.balancer import Balancer
 from tests.packet.decap import Node
 from tests.packet.dsr import DsrBalancer
+from tests.packet.floating import FLOATING, OTHERS, SyncingBalancer
 from tests.packet.live import started
 from tests.packet.network import Network, network
 from tests.support.machine import no_bpf, no_namespaces
@@ -76,3 +77,19 @@ def shared(shared_net: Network) -> Iterator[BpfDataplane]:
     dataplane = started(shared_net)
     yield dataplane
     dataplane.close()
+
+
+@pytest.fixture(scope="session")
+def loaded_floating_pair(bpf: None) -> tuple[SyncingBalancer, SyncingBalancer]:
+    return SyncingBalancer(FLOATING), SyncingBalancer(OTHERS)
+
+
+@pytest.fixture
+def floating_pair(loaded_floating_pair: tuple[SyncingBalancer, ...]) -> tuple[SyncingBalancer, ...]:
+    """Provide two load balancers without flows, of which the first holds the floating address."""
+    for balancer in loaded_floating_pair:
+        balancer.reset()
+        for table in ("leases", "holders"):
+            balancer.table(table).clear()
+    loaded_floating_pair[0].hold()
+    return loaded_floating_pair

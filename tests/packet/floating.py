@@ -1,5 +1,7 @@
 """Provide an l4 load balancer with a floating address, which can export and import flows."""
 
+import struct
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -11,6 +13,7 @@ from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
+from gale.linux.bpf import jiffies
 from gale.types import SharedFlows
 from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever
 from tests.packet.packets import SIX, VIP, FrameBuilder
@@ -60,6 +63,16 @@ OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="1
 
 def source_of(builder: FrameBuilder) -> str:
     return SOURCE if builder.version == 4 else SOURCE6
+
+
+def move(old: SyncingBalancer, new: SyncingBalancer) -> None:
+    """Move the floating address at this moment."""
+    old.table("leases").clear()
+    old.table("holders").update(1, 0x020000000909)
+    new.hold()
+    new.table("holders").clear()
+    new.table("leases").update(1, struct.pack("=2Q", 1 << 63, time.monotonic_ns()))
+    new.table("globals").field("address_arrived").cast("Q")[0] = jiffies.now()
 
 
 def adopt(balancer: SyncingBalancer, parts: list[SharedFlows]) -> list[int]:

@@ -216,8 +216,8 @@ def test_segments_without_a_flow_are_dropped_just_after_a_move(balancer: Floatin
 def test_data_of_an_unknown_connection_reaches_no_client(balancer: Floating, builder: FrameBuilder) -> None:
     """The flow has got a port at which its node still has a connection that was never replicated."""
     balancer.public(builder.from_client("S"))
-    assert balancer.private(from_node(builder, payload=b"secret")).verdict == "wrong_connection"
-    assert balancer.private(from_node(builder)).verdict == "returned", "the client's RST will free the port"
+    assert balancer.private(from_node(builder, ack=1 << 30, payload=b"secret")).verdict == "wrong_connection"
+    assert balancer.private(from_node(builder, ack=1 << 30)).verdict == "returned", "its RST will free the port"
 
 
 @both_versions
@@ -228,8 +228,7 @@ def test_a_handshake_of_another_load_balancer_reaches_no_former_client(
     balancer.public(builder.from_client("S"))
     balancer.private(from_node(builder, "SA", seq=9))
     balancer.public(builder.from_client("R"))
-    balancer.idle(1)
-    assert balancer.private(from_node(builder, "SA", seq=70_000)).verdict == "wrong_connection"
+    assert balancer.private(from_node(builder, "SA", seq=70_000, ack=1 << 30)).verdict == "wrong_connection"
     assert balancer.private(from_node(builder, "SA", seq=9)).verdict == "returned"
 
 

@@ -1,10 +1,11 @@
 """Test floating addresses that move between two load balancers, with real neighbours and connections."""
 
 import asyncio
+import select
 import socket
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +25,7 @@ from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
-from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
 from tests.packet.restarts import start_of
 from tests.packet.two_balancers import (
     FIRST,
@@ -187,11 +188,16 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         until, _ = struct.unpack("=2Q", second._program.maps["leases"].lookup(1))
         # The address was acquired long ago, so no flow is awaited.
         second._program.maps["leases"].update(1, struct.pack("=2Q", until, 0))
+
+        async def kill() -> None:
+            """Both ends have just answered a probe, and so ignore the next one. The event loop has to repeat it."""
+            assert await second.flows.kill(FlowChoice()) == 1
+            for end in (client, node):
+                with pytest.raises(ConnectionResetError):
+                    await asyncio.to_thread(end.recv, 1)
+
         with namespace(pair.second.balancer):
-            assert asyncio.run(second.flows.kill(FlowChoice())) == 1
-        for end in (client, node):
-            with pytest.raises(ConnectionResetError):
-                end.recv(1)
+            asyncio.run(kill())
 
 
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
@@ -263,12 +269,67 @@ async def test_the_new_holder_finds_out_which_silent_connections_are_open(
         await timeouts.eventually(lambda: states(second)[ports[-1]] == "ended", pause_s=0.3)
 
 
+@contextmanager
+def firewall(name: str, family: str, rules: str) -> Iterator[None]:
+    run("ip", "netns", "exec", name, "nft", f"table {family} wall {{ chain wall {{ {rules}; }}; }}")
+    try:
+        yield
+    finally:
+        run("ip", "netns", "exec", name, "nft", f"delete table {family} wall")
+
+
+def listening_client(pair: Pair, stack: ExitStack, address: str, *balancers: BpfDataplane) -> tuple[socket.socket, ...]:
+    """Return the ends of a connection that has got far beyond the numbers with which it was replicated."""
+    ((client, node),) = connections(pair, stack, 1, address)
+    for part in balancers[0].sharing.everything():
+        assert not balancers[1].sharing.adopt(part)
+    for sender, receiver in [(client, node)] * 100 + [(node, client)] * 1_000:
+        left = sender.send(bytes(10_000))
+        while left:
+            left -= len(receiver.recv(left))
+    return client, node
+
+
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+def test_the_kernel_gets_the_numbers_of_a_listening_client_through_its_strict_firewall(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
+) -> None:
+    rules = "type filter hook input priority 0; meta l4proto tcp ct state invalid drop"
+    with firewall(pair.first.client, "inet", rules), ExitStack() as stack:
+        client, node = listening_client(pair, stack, address, first, second)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends any delayed ACK now.
+        before = second.verdicts()
+        first.serve_address(0, 0)
+        second.floating.serve(0, FOR_EVER_MS)  # gale-lb sends no probes then.
+        settled(pair, pair.second)
+        node.sendall(b"news")
+        assert client.recv(100) == b"news"
+        assert verdicts_since(second, before)["client_probed"]
+
+
+async def test_the_first_round_of_probes_opens_a_stateful_firewall_for_a_listening_client(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The firewall has not seen the connection, and lets the node's segments pass only as replies."""
+    monkeypatch.setattr(inherited, "FIRST_PAUSE_S", 1_000.0)
+    rules = "type filter hook output priority 0; meta l4proto tcp ct state != established drop"
+    with ExitStack() as stack, namespace(pair.second.balancer):
+        client, node = listening_client(pair, stack, FLOATING, first, second)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        stack.enter_context(firewall(pair.first.node, "inet", rules))
+        node.sendall(b"news")
+        assert not select.select([client], [], [], 0.05)[0]
+        first.serve_address(0, 0)
+        second.serve_address(0, FOR_EVER_MS)
+        assert await asyncio.to_thread(client.recv, 100) == b"news"
+
+
 async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two ends in TIME-WAIT answer like these, and then vanish without a packet."""
     monkeypatch.setattr(inherited, "TIME_WAIT_S", 2.0)
-    monkeypatch.setattr(inherited, "FIRST_ROUND_S", 1.2)
+    monkeypatch.setattr(inherited, "SETTLED_S", 0.5)
     mirror_between(first, second)
     with ExitStack() as stack, namespace(pair.second.balancer):
         (ends,) = connections(pair, stack, 1, FLOATING)

@@ -170,6 +170,14 @@ def test_a_message_is_accepted_once_in_any_order(rig: Rig) -> None:
     assert rig.standby.returns.entries() == rig.messages() == []
 
 
+@pytest.mark.parametrize(("lost", "verdict"), [(1_022, "flow_mirrored"), (1_030, "mirror_refused")])
+def test_a_message_that_too_many_have_overtaken_is_refused(rig: Rig, lost: int, verdict: str) -> None:
+    (old,) = rig.accept()
+    rig.sending._find(STANDBY).sent += lost
+    assert rig.deliver(*rig.accept(port=7)) == "flow_mirrored"
+    assert rig.deliver(old) == verdict
+
+
 def test_a_rebooted_holder_does_not_reuse_serial_numbers(rig: Rig) -> None:
     for port in (1, 2):
         assert rig.deliver(*rig.accept(port=port)) == "flow_mirrored"

@@ -20,7 +20,6 @@ from tests.packet import needs
 from tests.packet.balancer import NUMBERS, Balancer
 from tests.packet.floating import (
     FLOATING,
-    OTHERS,
     SOURCE,
     TCP4,
     TCP6,
@@ -40,19 +39,9 @@ UDP4 = FrameBuilder(4, "udp")
 every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
 
-@pytest.fixture(scope="module")
-def programs(bpf: None) -> tuple[SyncingBalancer, SyncingBalancer]:
-    return SyncingBalancer(FLOATING), SyncingBalancer(OTHERS)
-
-
 @pytest.fixture
-def pair(programs: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
-    """Provide two load balancers, of which the first holds the address."""
-    for balancer in programs:
-        balancer.reset()
-        balancer.table("leases").clear()
-    programs[0].hold()
-    return programs
+def pair(floating_pair: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
+    return floating_pair
 
 
 def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
@@ -76,8 +65,8 @@ def test_a_flow_continues_at_another_load_balancer(
     assert adopt(second, first.exported()) == [0]
     assert first.exported() == [], "once is enough"
     second.hold()
-    reply = builder.from_node(to=source_of(builder))
-    sent = builder.to_client()
+    reply = builder.from_node(to=source_of(builder), seq=10, ack=2)
+    sent = builder.to_client(seq=10, ack=2)
     sent.src = sent.dst = "00:00:00:00:00:00"  # The kernel has to resolve the client's MAC address.
     second.private(reply).must_be("returned", sent)  # The client has not sent a packet to this load balancer yet.
     sent = second.public(builder.from_client())
@@ -290,7 +279,7 @@ def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBal
     assert adopt(second, first.exported(everything=True)) == [0]
     second.hold()
     assert Ether(second.public(TCP4.from_client("A", seq=2, ack=10)).packet)[TCP].dport == WEB_ON_NODES
-    assert second.private(TCP4.from_node(to=SOURCE)).verdict == "returned"
+    assert second.private(TCP4.from_node(to=SOURCE, seq=10, ack=2)).verdict == "returned"
 
 
 def test_a_received_flow_replaces_one_whose_end_was_missed(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:

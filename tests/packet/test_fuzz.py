@@ -28,7 +28,7 @@ PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fu
 SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
 SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
 RARE = {"no_port", "no_room", "taking_over", "wrong_connection"} | FLOATING
-RARE |= {"flow_mirrored", "mirror_refused", "probe_answered", "derived"}
+RARE |= {"flow_mirrored", "mirror_refused", "probe_answered", "client_probed", "copy_expired", "derived"}
 """These verdicts need full tables, a change of layout or several load balancers, or no longer occur."""
 
 pytestmark = [pytest.mark.thorough("the fuzzer has its own build"), pytest.mark.timeout(WITHIN_S)]

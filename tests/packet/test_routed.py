@@ -120,6 +120,42 @@ def test_replies_follow_a_source_that_moves(pair: tuple[Routed, Routed], builder
     )
 
 
+@pytest.mark.parametrize("has_older_versions", [False, True])
+def test_a_client_proves_its_flow_through_another_load_balancer(
+    pair: tuple[Routed, Routed], has_older_versions: bool
+) -> None:
+    """The source has moved, but the router still sends the client to its former holder."""
+    first, second = pair
+    for balancer in pair:
+        balancer.sharing.set_cluster(range(0), has_older_versions)
+    establish(first, TCP4, source(0, TCP4))
+    for part in first.sharing.changes():
+        second.sharing.adopt(part)
+    first.hold(1)
+    second.hold(1)
+    first.idle(1)
+    reply = TCP4.from_node(to=source(0, TCP4), seq=7_000, ack=1 << 30, payload=b"data")
+    assert second.private(reply).verdict == ("returned" if has_older_versions else "client_probed")
+    first.public(TCP4.from_client(seq=1 << 30, ack=7_000))
+    reports = [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries]
+    assert reports == ([] if has_older_versions else [0])
+    assert second.private(reply).verdict == "returned"
+
+
+def test_datagrams_through_another_load_balancer_keep_a_flow_alive(pair: tuple[Routed, Routed]) -> None:
+    first, second = pair
+    establish(first, UDP4, source(0, UDP4))
+    second.sharing.set_cluster(range(2_000, 2_100), False)
+    second.table("holders").update(2, 0x020000000909)
+    for _ in range(4):
+        for sender, receiver in (pair[::-1], pair):
+            for part in sender.sharing.changes():
+                receiver.sharing.adopt(part)
+        for balancer in pair:
+            balancer.idle(100)
+        assert second.public(UDP4.from_client()).verdict == "forwarded"
+
+
 @pytest.mark.parametrize("is_replicated", [True, False])
 def test_a_udp_flow_that_misses_the_move_of_its_source_opens_again(
     pair: tuple[Routed, Routed], is_replicated: bool

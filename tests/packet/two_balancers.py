@@ -150,7 +150,8 @@ def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
         second.serve_address(0, FOR_EVER_MS)
         await asyncio.sleep(0.15)
 
-    asyncio.run(move())
+    with namespace(pair.second.balancer):  # It opens sockets to probe its flows.
+        asyncio.run(move())
 
 
 def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hello") -> None:

@@ -120,6 +120,9 @@ class MemorySharing:
         for start in range(0, len(flows), self.PART):
             yield self._pack(flows[start : start + self.PART])
 
+    def set_cluster(self, udp_ports: range, has_older_versions: bool) -> None:
+        self.cluster = udp_ports, has_older_versions
+
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         return self.known
 

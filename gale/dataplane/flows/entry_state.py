@@ -1,6 +1,6 @@
 """Interprets the 64-bit state word of a flow entry (bpf/flows/flow.h).
 
-From the highest bits to the lowest, the word holds the flag SPLICED, a version (15 bits), flags (8), the generation of
+From the highest bits to the lowest, the word holds the flag SPLICED, a version (13 bits), flags (10), the generation of
 the node (8), and the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that
 they have only one definition.
 """
@@ -12,7 +12,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) TICKS\((?P<seconds>\d+)\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
-_GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 48
+_GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 50
 WORD = 8  # bytes
 SPLICED = 1 << 63
 """This flag says that the flow may have an entry in `splices`. Releases before 0.5.0 used the bit for the version."""
@@ -20,7 +20,7 @@ SPLICED = 1 << 63
 
 @cache
 def flags() -> dict[str, int]:
-    """Return the bit of each flag within the eight flag bits, by its name in lower case."""
+    """Return the bit of each flag within the ten flag bits, by its name in lower case."""
     text = (BPF_DIRECTORY / "flows/flow.h").read_text()
     return {match["name"].lower(): 1 << int(match["bit"]) for match in _FLAG.finditer(text)}
 
@@ -33,7 +33,7 @@ def idle_timeouts_s() -> dict[str, int]:
 
 
 def flags_of(word: int) -> int:
-    return word >> FLAGS_SHIFT & 0xFF
+    return word >> FLAGS_SHIFT & 0x3FF
 
 
 def generation_of(word: int) -> int:
@@ -51,5 +51,5 @@ def same_version(before: int, after: int) -> bool:
 
 def emptied(word: int) -> int:
     """Return the word for an entry that is no longer in use. It has the next version, so that readers notice."""
-    next_version = ((word >> _VERSION_SHIFT) + 1) & 0x7FFF
+    next_version = ((word >> _VERSION_SHIFT) + 1) & 0x1FFF
     return next_version << _VERSION_SHIFT

@@ -1,4 +1,8 @@
-"""Finds out which of the TCP flows that came with a floating address are still open.
+"""Probes the TCP flows that came with a floating address, to get them going and to find out which are still open.
+
+An unproven flow may need its client's numbers before it delivers anything (bpf/failover/tcp_proof.c), and a stateful
+firewall in front of this machine lets a node's segments in only after one has gone out. So the first round starts at
+once.
 
 A connection may have closed just before the takeover, or one of its FINs may have passed the former holder. Its copy
 would then count as open for two hours. A young connection has only a half-open copy, which expires unless a packet
@@ -34,8 +38,10 @@ from gale.dataplane.packets import PROTOCOL_TCP
 from gale.linux.bpf import jiffies
 from gale.runner import Job, WaitingSteps
 
-FIRST_ROUND_S = GRACE_NS / 1e9 + 0.5
-"""By then the former holder opens no more flows, and packets without a flow get a reset again."""
+FIRST_ROUND_S = 0.01  # By then the neighbours have had the announcements.
+FIRST_PAUSE_S = 0.6  # Linux answers one such probe in half a second.
+SETTLED_S = GRACE_NS / 1e9 + 0.5
+"""By then the former holder opens no more flows, and the handshakes that the move has interrupted are complete."""
 PAUSE_MAX_S = 20.0  # The pause between two rounds doubles up to this.
 SILENT_S = 1.0  # A flow is probed only after this long without a packet.
 TIME_WAIT_S = 61.0
@@ -48,12 +54,13 @@ class Patience(NamedTuple):
 
     unsettled_s: float  # This is for a flow that is half-open or half-closed.
     open_s: float
+    probes_unproven: bool = False  # An unproven flow is probed even if it is not silent.
 
 
 def patience_after(since_arrival_s: float, is_routed: bool) -> Patience:
     """Return the patience of a round that begins this long after an address has arrived."""
     if since_arrival_s < FIRST_ROUNDS_S:
-        return Patience(SILENT_S, SILENT_S if is_routed else TIME_WAIT_S)
+        return Patience(SILENT_S, SILENT_S if is_routed else TIME_WAIT_S, probes_unproven=True)
     is_last_check_due = since_arrival_s < TIME_WAIT_S + 3 * PAUSE_MAX_S
     return Patience(SILENT_S if is_routed else TIME_WAIT_S, TIME_WAIT_S if is_last_check_due else math.inf)
 
@@ -70,13 +77,13 @@ class InheritedFlows:
         self._watched: dict[int, int] = {}  # This has the state word at the first round, by the index in `returns`.
         self._arrived_s: float | None = None  # An address has arrived then, and its flows are not watched yet.
         self._last_arrival_s = 0.0
-        self._pause_s = FIRST_ROUND_S
-        self.rounds = Job(self._round, retry_s=FIRST_ROUND_S)
+        self._pause_s = FIRST_PAUSE_S
+        self.rounds = Job(self._round, retry_s=SETTLED_S)
 
     def address_arrived(self) -> None:
         self._last_arrival_s = time.monotonic()
         self._arrived_s = self._arrived_s or self._last_arrival_s
-        self._pause_s = FIRST_ROUND_S
+        self._pause_s = FIRST_PAUSE_S
         self.rounds.request(after_s=FIRST_ROUND_S)
         self.rounds.start()
 
@@ -92,7 +99,10 @@ class InheritedFlows:
         }
         is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
         is_new = cache(lambda *flow: arrived_s and tables.held_s(*flow) <= time.monotonic() - arrived_s + 1)
-        self._arrived_s = None
+        is_settled = time.monotonic() - self._last_arrival_s >= SETTLED_S
+        starts_anew = is_settled or self._pause_s == FIRST_PAUSE_S
+        if is_settled:
+            self._arrived_s = None
         patience = patience_after(time.monotonic() - self._last_arrival_s, is_routed)
         with ExitStack() as stack:
             node_socket = cache(lambda server: stack.enter_context(_raw_socket(server)))
@@ -101,14 +111,14 @@ class InheritedFlows:
                     word, first = part.words[index], self._watched.get(part.first + index)
                     if not is_own(*flow):
                         continue
-                    if is_new(*flow):
+                    if is_new(*flow) and (starts_anew or first is None or not same_version(first, word)):
                         first = word
                     if first is not None and same_version(first, word):
                         watched[part.first + index] = first
                     elif not is_routed:
                         continue
                     if self._is_in_doubt(word, watched.get(part.first + index), flow[0], patience):
-                        self._probe(part.entry(index), part.first + index, node_socket)
+                        self._probe(part.entry(index), part.first + index, node_socket, is_settled)
                         yield None
                 yield None
         self._watched = watched
@@ -142,7 +152,11 @@ class InheritedFlows:
         `first` is its state word at the first round, or None if it was opened here.
         """
         bits, flag, idle_s = flags_of(word), flags(), idle_seconds(word, jiffies.now())
-        if not bits & flag["answered"] or idle_s < SILENT_S:
+        if not bits & flag["answered"]:
+            return False
+        if patience.probes_unproven and bits & flag["unproven"]:
+            return True
+        if idle_s < SILENT_S:
             return False
         # Repeated answers would keep a connection from reaching its `idle_timeout`, which ends it anyway.
         may_repeat = listener not in self._tables.maps.directory.idle_timeouts_s
@@ -156,25 +170,29 @@ class InheritedFlows:
             return idle_s >= patience.unsettled_s
         return may_repeat and idle_s >= patience.open_s
 
-    def _probe(self, path: Any, index: int, node_socket: Callable[[Server], socket.socket]) -> None:
+    def _probe(self, path: Any, index: int, node_socket: Callable[[Server], socket.socket], is_settled: bool) -> None:
         """Send both ends of a flow their probes. If that fails, the next round tries again."""
         tables = self._tables
         listener, node = tables.maps.directory.entries.get(path.listener), tables.maps.node(path.number)
         if listener is None or node is None:
             return
-        if flags_of(path.word) & flags()["established"]:
-            # While its numbers are unknown, any reset ends a flow, and the node can revive it (tcp_sequences.c).
-            sequences = tables.program.maps["sequences"]
-            sequences.update(index, bytes(sequences.value_size))
-        address = unpacked(node.address6 if ":" in listener.address else node.address)
-        server = Server(address, tables.source(listener, getattr(path, "source", 0)))
-        with suppress(OSError):
-            for segment in probes(server, [socket.ntohs(path.source_port) << 16 | socket.ntohs(path.node_port)]):
-                node_socket(server).sendto(segment, (server.address, 0))
+        bits, flag, first_byte = flags_of(path.word), flags(), socket.ntohl(path.isn)
+        # The answer of an end without the connection is a reset with the number that its probe acknowledges. Any reset
+        # ends an unproven flow, whose `awaited` may also count bytes that the node has not received.
+        is_uncertain = bits & flag["unproven"] and bits & (flag["established"] | flag["claimed"])
+        awaited = 0 if is_uncertain else tables.program.maps["sequences"][index].awaited
         path = as_client_sees(path, index, tables.program.maps["splices"])
         with suppress(OSError):
-            for frame in stale_acks(path, Destination(packed(listener.address), listener.port)):
+            for frame in stale_acks(path, Destination(packed(listener.address), listener.port), awaited):
                 self._clients().send(frame)
+        if not is_settled and not bits & flag["established"]:
+            return  # A node that still waits for the end of the handshake could answer with a reset.
+        address = unpacked(node.address6 if ":" in listener.address else node.address)
+        server = Server(address, tables.source(listener, getattr(path, "source", 0)))
+        ports = socket.ntohs(path.source_port) << 16 | socket.ntohs(path.node_port)
+        with suppress(OSError):
+            for segment in probes(server, [ports], first_byte):
+                node_socket(server).sendto(segment, (server.address, 0))
 
 
 def _raw_socket(server: Server) -> socket.socket:

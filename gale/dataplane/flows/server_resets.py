@@ -221,14 +221,16 @@ class ServerResets:
             log.warning(text, server=server.address, source=server.source, connections=len(backlog.tries), **why)
 
 
-def probes(server: Server, keys: list[int]) -> list[bytes]:
+def probes(server: Server, keys: list[int], acknowledged: int | None = None) -> list[bytes]:
     """Build the TCP segments that probe these connections.
 
     Each connection gets four, whose sequence and acknowledgement numbers are half of their range apart. In one of them
-    both numbers lie in the past, and a stateful firewall on the server lets that one pass as a late duplicate.
+    both numbers lie in the past, and a stateful firewall on the server lets that one pass as a late duplicate. With
+    `acknowledged`, two of them have that number.
     """
     source, address = plain(server.source), plain(server.address)
-    sequence, acknowledged = random.getrandbits(31), random.getrandbits(31)
+    sequence = random.getrandbits(31)
+    acknowledged = random.getrandbits(31) if acknowledged is None else acknowledged % _HALF
     numbers = list(itertools.product((sequence, sequence + _HALF), (acknowledged, acknowledged + _HALF)))
     return [
         frame(b"", source, address, PROTOCOL_TCP, segment((key >> 16, key & 0xFFFF), *pair, ACK))[-TCP.size :]

@@ -33,7 +33,7 @@ _SLICE_ENTRIES = 1_024
 _ADDRESS = 16  # bytes
 _STAMP = 0xFFFFFFFF
 _LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
-_ALL_FLAGS = range(0x100)
+_ALL_FLAGS = range(0x400)
 PORT_REUSE_S = 120
 """This is the longer one of the two PORT_REUSE_DELAY times in bpf/flows/flow_timeout.h."""
 

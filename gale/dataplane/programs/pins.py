@@ -38,6 +38,7 @@ log = structlog.get_logger()
 REUSED_MAPS = (
     "flows",
     "returns",
+    "sequences",
     "splices",
     "fragments",
     "strays",
@@ -79,6 +80,7 @@ _DESCRIBED = (
     "sources",
     "load_balancers",
     "splice_control",
+    "globals",
 )
 """The layouts of these maps are stored, because the next build reads the maps and may itself use other layouts."""
 

@@ -790,6 +790,7 @@ class FlowBatch(_message.Message):
     WAYS_FIELD_NUMBER: _builtins.int
     COOKIES_FIELD_NUMBER: _builtins.int
     SPLICES_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     SENT_MS_FIELD_NUMBER: _builtins.int
     SCANNED_MS_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
@@ -813,6 +814,8 @@ class FlowBatch(_message.Message):
     """These translate connections whose handshake gale has answered. Each has 16 bytes, as struct splice in bpf/splice/splice.h.
     There is one for each entry whose listener number has its highest bit set, in the same order.
     """
+    progress: _builtins.bytes
+    """This has 8 bytes for each entry, as union progress in bpf/failover/replication.h. Versions before 0.7.0 send none."""
     sent_ms: _builtins.int
     """This is the sender's monotonic clock. Versions before 0.6.0 send neither this nor the next two fields."""
     scanned_ms: _builtins.int
@@ -840,13 +843,14 @@ class FlowBatch(_message.Message):
         ways: _builtins.bytes = ...,
         cookies: _builtins.bytes = ...,
         splices: _builtins.bytes = ...,
+        progress: _builtins.bytes = ...,
         sent_ms: _builtins.int | None = ...,
         scanned_ms: _builtins.int | None = ...,
         mirrored: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "progress", b"progress", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mirrored: _TypeAlias = _typing.Literal["mirrored"]  # noqa: Y015
     _WhichOneofArgType__mirrored: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored"]  # noqa: Y015

@@ -27,9 +27,10 @@ UNEXPLAINED = {
     "address_claimed",
     "not_held",
     "wrong_connection",
+    "client_probed",
 }
 """An explanation cannot predict every byte for these verdicts, or it ignores them because they are for ARP and
-neighbour discovery. The last one depends on a flow's exact age, which may change between the two runs."""
+neighbour discovery. The last two depend on sequence numbers, which an explanation ignores."""
 UNFOLLOWED = {"hello_kept", "cookie_unproved", "splice_awaited"}
 """An explanation stops with one of these verdicts at a connection that no node has taken over yet."""
 EPOCH = 1000
@@ -106,6 +107,8 @@ class Fuzzer:
         if side == EVENT:
             change = event(Random(frame), model.world)
             self.harness.change(model.world, change)
+            for flow in model.flows.by_node_tuple.values():
+                flow.is_doubted |= flow.floats and change[0] == "floating"
             if change[0] == "clock":  # The model does not know when fragments expire, so both sides forget them.
                 self.harness.program.maps["fragments"].clear()
                 model.fragments.clear()

@@ -72,6 +72,8 @@ class Flow:
     established: bool = False
     reset: bool = False  # A reset has been accepted since the last handshake.
     numbers: tuple[int, int] = (0, 0)  # These are the client's and the node's next byte, by the node's latest segment.
+    sent: set[int] = field(default_factory=set)  # The client's bytes have been seen at these numbers.
+    is_doubted: bool = False  # The program may have replaced `numbers` with the client's, or may not rely on them.
 
     @property
     def key(self) -> Key:
@@ -86,12 +88,17 @@ class Flow:
         """Return whether a FIN or a reset has been accepted since the last handshake."""
         return self.client_fin or self.node_fin or self.reset
 
+    @property
+    def _has_usable_numbers(self) -> bool:
+        return self.established and any(self.numbers) and not self.is_doubted
+
     def track(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
         """Update the state with a packet. Both FINs or a reset end the connection, and later packets restart its
         timeout.
         """
         if segment is None:
             return
+        self.sent.add(segment.seq if from_client else segment.ack)
         if from_client:
             ends = self._from_client(segment)
         elif segment.flags & SYN:
@@ -103,7 +110,8 @@ class Flow:
 
     def _from_client(self, segment: Segment) -> bool:
         """Track a client's segment, and return whether it is a reset that ends the flow."""
-        flags, numbers = segment.flags, self.numbers if self.established and any(self.numbers) else None
+        flags, numbers = segment.flags, self.numbers if self._has_usable_numbers else None
+        self.is_doubted |= self.floats and self.answered and bool(flags & SYN)
         self.established |= bool(flags & ACK and self.answered and (segment.ack - self.isn) % NUMBERS < 16_384)
         ahead = (segment.seq - numbers[0]) % NUMBERS if numbers else 0
         if numbers and flags & RST:
@@ -129,24 +137,25 @@ class Flow:
         self.node_fin |= bool(flags & FIN)
         if flags & RST:
             fits = _near(segment.seq, following) or bool(flags & ACK and _near(segment.ack, awaited))
-            return fits or not (self.established and any(self.numbers))
+            return fits or not self._has_usable_numbers
         self._record(segment)
         if self.floats and self.answered and not was_ended and self.numbers != (awaited, following):
             self.established = True  # The client may have completed the handshake through another load balancer.
         return False
 
-    def is_of_other_connection(self, segment: Segment | None, is_dropped: bool, ran: Span) -> bool:
-        """Return whether a node's segment must not reach the client, because it is for an unknown connection.
+    def is_of_other_connection(self, segment: Segment | None, is_withheld: bool) -> bool:
+        """Return whether a node's segment must not reach the client, because it may be for another one.
 
-        A new SYN/ACK is suspect once the flow has been silent for some time. The model does not track that time
-        exactly, so it accepts the program's decision, `is_dropped`, unless the flow is too young for it.
+        Data that is unrelated to all of the client's numbers must not, and a segment that continues a flow beyond doubt
+        must. In between, the result depends on exact times, so the model accepts the program's, `is_withheld`.
         """
-        if not self.floats or segment is None or segment.flags & (ACK | RST) != ACK:
+        if not self.floats or segment is None:
             return False
-        if segment.flags & SYN:
-            is_new = self.answered and self.isn != (segment.seq + 1) % NUMBERS
-            return is_new and is_dropped and ran.ended_s - self.opened_s >= ENDED_S - CLOCK_S
-        return not (self.answered or self.established) and segment.length > bool(segment.flags & FIN)
+        if self.answered and not self.is_doubted and segment.ack == self.numbers[0] != 0 and segment.length > 0:
+            return False
+        has_data = segment.length > bool(segment.flags & FIN) and not segment.flags & SYN
+        is_related = segment.seq == self.numbers[1] or any(_near(segment.ack, own, 1 << 27) for own in self.sent)
+        return is_withheld or (has_data and not is_related and 0 not in self.sent)
 
     def _record(self, segment: Segment) -> None:
         if segment.flags & (ACK | RST) == ACK:

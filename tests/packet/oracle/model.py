@@ -394,7 +394,8 @@ class Model:
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
         flow.return_routes.append(return_route(frame, packet))
-        flow.floats = self.world.floating.of_service(listener.address) is not None
+        if address := self.world.floating.of_service(listener.address):
+            flow.floats, flow.is_doubted = True, address.state is LeaseState.JUST_ARRIVED
         if complaint := self.flows.open(flow, ran):
             return complaint
         flow.track(Segment.of(frame, packet), True, ran)
@@ -488,19 +489,29 @@ class Model:
 
     def _reply(self, frame: bytes, packet: Packet, flow: Flow, got: Result, ran: Span) -> Result | str:
         """Return the expected result for a node's packet that has a flow."""
-        if packet.ttl <= 1:
-            return "ttl_expired", frame
         segment, verdict = Segment.of(frame, packet), "returned"
+        is_withheld = got[0] in ("wrong_connection", "client_probed")
+        if packet.ttl <= 1 and not is_withheld:
+            return "ttl_expired", frame
+        if flow.is_of_other_connection(segment, is_withheld):
+            flow.is_doubted |= flow.answered
+            return self._probe(flow, got) if got[0] == "client_probed" else ("wrong_connection", got[1])
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
-        if flow.is_of_other_connection(segment, got[0] == "wrong_connection", ran):
-            return "wrong_connection", frame
         if self.retries.follows(flow, frame, packet):
             verdict = "retry_asked"
             self.flows.forget(flow)
             frame = as_unexpected_ack(frame, packet)
         flow.track(segment, False, ran)
         return self._send_to_client(frame, packet, flow, verdict, got)
+
+    def _probe(self, flow: Flow, got: Result) -> Result | str:
+        """Accept the probe that has replaced a node's segment, if it is for the flow's client and has no data."""
+        probe = parse(got[1], self._with_ipv6)
+        if isinstance(probe, str) or probe.destination != flow.client or Segment.of(got[1], probe).length:
+            return "the probe is not an empty segment for the client"
+        self._count(flow.listener, flow.node, probe, False)
+        return got
 
     def _send_to_client(self, frame: bytes, packet: Packet, flow: Flow, verdict: str, got: Result) -> Result | str:
         listener = flow.listener
@@ -542,6 +553,8 @@ class Model:
         flow, may_be_gone = self.flows.answered(node_tuple, ran)
         if flow is None or (may_be_gone and got[0] == "not_a_reply"):
             return "not_a_reply", frame
+        if flow.is_doubted and got[0] == "wrong_connection":
+            return got[0], frame
         return self._error_to_client(frame, packet, inner, flow, got, ran)
 
     def _error_to_client(
