@@ -67,7 +67,7 @@ def test_missed_replication_misdirects_no_data(setup: str, faults: str) -> None:
 def assert_unharmed(setup: str, faults: str, plans: Plans, linger_s: float = 3) -> None:
     cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), SERVICES, Timeline())
     schedule = Schedule(
-        seed=1, seconds=0, faults=faults.split(), gap_s=1, linger_s=linger_s, settle_s=SETTLE_S, plans=plans
+        seed=1, seconds=0, faults=faults.split(), gap_s=linger_s / 3, linger_s=linger_s, settle_s=SETTLE_S, plans=plans
     )
     result = asyncio.run(run(cluster, schedule, FOLDER / f"test-{setup}"))
     assert result.passed, "\n\n".join([result.summary(), result.details(most=3), result.history()])

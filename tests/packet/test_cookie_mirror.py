@@ -19,9 +19,9 @@ from gale.linux.bpf.test_run import run_program
 from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.floating import FLOATING, TCP4, SyncingBalancer
+from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, Rig, both_versions, connected, synack
 from tests.packet.network import namespace
 from tests.packet.packets import PUBLIC_MAC, SPORT, FrameBuilder
-from tests.packet.test_flow_mirror import HOLDER, MEMBERS, STANDBY, Rig, both_versions, connected, synack
 from tests.support.timeouts import WAIT_S
 
 pytestmark = needs.NAMESPACES
