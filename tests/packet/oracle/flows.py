@@ -132,7 +132,8 @@ class Flow:
         """Track a node's segment other than a SYN/ACK, and return whether it is a reset that ends the flow."""
         flags, (awaited, following) = segment.flags, self.numbers
         was_ended = self.reset or (self.client_fin and self.node_fin)
-        if flags & ACK and not flags & RST and self.established and not (self.client_fin and self.node_fin):
+        may_be_final = self.is_doubted or (self.client_fin and self.node_fin)
+        if flags & ACK and not flags & RST and self.established and not may_be_final:
             self.ended_s, self.reset = None, False  # The node has ignored the reset.
         self.node_fin |= bool(flags & FIN)
         if flags & RST:
