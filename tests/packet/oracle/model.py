@@ -498,7 +498,8 @@ class Model:
             return self._probe(flow, got) if got[0] == "client_probed" else ("wrong_connection", got[1])
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
-        if self.retries.follows(flow, frame, packet):
+        may_be_open = flow.is_doubted and flow.answered and got[0] == "returned"
+        if not may_be_open and self.retries.follows(flow, frame, packet):
             verdict = "retry_asked"
             self.flows.forget(flow)
             frame = as_unexpected_ack(frame, packet)
