@@ -122,13 +122,20 @@ def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:
             yield Harm(Kind.WRONG_BYTES, server=server)
 
 
-def leaked_flows(flows: Iterable[Entry], connections: Iterable[Connection]) -> Iterator[Harm]:
-    """Find the TCP flows that gale counts as open, although both ends have closed their connection."""
+def leaked_flows(
+    flows: Iterable[Entry], connections: Iterable[Connection], unidentified: Iterable[End]
+) -> Iterator[Harm]:
+    """Find the TCP flows that gale counts as open, although both ends have closed their connection.
+
+    A server that still waits for its request has not closed, even if another served its client. `server_harms` has it.
+    """
+    waiting = {(end.machine, end.remote[1], end.local[1]) for end in unidentified if end.outcome == OPEN}
     latest = {connection.key: connection for connection in connections}
     for flow in flows:
         connection = latest.get(entry_key(flow))
         is_open = flow["protocol"] == "tcp" and flow["state"] != "ended"
-        if is_open and (connection is None or connection.ended != NEVER):
+        is_awaited = (flow["node"], flow["source_port"], flow["destination_port"]) in waiting
+        if is_open and not is_awaited and (connection is None or connection.ended != NEVER):
             detail = (
                 f"{flow['load_balancer']} has {flow['client']} port {flow['client_port']} as {flow['state']}, to"
                 f" {flow['node']} from port {flow['source_port']}, quiet for {flow['quiet_s']:.1f} s"

@@ -220,14 +220,14 @@ async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
 
     Only a holder lists its flows. So the addresses visit every load balancer, which reveals outdated copies too.
     """
-    cluster = injector.cluster
+    cluster, workload = injector.cluster, injector.workload
     leaks: list[Harm] = []
 
     async def unexcused_leaks() -> bool:
         flows = []
         for state in ("opening", "established"):
             flows += await _entries(cluster, "GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(state=state)), "flows")
-        leaks[:] = harms.leaked_flows(flows, injector.workload.connections.values())
+        leaks[:] = harms.leaked_flows(flows, workload.connections.values(), workload.unidentified.values())
         return any(not harms.excuse(leak, cluster.timeline) for leak in leaks)
 
     async def refusal(floating: str, name: str) -> GaleError | None:
