@@ -104,6 +104,8 @@ class Fuzzer:
 
     def _check(self, model: Model, side: str, frame: bytes) -> str:
         """Run one input through the program and the model, and return what is wrong with the result, or ""."""
+        if side != EVENT and model.world.floating.addresses and model.is_ambiguous(frame):
+            return ""
         if side == EVENT:
             change = event(Random(frame), model.world)
             self.harness.change(model.world, change)

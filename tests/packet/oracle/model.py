@@ -482,6 +482,18 @@ class Model:
             return got[0], frame
         return self._reply(frame, packet, flow, got, ran)
 
+    def is_ambiguous(self, frame: bytes) -> bool:
+        """Return whether a frame is a node's refusal in a flow of which the model cannot tell whether it has ended.
+
+        The result would not show whether the program has held the refusal against the node.
+        """
+        packet = parse(frame, self._with_ipv6)
+        if isinstance(packet, str) or not packet.flags & RST or packet.sequence:
+            return False
+        node_tuple = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
+        flow = self.flows.by_node_tuple.get(node_tuple)
+        return bool(flow and flow.is_doubted and flow.closing)
+
     def _may_be_superseded(self, flow: Flow, may_be_gone: bool) -> bool:
         """Return whether the client of an unanswered flow may have connected through another load balancer since."""
         address = self.world.floating.on_link(flow.source, public=False)
@@ -493,13 +505,13 @@ class Model:
         is_withheld = got[0] in ("wrong_connection", "client_probed")
         if packet.ttl <= 1 and not is_withheld:
             return "ttl_expired", frame
-        if flow.is_of_other_connection(segment, is_withheld):
+        is_unusable = packet.ttl <= 1 or (segment and frame[packet.transport + 12] >> 4 < 5)
+        if (is_withheld and is_unusable) or flow.is_of_other_connection(segment, is_withheld):
             flow.is_doubted |= flow.answered
             return self._probe(flow, got) if got[0] == "client_probed" else ("wrong_connection", got[1])
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
-        may_be_open = flow.is_doubted and flow.answered and got[0] == "returned"
-        if not may_be_open and self.retries.follows(flow, frame, packet):
+        if self.retries.follows(flow, frame, packet):
             verdict = "retry_asked"
             self.flows.forget(flow)
             frame = as_unexpected_ack(frame, packet)
