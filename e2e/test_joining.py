@@ -15,6 +15,7 @@ from e2e.old_certificates import issued_300_days_ago
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair
 from gale_lab.cluster import Lab
+from tests.support import clients
 from tests.support.connections import is_answered
 from tests.support.labs import BARE
 from tests.support.machines import Machine, await_voters, create_token, empty_machines
@@ -125,6 +126,15 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     second.ctl(f"cluster token revoke {node_token}")
     assert [listed["id"] for listed in second.json("cluster token list") if listed["role"] == "node"] == []
     assert "was revoked" in node.ctl(f"node join {third.ip} --token {node_token}", code=1)
+
+    # The key that the removed machine knows is replaced, and no handshake or connection notices.
+    second.ctl("service set web --syn-cookies always --timeout 120")
+    with lab.traffic([f"{address}:80"], rate=20) as traffic, clients.flows(lab, f"{address}:80", 5) as kept:
+        until(lambda: None if "signing key changed" in third.log.read_text() else "a new key", within_s=150, pause_s=1)
+        clients.wait_for_round(kept, time.monotonic())
+    assert not kept.broken
+    assert not traffic.final.total.failed
+    assert "signing key" in second.ctl("events").lower()
 
     secrets = [token.split(".")[1].encode(), third.tls("lb/ca.key").read_bytes().splitlines()[1]]
     stored = [path for machine in machines for path in (machine.log, *machine.root.glob("var/lib/gale/*"))]

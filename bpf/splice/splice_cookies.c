@@ -10,7 +10,8 @@
  * - 16 bits of proof, a SipHash over all of that, the addresses, the ports and the client's first sequence number
  * - 8 bits of tag, a keyed hash over the same without that sequence number
  *
- * A blind guess has to match both the proof and the tag, which succeeds once in 17 million tries.
+ * A blind guess has to match both the proof and the tag, which succeeds once in 17 million tries. While the
+ * key changes, two keys are accepted for each, and a guess succeeds four times as often.
  *
  * Only a segment that starts at the client's first byte can show the proof. The tag lets gale recognise the later ones
  * when the first is lost. They are dropped, and all other segments without a flow get a reset.
@@ -32,13 +33,19 @@ struct cookie_message {
     union address client, address;
     __be16 client_port, port;
     __u32 epoch, first, options;
+    __u64 key_slot; /* This selects the key, and is not hashed. */
 };
 #define MESSAGE_WORDS 6
-_Static_assert(sizeof(struct cookie_message) == 8 * MESSAGE_WORDS, "it must have no padding");
+_Static_assert(sizeof(struct cookie_message) == 8 * (MESSAGE_WORDS + 1), "it must have no padding");
 
 /* Return the SipHash-2-4 of a message, under the key that all load balancers share. */
 long siphash(struct cookie_message *message) {
-    return message ? siphash_words((const __u64 *)message, MESSAGE_WORDS, SPLICE_KEY_0, SPLICE_KEY_1) : 0;
+    if (!message)
+        return 0;
+
+    const __u64 *mask = KEY_SLOT(message->key_slot)->cookies;
+
+    return siphash_words((const __u64 *)message, MESSAGE_WORDS, SPLICE_KEY_0 ^ mask[0], SPLICE_KEY_1 ^ mask[1]);
 }
 
 static __always_inline __u32 current_epoch(void) {
@@ -53,7 +60,12 @@ static __always_inline __u32 epoch_of(__u32 cookie) {
 }
 
 static __always_inline struct cookie_message cookie_message(const struct packet_meta *meta, __u32 epoch) {
-    return (struct cookie_message){meta->source, meta->destination, meta->source_port, meta->destination_port, epoch};
+    return (struct cookie_message){meta->source,
+                                   meta->destination,
+                                   meta->source_port,
+                                   meta->destination_port,
+                                   epoch,
+                                   .key_slot = GLOBALS->signing_slot};
 }
 
 /* Return a cookie with the right tag for its lower bits. */
@@ -186,7 +198,10 @@ long has_cookie_tag(struct packet_meta *meta) {
     __u32 cookie = work->segment.ack - 1;
     struct cookie_message message = cookie_message(meta, epoch_of(cookie));
 
-    return with_tag(&message, cookie) == cookie;
+    if (with_tag(&message, cookie) == cookie)
+        return true;
+    message.key_slot ^= 1;
+    return HAS_TWO_KEYS && with_tag(&message, cookie) == cookie;
 }
 
 /* Return true if it has the proof too. */
@@ -199,7 +214,10 @@ long has_cookie_proof(struct packet_meta *meta) {
     __u32 cookie = work->segment.ack - 1;
     struct cookie_message message = cookie_message(meta, epoch_of(cookie));
 
-    return proof_of(&message, cookie, work->segment.seq) == (cookie & COOKIE_PROOF);
+    if (proof_of(&message, cookie, work->segment.seq) == (cookie & COOKIE_PROOF))
+        return true;
+    message.key_slot ^= 1;
+    return HAS_TWO_KEYS && proof_of(&message, cookie, work->segment.seq) == (cookie & COOKIE_PROOF);
 }
 
 #define UNPROVED_REPEATS 3

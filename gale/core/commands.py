@@ -273,6 +273,15 @@ class ShareSecret:
 
 
 @dataclass(frozen=True, slots=True)
+class RotateKey:
+    """RotateKey takes the next step in a change of the signing key (signing_keys.py)."""
+
+    time_ms: int
+    stage: int  # The change must still be in this stage.
+    secret: bytes = field(repr=False)  # These random bytes become the new key, if this step needs one.
+
+
+@dataclass(frozen=True, slots=True)
 class MoveAddress:
     """Move a floating address to another load balancer. `address` is any address that identifies it."""
 
@@ -441,6 +450,7 @@ Command = (
     | Assign
     | Release
     | ShareSecret
+    | RotateKey
     | AdminCommand
     | Configure
     | Restore

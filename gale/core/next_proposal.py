@@ -1,7 +1,8 @@
 """Chooses the next housekeeping command that a load balancer proposes to the Raft log.
 
 Every load balancer announces its own version and configuration. The leader also records which load balancers are alive,
-lifts expired bans, advances slow starts, and shares the secret for the flow tables. Health reports are made elsewhere.
+lifts expired bans, advances slow starts, shares the secret for the flow tables, and changes the signing key.
+Health reports are made elsewhere.
 
 A proposal follows from the difference between the actual situation and the committed state. A lost proposal is
 therefore made again, and a committed one is not.
@@ -10,7 +11,8 @@ therefore made again, and a committed one is not.
 from collections.abc import Set
 from dataclasses import replace
 
-from gale.core.commands import Announce, Command, LiftBans, SetAlive, ShareSecret, SlowStart
+from gale.core.commands import Announce, Command, LiftBans, RotateKey, SetAlive, ShareSecret, SlowStart
+from gale.core.key_rotation import is_rotation_due
 from gale.core.legacy import config_to_announce
 from gale.core.log_limits import announced as as_announced
 from gale.core.lost_majority import was_recovered
@@ -27,7 +29,7 @@ def next_proposal(
 
     `me` is how this load balancer announces itself. `leads` says that it is the leader and has a quorum, and
     `connected` has the load balancers that reply to the leader, itself included. `time_ms` is this machine's wall
-    clock. `secret` has new random bytes, in case the load balancers still need a shared secret.
+    clock. `secret` has new random bytes, in case the load balancers still need a shared secret or a new key.
     """
     if not state.roster.version:
         me = replace(me, members=next_list(state.members, me.members, state.load_balancers, was_recovered(state.birth)))
@@ -64,12 +66,14 @@ def next_proposal(
         return SlowStart(time_ms)
     if secret and state.shared.floating and not state.secret and oldest >= FLOATING_SINCE:
         return ShareSecret(time_ms, secret)
+    if secret and is_rotation_due(state, time_ms):
+        return RotateKey(time_ms, state.signing.stage, secret)
     return None
 
 
 def is_timed_proposal_due(state: ClusterState, time_ms: int) -> bool:
     """Return whether the mere passing of time will make the leader propose something by then."""
-    return _has_expired_ban(state, time_ms) or step_is_due(state, time_ms)
+    return _has_expired_ban(state, time_ms) or step_is_due(state, time_ms) or is_rotation_due(state, time_ms)
 
 
 def _has_expired_ban(state: ClusterState, time_ms: int) -> bool:

@@ -30,6 +30,7 @@ from gale.core.roster import Roster
 from gale.core.services.check import Check
 from gale.core.services.service import Member
 from gale.core.shared_config import ANY_NODE, Service, SharedConfig, differences
+from gale.core.signing_keys import SigningKeys
 from gale.core.slots import SlotTable
 from gale.core.versions import IP_VERSIONS_SINCE, MERGING_SINCE, Version, parse_version
 from gale.core.view import Addresses, View, ipv6_table, service_of_table, table_for
@@ -168,6 +169,7 @@ class ClusterState:
     roster: Roster = field(default_factory=Roster)
     revoked: frozenset[str] = frozenset()  # the keys of load balancers that were dropped from the roster
     answers: Mapping[str, Answer] = field(default_factory=dict)  # by host name
+    signing: SigningKeys = field(default_factory=SigningKeys)
 
     @property
     def revision(self) -> int:

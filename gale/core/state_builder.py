@@ -73,6 +73,7 @@ class StateBuilder:
         self.restoring = state.restoring
         self.roster = state.roster
         self.revoked = state.revoked
+        self.signing = state.signing
         self.answers = state.answers
 
         self.voters = state.voters()

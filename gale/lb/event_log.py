@@ -19,6 +19,7 @@ EVENT_BY_SUBJECT = {
     "leader": "leader changed",
     "members": "list of load balancers changed",
     "reference configuration": "reference configuration changed",
+    "signing key": "signing key changed",
 }
 SUBJECT_PREFIXES = (
     # The first words of the subject, the log event, and the log field that gets the rest of the subject.

@@ -16,6 +16,7 @@ from gale.contracts import Clock, DataplaneControl
 from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flow_rules import FlowRules
+from gale.core.key_rotation import keys_in_force
 from gale.core.member_replacement import view_during_replacement
 from gale.core.plan import SetServices, Write, plan
 from gale.core.problems import LOADING
@@ -159,6 +160,7 @@ class Reconciler:
         After a failure the next step tries again, because a plan may be interrupted between any two writes.
         """
         try:
+            self._dataplane.use_keys(keys_in_force(state))
             if not self._write(state, shared):
                 return
             with self._conditions.catching(CHANGE_PENDING):

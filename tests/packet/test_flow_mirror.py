@@ -4,11 +4,14 @@ import random
 import struct
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import product
 
 import pytest
 from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Ether
 
+from gale.core.signing_keys import SigningKeys
+from gale.dataplane.key_slots import write_keys
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf import jiffies
@@ -97,6 +100,15 @@ def test_each_peer_accepts_only_its_own_message(rig: Rig) -> None:
     assert [rig.deliver(messages[to]) for to in ("10.9.0.3", "10.9.0.2")] == ["mirror_refused", "flow_mirrored"]
     rig.sending.update(HOLDER, {}, [STANDBY])
     assert len(rig.accept(port=7)) == 1, "a load balancer that has left the cluster gets nothing"
+
+
+def test_messages_pass_during_a_change_of_the_key_and_the_old_key_ends(rig: Rig) -> None:
+    stages = [SigningKeys(), SigningKeys(b"", b"new"), SigningKeys(b"new", b""), SigningKeys(b"new", b"new")]
+    for port, (sender, receiver) in enumerate(product(reversed(stages), repeat=2), 1):  # It ends with the usual keys.
+        write_keys(rig.holder.program.maps, sender)
+        write_keys(rig.standby.program.maps, receiver)
+        is_valid = sender.current in (receiver.current, receiver.other)
+        assert rig.deliver(*rig.accept(port=port)) == ("flow_mirrored" if is_valid else "mirror_refused")
 
 
 def test_a_message_is_accepted_once_in_any_order(rig: Rig) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import product
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from gale.core.connection_log import Query
 from gale.core.round_robin import round_of
 from gale.core.services.networks import AccessList
 from gale.core.shared_config import FloatingAddress
+from gale.core.signing_keys import SigningKeys
 from gale.core.slots import SlotTable, pack_weights, rebalance
 from gale.core.steps import at_once
 from gale.dataplane.counters import ConnectionCounts
@@ -22,6 +24,7 @@ from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.flows.sources import write_sources
+from gale.dataplane.key_slots import write_keys
 from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import balancer as plain
@@ -216,6 +219,17 @@ class Connection:
         verdicts.append(self.lb.private(self.from_node("A", 0, len(hello))).verdict)
         assert verdicts == ["cookie_sent", "opened", "hello_sent", "returned"]
         return len(hello)
+
+
+def test_cookies_pass_during_a_change_of_the_key_and_the_old_key_ends(lb: SplicingBalancer) -> None:
+    stages = [SigningKeys(), SigningKeys(b"", b"new"), SigningKeys(b"new", b""), SigningKeys(b"new", b"new")]
+    for port, (before, after) in enumerate(product(reversed(stages), repeat=2), SPORT):  # It ends with the usual keys.
+        connection = Connection(lb, sport=port)
+        write_keys(lb.program.maps, before)
+        connection.syn()
+        write_keys(lb.program.maps, after)
+        verdict = connection.send_first(client_hello("blog.example")).verdict
+        assert (verdict == "opened") == (before.current in (after.current, after.other))
 
 
 def built_by_gale(frame: Packet) -> Packet:

@@ -13,6 +13,7 @@ import pytest
 from gale.core.flow_rules import FlowRules
 from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress
+from gale.core.signing_keys import SigningKeys
 from gale.dataplane import manager, settings
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.replacing import attachment_monitor, stages
@@ -137,6 +138,9 @@ def test_changes_in_every_phase_of_a_swap_harm_no_wanted_service(
         churn = Churn(machine, seed)
         machine.file = replace(machine.file, flows=1 << 16, listeners=listeners(churn.fixed, (PUBLIC,), "public"))
         await machine.start(*churn.fixed)
+        machine.plane.use_keys(SigningKeys(b"new", b"new"))
+        keys = bytes(machine.plane.inspection._program.maps["globals"].field("key_slots"))
+        assert any(keys)
         check_alive = machine.connect(443, 82, "blog.test")
         reasons = (
             churn.random.sample(["feature", "floating", "floating", "secret", "machine"], 5) if seed else ["feature"]
@@ -145,6 +149,7 @@ def test_changes_in_every_phase_of_a_swap_harm_no_wanted_service(
             for number, reason in enumerate(reasons):
                 await churn.swap(reason, RETURNS_IN[(seed + number) % len(RETURNS_IN)])
                 check_alive()
+                assert machine.plane.inspection._program.maps["globals"].field("key_slots") == keys
 
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     run_scenario(net, scenario)

@@ -13,6 +13,7 @@ from gale.core.lost_majority import LogStatus, why_not_recoverable
 from gale.core.outcome import Outcome
 from gale.core.plan import ClearNode, SetSlots, Write, WrittenView
 from gale.core.sessions import next_epoch
+from gale.core.signing_keys import SigningKeys
 from gale.core.state import ClusterState
 from gale.core.view import View
 from gale.errors import ConsensusError, DataplaneError
@@ -212,6 +213,9 @@ class MemoryDataplane:
             raise DataplaneError(f"refused on request: {type(write).__name__}")
         self.view = after(self.view, write)
         self.writes.append(write)
+
+    def use_keys(self, keys: SigningKeys) -> None:
+        self.keys = keys
 
     def apply_service_changes(self) -> None:
         if self.refusal:

@@ -32,6 +32,7 @@ from gale.core.commands import (
     RemoveNode,
     Report,
     RevokeJoinToken,
+    RotateKey,
     SetAlive,
     SetClock,
     SetWeight,
@@ -129,6 +130,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
         st.sampled_from(["", "silent for 610 ms"]),
     ),
     st.builds(Release, times, load_balancers, st.just(ADDRESS.name), st.integers(0, 3)),
+    st.builds(RotateKey, times, st.integers(0, 4), st.sampled_from([b"short", b"\2" * 32])),
     st.builds(ShareSecret, times, st.sampled_from([b"short", bytes(32), b"\1" * 32])),
     st.builds(Barrier, times),
 )

@@ -17,6 +17,9 @@ import hmac
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import product
+
+from gale.core.signing_keys import SigningKeys
 
 ROUND_MS = 500
 CONTACT_ROUNDS = 4
@@ -25,6 +28,7 @@ REPORT_LIFETIME_MS = 1_500
 
 _SIGNATURE_BYTES, _TOKEN_BYTES = 16, 8
 _REPEATED_MAX = 32
+_ONLY_THE_SECRET = SigningKeys()
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,21 +49,29 @@ class Beacons:
         self._returned = set[bytes]()
         self.reaches: list[bytes] = []  # These came in the last round, with a recent token that rules out a replay.
 
-    def next_round(self, received: Iterable[bytes], secret: bytes, now_ms: int, reach: bytes = b"") -> bytes:
+    def next_round(
+        self,
+        received: Iterable[bytes],
+        secret: bytes,
+        now_ms: int,
+        reach: bytes = b"",
+        keys: SigningKeys = _ONLY_THE_SECRET,
+    ) -> bytes:
         """Read the beacons that have arrived since the last round, and return the one to send now."""
         heard, self.reaches = [], []
-        for beacon in received:
-            tokens = _tokens_of(beacon, secret)
+        own = keys.current or secret
+        for beacon, key in product(received, {own, keys.other or secret}):
+            tokens = _tokens_of(beacon, key)
             if tokens and tokens[0] not in self._sent:  # A switch may send a broadcast back to its sender.
                 heard.append(tokens[0])
                 self._returned.update(tokens[1:])
-                if any(token in self._sent for token in tokens) and (theirs := _reach_of(beacon, tokens, secret)):
+                if any(token in self._sent for token in tokens) and (theirs := _reach_of(beacon, tokens, key)):
                     self.reaches.append(theirs)
         self._returned.intersection_update(self._sent)
-        self._sent.append(_sign(f"{self._me} {now_ms}".encode(), secret)[:_TOKEN_BYTES])
+        self._sent.append(_sign(f"{self._me} {now_ms}".encode(), own)[:_TOKEN_BYTES])
         tokens = [self._sent[-1], *heard[-_REPEATED_MAX:]]
         content = bytes([len(tokens)]) + b"".join(tokens)
-        return _sign(content, secret) + content + _sign(content + reach, secret) + len(reach).to_bytes(2) + reach
+        return _sign(content, own) + content + _sign(content + reach, own) + len(reach).to_bytes(2) + reach
 
     @property
     def has_contact(self) -> bool:

@@ -6,6 +6,7 @@ from functools import lru_cache
 from gale.codec.fields import from_message, to_message
 from gale.core.floating.link_check import REPORT_LIFETIME_MS, Beacons
 from gale.core.floating.reach import Reach
+from gale.core.key_rotation import keys_in_force
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.lb.controller import Controller
 from gale.rpc.v1 import raft_pb2 as pb
@@ -29,7 +30,9 @@ class ReachExchange:
         controller.consensus.leases.report_link(peers, self._beacons.has_contact, encoded)
         if peers and interface and state.secret:
             self._socket = self._socket or self._open_socket()
-            beacon = self._beacons.next_round(self._socket.received(), state.secret, now_ms, encoded)
+            beacon = self._beacons.next_round(
+                self._socket.received(), state.secret, now_ms, encoded, keys_in_force(state)
+            )
             self._socket.broadcast(interface, beacon)
             self._from_beacons |= {
                 reach.load_balancer: (reach, now_ms) for reach in map(_decode, self._beacons.reaches)

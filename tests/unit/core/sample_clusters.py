@@ -60,6 +60,7 @@ def used() -> ClusterState:
         c.Configure(NOW_MS, Change(FILE), file="old file"),
         c.Resolve(NOW_MS, {"shop.example.com": Answer(("10.9.0.1", "fd00::9"), rotates=True)}),
         c.ShareSecret(NOW_MS, b"the secret of the flow tables..."),
+        *(c.RotateKey(NOW_MS, stage, b"the key that signs the beacons..") for stage in range(3)),
         c.Drain(NOW_MS, "drained", True),
         c.Ban(NOW_MS, "banned", 60_000),
         c.SetWeight(NOW_MS, "heavy", 7),
