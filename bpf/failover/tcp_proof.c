@@ -32,6 +32,11 @@ static __always_inline bool is_near_awaited(const struct sequences *known, __u32
     return !known->awaited || is_within(number, known->awaited, distance);
 }
 
+/* Return true if the numbers are the client's. An entry of an older version has none, but may have the flag. */
+static __always_inline bool is_claimed(__u64 word, const struct sequences *known) {
+    return word & CLAIMED && known->awaited;
+}
+
 /* Return true if a flow has had no exact match since it was copied, or since its address arrived. */
 static __always_inline bool is_in_doubt(const struct return_path *path, __u64 word) {
     return word & UNPROVEN || has_arrived_within(floating_of(listener_at(path->listener), FLOW_SOURCE(path)),
@@ -70,7 +75,7 @@ static __always_inline void store_claim(struct return_path *path, __u64 word, st
         return;
     known->next = claim.next;
     if (!(word & ENDED) && (is_holder || !is_near_awaited(known, claim.awaited, LIKELY_PROGRESS))) {
-        known->awaited = claim.awaited;
+        known->awaited = claim.awaited ?: 1; /* 0 would mean "unknown". */
         flags |= CLAIMED;
     }
     change_flags(&path->word, word, flags, 0);
@@ -156,7 +161,7 @@ static __always_inline void accept_segment(const struct arrived_segment *segment
  */
 static __always_inline bool may_show_numbers(const struct arrived_segment *segment, const struct reply_flow *reply,
                                              const struct sequences *known) {
-    return !(reply->word & CLAIMED) && is_near_awaited(known, segment->ack, LIKELY_PROGRESS);
+    return !is_claimed(reply->word, known) && is_near_awaited(known, segment->ack, LIKELY_PROGRESS);
 }
 
 /*
@@ -169,9 +174,13 @@ enum verdict check_node_segment(struct call call) {
     struct splice_work *work = current_work();
     struct reply_flow reply;
 
-    if (!meta || !work || meta->fragment == NON_FIRST_FRAGMENT || !find_tcp_reply_flow(meta, &reply) ||
-        !listener_at(reply.listener)->floating)
+    if (!meta || !work || meta->fragment == NON_FIRST_FRAGMENT || !find_tcp_reply_flow(meta, &reply))
         return UNDECIDED;
+    if (!listener_at(reply.listener)->floating) {
+        if (!DRY_RUN && reply.word & UNPROVEN) /* It has the flag by chance (flow.h). */
+            change_flags(&reply.path->word, reply.word, 0, UNPROVEN);
+        return UNDECIDED;
+    }
     if (is_error_packet(meta)) /* It quotes a client's data. */
         return reply.word & ANSWERED && is_in_doubt(reply.path, reply.word) ? WRONG_CONNECTION : UNDECIDED;
 
@@ -201,7 +210,7 @@ enum verdict check_node_segment(struct call call) {
     if (!(reply.word & ENDED))
         CALL(watch_client, reply.path);
     /* Two ends of different connections would answer each other's ACKs for ever. */
-    if (is_synack || (is_empty && !(meta->tcp_flags & TCP_FIN) && reply.word & CLAIMED))
+    if (is_synack || (is_empty && !(meta->tcp_flags & TCP_FIN) && is_claimed(reply.word, known)))
         return WRONG_CONNECTION;
     work->own = (struct own_segment){.seq = bpf_ntohl(reply.path->isn) - 1, .flags = TCP_ACK};
     if (may_show_numbers(segment, &reply, known)) {

@@ -231,7 +231,7 @@ def test_syns_and_datagrams_do_not_count(machine: Machine) -> None:
 
 
 @pytest.mark.release
-def test_an_interface_without_addresses_can_probe_within_its_budget(bpf: None) -> None:
+def test_an_interface_without_addresses_can_probe_within_its_budget(bpf: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """The programs serve only IPv4 in mode l2, and the kernel's reverse path filter would refuse every reply."""
     listeners = (Listener("web", FLOATING, WEB, "tcp", WEB, "l2"), Listener("dns", FLOATING, DNS, "udp", DNS, "l2"))
     settings = replace(FIRST, listeners=listeners, arp_per_second=10)
@@ -240,6 +240,8 @@ def test_an_interface_without_addresses_can_probe_within_its_budget(bpf: None) -
         assert machine.public.routers() == [CLIENT]
         machine.ip("address flush dev public")
         Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("1")
+        now_ms = in_ms(2_000)  # The first announcements no longer count then, and the budget is not renewed meanwhile.
+        monkeypatch.setattr("gale.dataplane.floating.announcer._now_ms", lambda: now_ms)
         assert [machine.probe(CLIENT) for _ in range(5)] == [True, True, True, True, None]
         assert machine.probe(CLIENT6) is True
         assert machine.probe(CLIENT, FLOATING, by_ping=True) is True

@@ -100,6 +100,8 @@ def test_a_former_client_gains_nothing_by_repeating_the_numbers_of_its_probes(fl
         assert_withheld(outcome := foreign.node_sends(holder))
         probe = Ether(outcome.packet)[TCP]
         Connection(up=probe.ack, down=probe.seq + 1).client_sends(holder)
+    replace(foreign, up=0).client_sends(holder)
+    assert_withheld(foreign.node_sends(holder))
     foreign.later(-5_000, -5_000).client_sends(holder)
     assert Ether(foreign.node_sends(holder).packet)[TCP].ack == 0, "a close guess does not reveal the numbers"
 
@@ -120,6 +122,15 @@ def test_a_listening_client_is_asked_for_its_numbers(floating_pair: Pair, builde
     now.client_sends(holder)
     assert now.node_sends(holder).verdict == "returned"
     assert "unproven" not in holder.returns.entries()[0].flags
+
+
+def test_a_flow_of_an_older_version_is_probed_whatever_its_flags_are(floating_pair: Pair) -> None:
+    holder, _ = floating_pair
+    connection = Connection().open(holder)
+    holder.table("sequences").update(holder.returns.indexes()[0], bytes(8))
+    holder.set_flag("claimed")
+    outcome = connection.node_sends(holder)
+    assert (outcome.verdict, Ether(outcome.packet)[TCP].ack) == ("client_probed", connection.up)
 
 
 def test_a_transfer_in_both_directions_continues_with_the_next_retransmission(floating_pair: Pair) -> None:

@@ -11,7 +11,7 @@ from gale.core.key_rotation import keys_in_force
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Rejected
 from gale.core.state import ClusterState
-from tests.unit.core.floating.test_assignment import ALL, A, B, Log, announce
+from tests.unit.core.floating.log import ALL, A, B, Log, announce
 
 
 def states_after_removal(log: Log, key: str = "removed") -> list[ClusterState]:
