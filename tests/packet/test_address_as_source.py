@@ -74,12 +74,13 @@ def test_arp_is_answered_once(balancer: Balancer) -> None:
     balancer.private(request).must_be("address_answered", Ether(src=PUBLIC_MAC, dst=ROUTER_MAC) / reply)
 
 
-def test_arp_is_answered_before_the_first_service_exists(balancer: Balancer) -> None:
+def test_arp_is_answered_while_all_services_have_other_modes(balancer: Balancer) -> None:
     """No TC program is attached then. If XDP passed the request on, the kernel of every load balancer would reply."""
     request = Ether(src=ROUTER_MAC, dst=PUBLIC_MAC) / ARP(op=1, hwsrc=ROUTER_MAC, psrc=ROUTER, pdst=VIP)
     reply = ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst=ROUTER)
+    direct = replace(SETTINGS.listeners[0], address="192.0.2.99", mode="l2")
     try:
-        AddressAnnouncer(replace(SETTINGS, listeners=()), balancer.program.maps).close()
+        AddressAnnouncer(replace(SETTINGS, listeners=(direct,)), balancer.program.maps).close()
         balancer.public(request).must_be("address_answered", Ether(src=PUBLIC_MAC, dst=ROUTER_MAC) / reply)
     finally:
         AddressAnnouncer(SETTINGS, balancer.program.maps).close()

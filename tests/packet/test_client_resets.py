@@ -11,7 +11,7 @@ from scapy.packet import Packet
 
 from gale.dataplane.address import packed
 from gale.dataplane.flows.client_resets import Destination, stale_acks
-from gale.dataplane.flows.entry_state import WORD, flags
+from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.flows.table import forget
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -91,5 +91,5 @@ def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(program: Pro
     assert sum(forget(tables, {5, 8})) == 4
     for table in tables:
         assert [bool(table[index].word & used) for index in indexes] == [False, True, False]
-        assert table[3].word == 1 << 6 * WORD, "readers must notice"
+        assert table[3].word == 1 << 50, "readers must notice"
     assert sum(forget(tables, {5, 8})) == 0

@@ -129,6 +129,7 @@ async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(b
     listener = next(number for number, entry in entries.items() if entry.floating == len(settings.floating))
     established = (flags()["used"] | flags()["established"]) << FLAGS_SHIFT
     old = table.Leaf(listener=listener, word=established | (jiffies.now() - jiffies.ticks(100)) & 0xFFFFFFFF)
+    old.protocol = 6  # UDP copies expire by themselves.
     table.mmap()[:] = bytes(old) * entry_count
     exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, frozenset, ManualClock())
     held = frozenset((address.name, 1) for address in settings.floating)
