@@ -128,7 +128,7 @@ long refresh_if_known(struct import *import) {
         timestamp = word;
     /* The holder's own numbers are newer, unless it has had no packet of the flow yet. */
     if (copy->protocol == IPPROTO_TCP &&
-        (!is_served_here(path->listener, FLOW_SOURCE(path)) || (!(word & CLAIMED) && is_in_doubt(path, word)))) {
+        (!is_served_here(path->listener, FLOW_SOURCE(path)) || (!(word & CLAIMED) && needs_proof(path, word)))) {
         change_flags(&path->word, word, UNPROVEN, CLAIMED);
         import_numbers(import);
     }
@@ -320,8 +320,8 @@ long import_report(struct import *import) {
         !is_for_client(path, &copy->client, copy->client_port, copy->listener))
         return 0;
     if (copy->protocol == IPPROTO_TCP) {
-        if (is_in_doubt(path, word))
-            store_claim(path, word, import->progress.numbers, false);
+        if (needs_proof(path, word))
+            store_client_numbers(path, word, import->progress.numbers, false);
     } else if (is_served_here(path->listener, FLOW_SOURCE(path)) &&
                !is_expired(word, IPPROTO_UDP, path->listener, import->copy.now)) {
         update_word(&path->word, word, 0, import->copy.now, JIFFIES_PER_S);

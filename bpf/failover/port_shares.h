@@ -19,13 +19,9 @@
 #define STREAM_DELAY_MAX TICKS(10) /* A copy looks younger than its original by the time that it spent in transit. */
 #define CONFIRMATIONS 8            /* An active flow is exported this many times within its idle timeout. */
 
-static __always_inline bool is_floating_udp(const struct listener *listener) {
-    return WITH_FLOATING && listener->protocol == IPPROTO_UDP && listener->floating;
-}
-
 /* Return true if a listener's flows are limited to this load balancer's share. A single one has all ports. */
 static __always_inline bool uses_port_share(const struct listener *listener) {
-    return is_floating_udp(listener) && GLOBALS->cluster.udp_ports.count;
+    return WITH_FLOATING && listener->protocol == IPPROTO_UDP && listener->floating && GLOBALS->cluster.udp_ports.count;
 }
 
 static __always_inline bool is_in_own_share(__be16 port) {
@@ -55,8 +51,8 @@ static __always_inline bool is_confirmation_due(const struct return_path *path, 
 }
 
 /*
- * Return the best class that a new flow may give to a UDP entry of `returns` that belongs to another flow. It may be in
- * use, be killed, or only mark a port to which a node still sends.
+ * Return the eviction class of a UDP entry of `returns` whose port is reserved. FREE means that it has no reservation,
+ * so that the usual rules apply. The entry may be in use, be killed, or only mark a port to which a node still sends.
  */
 static __always_inline enum eviction_class reservation_of(const struct return_path *path, __u64 word, bool same_port,
                                                           __u32 now) {

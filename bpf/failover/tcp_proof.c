@@ -7,7 +7,8 @@
  * flow's own client. They come from its SYN, from the last segment that was delivered to it here or by the former
  * holder, or from its latest segment.
  *
- * - Nearly every segment has exactly one of the two numbers, which the fast path checks (continues_flow()).
+ * - In nearly every segment, the sequence or the acknowledgement number is exactly the expected one. The fast path
+ *   checks that (continues_flow()).
  * - If data is lost in both directions at once, both may differ. That is accepted only in an active flow that has had
  *   an exact match since the address arrived.
  * - Any other segment makes the flow UNPROVEN, as every copy is from the start. The segment is replaced by a probe, so
@@ -38,7 +39,7 @@ static __always_inline bool is_claimed(__u64 word, const struct sequences *known
 }
 
 /* Return true if a flow has had no exact match since it was copied, or since its address arrived. */
-static __always_inline bool is_in_doubt(const struct return_path *path, __u64 word) {
+static __always_inline bool needs_proof(const struct return_path *path, __u64 word) {
     return word & UNPROVEN || has_arrived_within(floating_of(listener_at(path->listener), FLOW_SOURCE(path)),
                                                  word_age(word, bpf_jiffies64()));
 }
@@ -64,10 +65,12 @@ long watch_client(struct return_path *path) {
 }
 
 /*
- * Store the numbers that the client of an unproven flow has sent. A standby keeps the holder's position in the client's
- * bytes if it can, because may_show_numbers() needs it later. A client that has closed cannot change that position.
+ * Store the numbers of a client's segment, which the node's next one has to match. The client could have made them up,
+ * so replacing `awaited` marks the flow as CLAIMED, and its probes then hide the node's numbers. A standby therefore
+ * replaces `awaited` only if it is far off. In an ended flow it is never replaced.
  */
-static __always_inline void store_claim(struct return_path *path, __u64 word, struct sequences claim, bool is_holder) {
+static __always_inline void store_client_numbers(struct return_path *path, __u64 word, struct sequences claim,
+                                                 bool is_holder) {
     struct sequences *known = sequences_of(path);
     __u64 flags = UNPROVEN;
 
@@ -91,19 +94,22 @@ long note_client_segment(struct client_packet *packet) {
         return 0;
 
     bool is_holder = is_served_here(path->listener, FLOW_SOURCE(path));
-    bool is_reported = WITH_ROUTED && !is_holder, is_doubted = is_reported || is_in_doubt(path, packet->word);
+    bool is_reported = WITH_ROUTED && !is_holder, needs_numbers = is_reported || needs_proof(path, packet->word);
 
     /* A SYN may be forged, so it must not change the number that a reset has to have. */
     if (packet->tcp_flags & TCP_SYN && known->awaited != packet->numbers.awaited)
         known->next = packet->numbers.awaited;
-    if (!is_doubted)
+    if (!needs_numbers)
         return 0;
     if ((packet->tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) == TCP_ACK)
-        store_claim(path, packet->word, packet->numbers, is_holder);
+        store_client_numbers(path, packet->word, packet->numbers, is_holder);
     else
         change_flags(&path->word, packet->word, UNPROVEN, 0);
 
-    /* Otherwise one segment a second is enough. An ended flow needs its timestamp, and never takes the fast path. */
+    /*
+     * The holder has to see every segment, and so does a standby just after a source has moved. At other times, a
+     * standby sees one a second. An ended flow needs its real timestamp, and never takes the fast path anyway.
+     */
     bool is_watched = !(path->word & ENDED) && (is_holder || bpf_ktime_get_ns() < GLOBALS->routing.awaited_until);
     __u64 timestamp_mask = unknown_to_verifier(is_watched * WORD_TIMESTAMP);
 
@@ -131,7 +137,7 @@ static __always_inline bool fits_connection(const struct arrived_segment *segmen
         return true;
     return is_within(segment->ack, known->awaited, LIKELY_PROGRESS) &&
            is_within(segment->seq, known->next, FIN_WINDOW) && !is_quiet(reply->word, bpf_jiffies64()) &&
-           !is_in_doubt(reply->path, reply->word);
+           !needs_proof(reply->path, reply->word);
 }
 
 /* Have the next scan export a flow's latest numbers (flow_sync.c). */
@@ -182,7 +188,7 @@ enum verdict check_node_segment(struct call call) {
         return UNDECIDED;
     }
     if (is_error_packet(meta)) /* It quotes a client's data. */
-        return reply.word & ANSWERED && is_in_doubt(reply.path, reply.word) ? WRONG_CONNECTION : UNDECIDED;
+        return reply.word & ANSWERED && needs_proof(reply.path, reply.word) ? WRONG_CONNECTION : UNDECIDED;
 
     const struct sequences *known = sequences_of(reply.path);
     const struct arrived_segment *segment = &work->segment;

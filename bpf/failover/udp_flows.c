@@ -42,7 +42,7 @@ long note_client_datagram(struct client_packet *packet) {
 }
 
 /* Mark the port of a node's datagram that has no flow, as if its flow had just been killed (kill.c). */
-long mark_stray_port(struct packet_meta *meta) {
+long mark_port_in_use(struct packet_meta *meta) {
     if (!meta || !is_for_own_share(&meta->destination, meta->destination_port))
         return 0;
 
@@ -78,7 +78,7 @@ enum verdict check_node_datagram(struct packet_meta *meta) {
     if (!find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, IPPROTO_UDP,
                          meta->version, &reply)) {
         if (is_tracked)
-            CALL(mark_stray_port, meta);
+            CALL(mark_port_in_use, meta);
         return UNDECIDED;
     }
     if (is_udp_copy(reply.path) && is_expired(reply.word, IPPROTO_UDP, reply.listener, bpf_jiffies64()))

@@ -5,7 +5,7 @@ from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.signing_keys import SETTLED, SigningKeys
 from gale.core.state import ClusterState
 from gale.core.state_builder import StateBuilder
-from gale.core.versions import KEY_ROTATION_SINCE, parse_version
+from gale.core.versions import KEY_ROTATION_SINCE
 
 
 def keys_in_force(state: ClusterState) -> SigningKeys:
@@ -36,4 +36,4 @@ def rotate_key(draft: StateBuilder, command: RotateKey) -> Outcome:
 
 
 def _all_can_rotate(state: ClusterState) -> bool:
-    return all(parse_version(known.version) >= KEY_ROTATION_SINCE for known in state.load_balancers.values())
+    return not state.why_unsupported(KEY_ROTATION_SINCE)

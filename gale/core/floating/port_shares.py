@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from gale.core.state import ClusterState
-from gale.core.versions import FLOW_PROGRESS_SINCE, parse_version
+from gale.core.versions import FLOW_PROGRESS_SINCE
 
 PORTS = range(1_024, 65_536)
 
@@ -19,4 +19,4 @@ def udp_port_share(me: str, members: Collection[str]) -> range:
 
 def has_older_versions(state: ClusterState) -> bool:
     """Return whether some load balancer does not send the progress of flows."""
-    return any(parse_version(known.version) < FLOW_PROGRESS_SINCE for known in state.load_balancers.values())
+    return bool(state.why_unsupported(FLOW_PROGRESS_SINCE))

@@ -100,6 +100,7 @@ class InheritedFlows:
         is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
         is_new = cache(lambda *flow: arrived_s and tables.held_s(*flow) <= time.monotonic() - arrived_s + 1)
         is_settled = time.monotonic() - self._last_arrival_s >= SETTLED_S
+        # A flow that is silent from now on gets a probe. The rounds in between would only repeat that for idle ones.
         starts_anew = is_settled or self._pause_s == FIRST_PAUSE_S
         if is_settled:
             self._arrived_s = None

@@ -1,4 +1,4 @@
-"""Divides the way from the running settings to the wanted ones into stages.
+"""Divides the change from the running settings to the wanted ones into stages.
 
 A stage either swaps the programs or writes listeners, and never both. New programs therefore cannot be outdated by
 what is committed while they load. These functions are pure, and the manager asks them again after each commit.

@@ -110,7 +110,7 @@ class Fuzzer:
             change = event(Random(frame), model.world)
             self.harness.change(model.world, change)
             for flow in model.flows.by_node_tuple.values():
-                flow.is_doubted |= flow.floats and change[0] == "floating"
+                flow.is_suspect |= flow.floats and change[0] == "floating"
             if change[0] == "clock":  # The model does not know when fragments expire, so both sides forget them.
                 self.harness.program.maps["fragments"].clear()
                 model.fragments.clear()

@@ -73,7 +73,7 @@ class Flow:
     reset: bool = False  # A reset has been accepted since the last handshake.
     numbers: tuple[int, int] = (0, 0)  # These are the client's and the node's next byte, by the node's latest segment.
     sent: set[int] = field(default_factory=set)  # The client's bytes have been seen at these numbers.
-    is_doubted: bool = False  # The program may have replaced `numbers` with the client's, or may not rely on them.
+    is_suspect: bool = False  # The program may have replaced `numbers` with the client's, or may not rely on them.
 
     @property
     def key(self) -> Key:
@@ -90,7 +90,7 @@ class Flow:
 
     @property
     def _has_usable_numbers(self) -> bool:
-        return self.established and any(self.numbers) and not self.is_doubted
+        return self.established and any(self.numbers) and not self.is_suspect
 
     def track(self, segment: Segment | None, from_client: bool, ran: Span) -> None:
         """Update the state with a packet. Both FINs or a reset end the connection, and later packets restart its
@@ -111,7 +111,7 @@ class Flow:
     def _from_client(self, segment: Segment) -> bool:
         """Track a client's segment, and return whether it is a reset that ends the flow."""
         flags, numbers = segment.flags, self.numbers if self._has_usable_numbers else None
-        self.is_doubted |= self.floats and self.answered and bool(flags & SYN)
+        self.is_suspect |= self.floats and self.answered and bool(flags & SYN)
         self.established |= bool(flags & ACK and self.answered and (segment.ack - self.isn) % NUMBERS < 16_384)
         ahead = (segment.seq - numbers[0]) % NUMBERS if numbers else 0
         if numbers and flags & RST:
@@ -132,7 +132,7 @@ class Flow:
         """Track a node's segment other than a SYN/ACK, and return whether it is a reset that ends the flow."""
         flags, (awaited, following) = segment.flags, self.numbers
         was_ended = self.reset or (self.client_fin and self.node_fin)
-        may_be_final = self.is_doubted or (self.client_fin and self.node_fin)
+        may_be_final = self.is_suspect or (self.client_fin and self.node_fin)
         if flags & ACK and not flags & RST and self.established and not may_be_final:
             self.ended_s, self.reset = None, False  # The node has ignored the reset.
         self.node_fin |= bool(flags & FIN)
@@ -152,7 +152,7 @@ class Flow:
         """
         if not self.floats or segment is None:
             return False
-        if self.answered and not self.is_doubted and segment.ack == self.numbers[0] != 0 and segment.length > 0:
+        if self.answered and not self.is_suspect and segment.ack == self.numbers[0] != 0 and segment.length > 0:
             return False
         has_data = segment.length > bool(segment.flags & FIN) and not segment.flags & SYN
         is_related = segment.seq == self.numbers[1] or any(_near(segment.ack, own, 1 << 27) for own in self.sent)

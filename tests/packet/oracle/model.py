@@ -395,7 +395,7 @@ class Model:
         flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
         flow.return_routes.append(return_route(frame, packet))
         if address := self.world.floating.of_service(listener.address):
-            flow.floats, flow.is_doubted = True, address.state is LeaseState.JUST_ARRIVED
+            flow.floats, flow.is_suspect = True, address.state is LeaseState.JUST_ARRIVED
         if complaint := self.flows.open(flow, ran):
             return complaint
         flow.track(Segment.of(frame, packet), True, ran)
@@ -492,7 +492,7 @@ class Model:
             return False
         node_tuple = packet.source, packet.source_port, packet.protocol, packet.destination, packet.destination_port
         flow = self.flows.by_node_tuple.get(node_tuple)
-        return bool(flow and flow.is_doubted and flow.closing)
+        return bool(flow and flow.is_suspect and flow.closing)
 
     def _may_be_superseded(self, flow: Flow, may_be_gone: bool) -> bool:
         """Return whether the client of an unanswered flow may have connected through another load balancer since."""
@@ -507,7 +507,7 @@ class Model:
             return "ttl_expired", frame
         is_unusable = packet.ttl <= 1 or (segment and frame[packet.transport + 12] >> 4 < 5)
         if (is_withheld and is_unusable) or flow.is_of_other_connection(segment, is_withheld):
-            flow.is_doubted |= flow.answered
+            flow.is_suspect |= flow.answered
             return self._probe(flow, got) if got[0] == "client_probed" else ("wrong_connection", got[1])
         if packet.fragment == FIRST:
             self.fragments[_fragment_key(packet)] = packet.source_port, packet.destination_port
@@ -566,7 +566,7 @@ class Model:
         flow, may_be_gone = self.flows.answered(node_tuple, ran)
         if flow is None or (may_be_gone and got[0] == "not_a_reply"):
             return "not_a_reply", frame
-        if flow.is_doubted and got[0] == "wrong_connection":
+        if flow.is_suspect and got[0] == "wrong_connection":
             return got[0], frame
         return self._error_to_client(frame, packet, inner, flow, got, ran)
 

@@ -27,6 +27,7 @@ from gale.core.services.server_names import NAME_ENTRIES_MAX, SERVER_NAMES_MAX
 from gale.core.services.service import NODES_MAX
 from gale.core.state import MAX_NODES
 from gale.dataplane.programs import program
+from gale.dataplane.replacing.stages import AT_ONCE_MAX
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
 from gale.lb import access, removal
@@ -262,6 +263,7 @@ LIMITS = {
     "host names of servers": (HOSTNAMES_MAX, SERVERS_MAX, ALL_SERVERS_MAX),
     "server names, in all services together": (SERVER_NAMES_MAX, NAME_ENTRIES_MAX),
     "services that one node can name": (SERVICES_MAX,),
+    "ports and server names that change at one moment": (AT_ONCE_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
     "[pinned connections](../CONCEPTS.md#slot-moves) on one load balancer": (program.PINNED_CONNECTIONS,),
